@@ -12,12 +12,12 @@ import structlog
 
 from tidegate_edge.access import DeviceAccess
 from tidegate_edge.devices import DeviceTable
-from tidegate_edge.event_log import EventLog, KeepRetained, LogLimits
+from tidegate_edge.event_log import EventLog, KeepRetained
 from tidegate_edge.router import Route, Router
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
-from tidegate_wire.address import Address, MqttUrl
+from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.mqtt import EndpointLimits, MqttEndpoint, ReceivedMessage
 from tidegate_wire.tls import TlsIdentity
@@ -65,14 +65,10 @@ class Agent:
             settings.tls_identity.client_context()  # what is wrong with its files shows now
         access = _device_access(settings)
         names = (*(stream.name for stream in settings.streams), settings.default_stream)
-        limits = LogLimits(
-            backlog_bytes_max=settings.backlog_bytes_max,
-            backlog_events_max=settings.backlog_events_max,
-            when_full=settings.when_full,
-            disk_free_bytes_min=settings.disk_free_bytes_min,
-        )
         try:
-            self._log = await EventLog.open(settings.data_dir, edge=settings.id, streams=names, limits=limits)
+            self._log = await EventLog.open(
+                settings.data_dir, edge=settings.id, streams=names, limits=settings.log_limits
+            )
         except OSError as error:
             raise ConfigError(
                 f"data_dir: {settings.data_dir} can't be used: {error.strerror}", hint="give a --data-dir to write to"
@@ -144,22 +140,9 @@ class Agent:
 
     def _uplink_options(self) -> UplinkOptions:
         settings = self._settings
-        uplink = MqttUrl.parse(settings.uplink)
         by_device = {stream.name: stream.partition_by == "device" for stream in settings.streams}
         by_device[settings.default_stream] = settings.default_partition_by == "device"
-        return UplinkOptions(
-            edge=settings.id,
-            address=uplink.address,
-            username=uplink.username,
-            password=uplink.password,
-            tls=settings.tls_identity if uplink.is_tls else None,
-            by_device=by_device,
-            linger_ms=settings.linger_ms,
-            keepalive_s=settings.keepalive_s,
-            reconnect_delay_max_s=settings.reconnect_delay_max_s,
-            presence_interval_s=settings.presence_interval_s,
-            software=SOFTWARE,
-        )
+        return settings.uplink_options(by_device, SOFTWARE)
 
 
 def _device_access(settings: EdgeSettings) -> DeviceAccess | None:

@@ -8,14 +8,13 @@ from typing import Final, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from tidegate_edge.event_log import LogLimits, WhenFull
 from tidegate_edge.event_log.schema import STREAMS_MAX
-from tidegate_wire.address import Address, MqttUrl
+from tidegate_edge.event_log.settings import LogSettings
+from tidegate_edge.uplink.settings import UplinkSettings
+from tidegate_wire.address import Address
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.topics import check_topic_filter
-from tidegate_wire.tls import TlsIdentity
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
-from tidegate_wire.uplink.topics import is_edge_id
 
 PartitionBy = Literal["edge", "device"]
 
@@ -60,12 +59,11 @@ class StreamSettings(BaseModel):
         return topics
 
 
-class EdgeSettings(BaseModel):
+class EdgeSettings(LogSettings, UplinkSettings):
     """Everything that can be set of an edge."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    id: str = Field(description="The edge's name: a letter or digit, then letters, digits, `.`, `_` and `-`")
     listen: str = Field(default="127.0.0.1:1883", description="HOST:PORT for devices; port 0 asks for a free one")
     tls_listen: str | None = Field(
         default=None, description="HOST:PORT for devices that speak TLS and have certificates, beside listen"
@@ -82,19 +80,6 @@ class EdgeSettings(BaseModel):
         default=False,
         description="A device's name in events is its user name, or its certificate's, whatever client id it gives",
     )
-    uplink: str = Field(
-        description="mqtt://HOST:PORT of the bridge, or of the broker before it; mqtts:// with TLS, "
-        "USER:PASSWORD@HOST:PORT to log in"
-    )
-    data_dir: Path = Field(description="Where the event log is kept")
-    tls_certificate: Path | None = Field(
-        default=None,
-        description="This edge's certificate (PEM), of the name in id, for an uplink with TLS and for tls_listen",
-    )
-    tls_key: Path | None = Field(default=None, description="The key of tls_certificate (PEM, no passphrase)")
-    tls_authorities: Path | None = Field(
-        default=None, description="The authorities (PEM) whose certificates this edge believes"
-    )
     streams: tuple[StreamSettings, ...] = Field(
         default=(), max_length=STREAMS_MAX - 2, description="Streams, and which topics go to them"
     )
@@ -102,54 +87,14 @@ class EdgeSettings(BaseModel):
     default_partition_by: PartitionBy = Field(
         default="edge", description="What an event's partition in the default stream follows from"
     )
-    backlog_bytes_max: int = Field(
-        default=LogLimits().backlog_bytes_max, ge=1_048_576, description="Bytes on disk that the event log may use"
-    )
-    backlog_events_max: int | None = Field(
-        default=None, ge=1, description="Events that the event log may hold; unset: only the bytes count"
-    )
-    when_full: WhenFull = Field(
-        default="refuse",
-        description="At a limit: acknowledge no further events, or drop the oldest and write loss records",
-    )
-    disk_free_bytes_min: int = Field(
-        default=LogLimits().disk_free_bytes_min, ge=0, description="Free disk space below which no event is taken"
-    )
     connections_max: int = Field(
         default=1_000, ge=1, le=100_000, description="Devices connected at once; more are refused"
-    )
-    commit_interval_ms: int = Field(
-        default=0, ge=0, le=60_000, description="How long a group of events fills; more spares an SD card"
-    )
-    linger_ms: int = Field(
-        default=50, ge=0, le=60_000, description="How long events wait for a full batch while another is on its way"
-    )
-    keepalive_s: int = Field(
-        default=15, ge=1, le=240, description="MQTT keep-alive of the uplink; a silent cut is noticed in twice of it"
-    )
-    reconnect_delay_max_s: float = Field(
-        default=30.0, gt=0, le=3600, description="The longest pause between two attempts to connect the uplink"
-    )
-    presence_interval_s: float = Field(
-        default=5.0, gt=0, le=3600, description="How often the edge says how it does, for monitors: some 1 to 20 kB"
     )
     ready_file: Path | None = Field(default=None, description="Written once the edge serves: where it listens")
     metrics_listen: str | None = Field(
         default=None,
         description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, in clear text; unset: not served",
     )
-
-    @property
-    def tls_identity(self) -> TlsIdentity | None:
-        """Who this edge is in TLS; None: it speaks plain text."""
-        return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
-
-    @field_validator("id")
-    @classmethod
-    def _id(cls, text: str) -> str:
-        if not is_edge_id(text):
-            raise ValueError(f"{text!r} is not an edge id: a letter or digit, then letters, digits, `.`, `_`, `-`")
-        return text
 
     @field_validator("listen")
     @classmethod
@@ -161,11 +106,6 @@ class EdgeSettings(BaseModel):
     def _other_listen(cls, text: str | None) -> str | None:
         return None if text is None else str(Address.parse(text))
 
-    @field_validator("uplink")
-    @classmethod
-    def _uplink(cls, text: str) -> str:
-        return MqttUrl.parse(text).secret_text
-
     @field_validator("default_stream")
     @classmethod
     def _default_stream(cls, name: str) -> str:
@@ -173,9 +113,8 @@ class EdgeSettings(BaseModel):
 
     @model_validator(mode="after")
     def _tls_has_an_identity(self) -> Self:
-        if self.tls_identity is None and (self.tls_listen is not None or MqttUrl.parse(self.uplink).is_tls):
-            what = "uplink is mqtts://" if self.tls_listen is None else "tls_listen is set"
-            raise ValueError(f"{what}: set tls_certificate, tls_key and tls_authorities")
+        if self.tls_identity is None and self.tls_listen is not None:
+            raise ValueError("tls_listen is set: set tls_certificate, tls_key and tls_authorities")
         return self
 
     @model_validator(mode="after")

@@ -1,0 +1,115 @@
+"""What an edge shows of its event log and its disk."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from contextlib import suppress
+from typing import Final
+
+from tidegate_edge.errors import EventLogFailed
+from tidegate_edge.event_log import EventLog
+from tidegate_edge.event_log.settings import LogSettings
+from tidegate_wire.observability.metric import Reading, counter, gauge, histogram
+
+OLDEST_TIMEOUT_S: Final = 2.0
+"""How long the oldest event is looked for, on the reader's thread, which the uplink uses too; then it is left out."""
+
+STORED: Final = counter(
+    "tidegate_edge_stored_events_total", "Events written to the event log since it was made.", "stream"
+)
+FREED: Final = counter(
+    "tidegate_edge_freed_events_total", "Events that left the log since it was made, because the core has them."
+)
+LOST: Final = counter(
+    "tidegate_edge_lost_events_total",
+    "Events given up, each in a loss record: backlog_full (when_full = drop_oldest), or refused by the core for good.",
+    "reason",
+)
+COMMIT_SECONDS: Final = histogram(
+    "tidegate_edge_commit_seconds", "A transaction of the event log, sync of the disk included."
+)
+COMMIT_EVENTS: Final = histogram("tidegate_edge_commit_events", "Events that were committed together.")
+BACKLOG_EVENTS: Final = gauge(
+    "tidegate_edge_backlog_events", "Events in the log: those that the core has not acknowledged.", "stream"
+)
+BACKLOG_BYTES: Final = gauge("tidegate_edge_backlog_bytes", "Bytes of the event log that are in use.")
+BACKLOG_BYTES_MAX: Final = gauge("tidegate_edge_backlog_bytes_max", "The setting backlog_bytes_max.")
+BACKLOG_OLDEST_AGE: Final = gauge(
+    "tidegate_edge_backlog_oldest_age_seconds", "Age of the oldest event in the log, by its event time; 0 if empty."
+)
+TAKES_EVENTS: Final = gauge(
+    "tidegate_edge_takes_events", "0 while devices get no acknowledgement, as the log or the disk is full or failed."
+)
+DISK_FREE: Final = gauge("tidegate_edge_disk_free_bytes", "Free space on the file system of the data directory.")
+DISK_SIZE: Final = gauge("tidegate_edge_disk_size_bytes", "Size of the file system of the data directory.")
+
+METRICS: Final = (
+    STORED,
+    FREED,
+    LOST,
+    COMMIT_SECONDS,
+    COMMIT_EVENTS,
+    BACKLOG_EVENTS,
+    BACKLOG_BYTES,
+    BACKLOG_BYTES_MAX,
+    BACKLOG_OLDEST_AGE,
+    TAKES_EVENTS,
+    DISK_FREE,
+    DISK_SIZE,
+)
+
+_BLOCKED: Final = {
+    "backlog_full": "the event log takes nothing: it is at backlog_bytes_max or backlog_events_max",
+    "disk_full": "the event log takes nothing: the disk has less than disk_free_bytes_min left",
+}
+
+
+async def read(log: EventLog | None, settings: LogSettings) -> list[Reading]:
+    """All of them; only the disk's before the log is open."""
+    readings = []
+    with suppress(FileNotFoundError):  # the edge is about to make it
+        disk = await asyncio.to_thread(shutil.disk_usage, settings.data_dir)
+        readings += [DISK_FREE.of(disk.free), DISK_SIZE.of(disk.total)]
+    if log is not None:
+        readings += _of_log(log, await _oldest_age_s(log))
+        readings.append(BACKLOG_BYTES_MAX.of(settings.backlog_bytes_max))
+    return readings
+
+
+def missing(log: EventLog) -> tuple[str, ...]:
+    """Why the log takes no events, for `/readyz`."""
+    if log.failure is not None:
+        return (f"the event log failed: {log.failure}",)
+    return (_BLOCKED[log.blocked],) if log.blocked else ()
+
+
+async def _oldest_age_s(log: EventLog) -> float | None:
+    """None if it can't be told."""
+    if log.stats.events == 0:
+        return 0.0
+    try:
+        async with asyncio.timeout(OLDEST_TIMEOUT_S):
+            oldest_ms = await log.oldest_event_time_ms()
+    except (TimeoutError, EventLogFailed):
+        return None
+    return 0.0 if oldest_ms is None else max(0.0, time.time() - oldest_ms / 1000)
+
+
+def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
+    stats = log.stats
+    streams = stats.streams.values()
+    stored = {stream.name: stream.next_sequence - 1 for stream in streams}
+    freed = sum(stored.values()) - stats.events - stats.lost_events
+    return [
+        STORED.by(stored),
+        FREED.of(max(0, freed)),
+        LOST.each(((why,), count) for why, count in stats.losses.items()),
+        COMMIT_SECONDS.of(log.commits.seconds.distribution()),
+        COMMIT_EVENTS.of(log.commits.events.distribution()),
+        BACKLOG_EVENTS.by({stream.name: stream.events for stream in streams}),
+        BACKLOG_BYTES.of(stats.used_bytes),
+        BACKLOG_OLDEST_AGE.each([] if oldest_age_s is None else [((), oldest_age_s)]),
+        TAKES_EVENTS.of(log.failure is None and not log.blocked),
+    ]

@@ -1,0 +1,41 @@
+"""The settings of an edge that are about its event log."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pydantic import BaseModel, Field
+
+from tidegate_edge.event_log import LogLimits, WhenFull
+
+
+class LogSettings(BaseModel):
+    """Where the log is, how large it may get, and how often it is written."""
+
+    data_dir: Path = Field(description="Where the event log is kept")
+    backlog_bytes_max: int = Field(
+        default=LogLimits().backlog_bytes_max, ge=1_048_576, description="Bytes on disk that the event log may use"
+    )
+    backlog_events_max: int | None = Field(
+        default=None, ge=1, description="Events that the event log may hold; unset: only the bytes count"
+    )
+    when_full: WhenFull = Field(
+        default="refuse",
+        description="At a limit: acknowledge no further events, or drop the oldest and write loss records",
+    )
+    disk_free_bytes_min: int = Field(
+        default=LogLimits().disk_free_bytes_min, ge=0, description="Free disk space below which no event is taken"
+    )
+    commit_interval_ms: int = Field(
+        default=0, ge=0, le=60_000, description="How long a group of events fills; more spares an SD card"
+    )
+
+    @property
+    def log_limits(self) -> LogLimits:
+        """What the event log is opened with."""
+        return LogLimits(
+            backlog_bytes_max=self.backlog_bytes_max,
+            backlog_events_max=self.backlog_events_max,
+            when_full=self.when_full,
+            disk_free_bytes_min=self.disk_free_bytes_min,
+        )
