@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.certificates import Authority
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import IncompleteIdentityError, TlsIdentity
+from tidegate_wire.tls import IncompleteIdentityError, TlsCertificate, TlsIdentity, TlsTrust, client_tls
 
 
 @pytest.fixture
@@ -152,3 +152,20 @@ def test_all_three_files_are_named_or_none(tmp_path: Path) -> None:
     assert TlsIdentity.of(tmp_path, tmp_path, tmp_path) == TlsIdentity(tmp_path, tmp_path, tmp_path)
     with pytest.raises(IncompleteIdentityError, match="tls_certificate, tls_key and tls_authorities go together"):
         TlsIdentity.of(tmp_path, None, tmp_path)
+
+
+def test_a_client_without_a_certificate_still_checks_the_listener(authority, monkeypatch):
+    edge = authority.identity("oslo-3")
+    listener = TlsCertificate(edge.certificate, edge.key).server_context()
+    given = client_tls(None, None, authority.certificate)
+    client_end, server_end = shake_hands(given.client_context(), listener)
+    assert (name_of(client_end.getpeercert()), server_end.getpeercert()) == ("oslo-3", None)
+    with pytest.raises(ssl.SSLCertVerificationError, match="not valid for"):
+        shake_hands(given.client_context(), listener, host="elsewhere.example")
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake_hands(TlsTrust().client_context(), listener)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.certificate))  # now it is one of the system's
+    shake_hands(TlsTrust().client_context(), listener)
+    assert client_tls(edge.certificate, edge.key, edge.authorities) == edge
+    with pytest.raises(IncompleteIdentityError):
+        client_tls(edge.certificate, None, None)

@@ -1,7 +1,8 @@
 """Who a part is in TLS: its certificate and key, and the authorities whose certificates it believes.
 
 Both sides of a connection show a certificate, so TLS is also how a part knows whom it talks to. Files that change are
-taken up by new connections, without a restart: certificates are renewed.
+taken up by new connections, without a restart: certificates are renewed. Where a password says who the client is, the
+listener alone shows one: `TlsCertificate` is that listener, `TlsTrust` its client.
 
 A certificate that is out of date, or not valid yet, is no reason not to start: a machine without a clock of its own
 wakes up in the past, and an edge has to take events meanwhile. The other side refuses it until the time is right;
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import structlog
 
@@ -96,24 +97,7 @@ class TlsIdentity:
         Raises:
             ConfigError: a file can't be used; the message says which, and why.
         """
-        stamp = self._stamp()
-        first = current = self._context(ssl.PROTOCOL_TLS_SERVER)
-
-        def renew(connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
-            nonlocal stamp, current
-            stamp_now = self._stamp()
-            if stamp_now != stamp:
-                stamp = stamp_now
-                try:
-                    current = self._context(ssl.PROTOCOL_TLS_SERVER)
-                except ConfigError as error:
-                    _log.warning("tls_files_not_taken", reason=str(error))
-                else:
-                    _log.info("tls_files_taken", certificate=str(self.certificate))
-            connection.context = current
-
-        first.sni_callback = renew  # OpenSSL calls it for every handshake, whether a name was sent or not
-        return first
+        return _renewing_context(self.certificate, self.key, self.authorities)
 
     def client_context(self) -> ssl.SSLContext:
         """For one connection to a listener, which has to show a certificate of the authorities for the host name or
@@ -122,7 +106,10 @@ class TlsIdentity:
         Raises:
             ConfigError: a file can't be used; the message says which, and why.
         """
-        return self._context(ssl.PROTOCOL_TLS_CLIENT)
+        context = _context(ssl.PROTOCOL_TLS_CLIENT)
+        _show(context, self.certificate, self.key)
+        _believe(context, self.authorities)
+        return context
 
     def validity(self) -> Validity:
         """From when until when the certificate is valid.
@@ -148,38 +135,112 @@ class TlsIdentity:
         except (ValueError, IndexError) as error:
             raise ConfigError(f"tls_certificate: {self.certificate} holds a damaged certificate") from error
 
-    def _context(self, protocol: ssl._SSLMethod) -> ssl.SSLContext:
-        _read("tls_certificate", self.certificate, _PEM_CERTIFICATE)
-        if _PEM_ENCRYPTED in _read("tls_key", self.key, _PEM_KEY):
-            raise ConfigError(f"tls_key: {self.key} has a passphrase, and nobody is there to type it; write it without")
-        _read("tls_authorities", self.authorities, _PEM_CERTIFICATE)
-        context = ssl.SSLContext(protocol)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.verify_mode = ssl.CERT_REQUIRED
-        # Every connection shows its certificate; none goes on from what an earlier one had shown.
-        context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
-        if protocol is ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0
-        try:
-            context.load_cert_chain(self.certificate, self.key)
-        except ssl.SSLError as error:
-            if error.reason == "KEY_VALUES_MISMATCH":
-                raise ConfigError(f"tls_key: {self.key} is not the key of {self.certificate}") from error
-            raise ConfigError(f"tls_certificate, tls_key: {self.certificate} and {self.key}: {error.reason}") from error
-        try:
-            context.load_verify_locations(self.authorities)
-        except ssl.SSLError as error:
-            raise ConfigError(f"tls_authorities: {self.authorities} can't be read: {error.reason}") from error
+
+@dataclass(frozen=True, slots=True)
+class TlsTrust:
+    """A client without a certificate of its own. It believes `authorities`; without them, those of the system."""
+
+    authorities: Path | None = None
+
+    def client_context(self) -> ssl.SSLContext:
+        """As `TlsIdentity.client_context`."""
+        context = _context(ssl.PROTOCOL_TLS_CLIENT)
+        if self.authorities is None:
+            context.load_default_certs()
+        else:
+            _believe(context, self.authorities)
         return context
 
-    def _stamp(self) -> tuple[object, ...]:
-        """Differs once a file was replaced or written to."""
-        return tuple(file_stamp(path) for path in (self.certificate, self.key, self.authorities))
+
+@dataclass(frozen=True, slots=True)
+class TlsCertificate:
+    """A listener that shows a certificate and asks for none; `peer_name` is None for its connections."""
+
+    certificate: Path
+    key: Path
+
+    def server_context(self) -> ssl.SSLContext:
+        """As `TlsIdentity.server_context`, but anybody may connect."""
+        return _renewing_context(self.certificate, self.key, None)
+
+
+ClientTls: TypeAlias = TlsIdentity | TlsTrust
+ServerTls: TypeAlias = TlsIdentity | TlsCertificate
+
+
+def client_tls(certificate: Path | None, key: Path | None, authorities: Path | None) -> ClientTls:
+    """What the three settings make of a client that is to speak TLS: all of them, the authorities alone, or none.
+
+    Raises:
+        IncompleteIdentityError: a certificate or a key is set, and not all the rest.
+    """
+    identity = TlsIdentity.of(certificate, key, authorities) if certificate or key else None
+    return identity or TlsTrust(authorities)
+
+
+def _renewing_context(certificate: Path, key: Path, authorities: Path | None) -> ssl.SSLContext:
+    files = [path for path in (certificate, key, authorities) if path is not None]
+
+    def make() -> ssl.SSLContext:
+        context = _context(ssl.PROTOCOL_TLS_SERVER)
+        context.num_tickets = 0
+        _show(context, certificate, key)
+        if authorities is not None:
+            _believe(context, authorities)
+        return context
+
+    stamps = [file_stamp(path) for path in files]
+    first = current = make()
+
+    def renew(connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+        nonlocal stamps, current
+        stamps_now = [file_stamp(path) for path in files]
+        if stamps_now != stamps:
+            stamps = stamps_now
+            try:
+                current = make()
+            except ConfigError as error:
+                _log.warning("tls_files_not_taken", reason=str(error))
+            else:
+                _log.info("tls_files_taken", certificate=str(certificate))
+        connection.context = current
+
+    first.sni_callback = renew  # OpenSSL calls it for every handshake, whether a name was sent or not
+    return first
+
+
+def _context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    # Every connection shows its certificate; none goes on from what an earlier one had shown.
+    context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+    return context
+
+
+def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+    _read("tls_certificate", certificate, _PEM_CERTIFICATE)
+    if _PEM_ENCRYPTED in _read("tls_key", key, _PEM_KEY):
+        raise ConfigError(f"tls_key: {key} has a passphrase, and nobody is there to type it; write it without")
+    try:
+        context.load_cert_chain(certificate, key)
+    except ssl.SSLError as error:
+        if error.reason == "KEY_VALUES_MISMATCH":
+            raise ConfigError(f"tls_key: {key} is not the key of {certificate}") from error
+        raise ConfigError(f"tls_certificate, tls_key: {certificate} and {key}: {error.reason}") from error
+
+
+def _believe(context: ssl.SSLContext, authorities: Path) -> None:
+    _read("tls_authorities", authorities, _PEM_CERTIFICATE)
+    context.verify_mode = ssl.CERT_REQUIRED
+    try:
+        context.load_verify_locations(authorities)
+    except ssl.SSLError as error:
+        raise ConfigError(f"tls_authorities: {authorities} can't be read: {error.reason}") from error
 
 
 def peer_name(transport: asyncio.BaseTransport) -> str | None:
     """The common name in the certificate that the other side of a connection has shown, empty where it has none; None
-    without TLS.
+    without TLS, and where none was asked for.
     """
     certificate: dict[str, Any] | None = transport.get_extra_info("peercert")
     if certificate is None:
