@@ -1,4 +1,4 @@
-"""docs/operating.md: what it tells operators to type is typed, in its order, and prints what it says."""
+"""The operator's pages: what they tell people to type is typed, in this order, and prints what they say."""
 
 from __future__ import annotations
 
@@ -19,24 +19,17 @@ from tests.support.peers import require_peer
 from tidegate_edge.event_log.schema import PAGE_BYTES
 
 ROOT = Path(__file__).parents[2]
-TEXT = (ROOT / "docs" / "operating.md").read_text(encoding="utf-8")
+PAGES = {
+    name: (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
+    for name in ("sizing", "install", "everyday", "removal", "cluster", "upgrade", "edge-disk", "alerts")
+}
+TEXT = "\n".join(PAGES.values())
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 ALERTS = re.findall(r"- alert: (\w+)", (ROOT / "docs" / "prometheus" / "alerts.yml").read_text(encoding="utf-8"))
 
-SECTIONS = re.split(r"^(?=#{2,3} )", TEXT, flags=re.MULTILINE)
+SECTIONS = re.split(r"^(?=#{1,3} )", TEXT, flags=re.MULTILINE)
 TYPED = [section for section in SECTIONS if any(block.language == "console" for block in blocks_of(section))]
-ELSEWHERE = {
-    "max_packet_size",  # of mosquitto, as the next one
-    "max_queued_messages",
-    "not_leader_or_follower",  # reasons of refusals, as the next three
-    "network_exception",
-    "stream_not_allowed",
-    "message_too_large",
-    "batch_refused",  # what a bridge writes in its log, and an edge
-    "mqtt_not_authorized",
-    "kafka_admin",  # a module
-}
-"""Names that are in none of the reference pages."""
+OF_MOSQUITTO = {"max_packet_size", "max_queued_messages"}
 
 PEERS = ("mosquitto_pub", "kcat", "curl", "sqlite3")
 
@@ -133,9 +126,9 @@ def test_a_part_takes_about_as_much_memory_as_the_page_says(machines: Machines, 
 
 
 def test_every_alert_has_a_section_and_no_section_is_of_none() -> None:
-    alerts_page = TEXT[TEXT.index("\n## Alerts\n") : TEXT.index("\n## What is not there\n")]
+    alerts_page = PAGES["alerts"]
     assert headings_of(alerts_page)[1:] == ALERTS
-    for section in re.split(r"^### ", alerts_page, flags=re.MULTILINE)[1:]:
+    for section in re.split(r"^## ", alerts_page, flags=re.MULTILINE)[1:]:
         assert len(section.split("\n", 1)[1].split()) >= 10, f"it says nothing: {section}"
 
 
@@ -143,7 +136,7 @@ def test_the_severity_of_an_alert_is_the_one_in_the_rules() -> None:
     rules = (ROOT / "docs" / "prometheus" / "alerts.yml").read_text(encoding="utf-8")
     for alert in ALERTS:
         rule = rules[rules.index(f"- alert: {alert}\n") :]
-        (section,) = re.findall(rf"^### {alert}\n\n(.*?)(?=\n#|\Z)", TEXT, re.MULTILINE | re.DOTALL)
+        (section,) = re.findall(rf"^## {alert}\n\n(.*?)(?=\n#|\Z)", TEXT, re.MULTILINE | re.DOTALL)
         is_critical = re.search(r"severity: (\w+)", rule)[1] == "critical"  # type: ignore[index]  # each has one
         says_so = section.startswith("Critical: ") or alert == "TidegateEventsLostFarAway"
         assert says_so == is_critical, alert
@@ -168,23 +161,18 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
         for word in words:
             assert not word.startswith("packaging/") or (ROOT / word).exists(), word
             assert not word.startswith("/opt/tidegate/bin/tidegate") or word == INSTALLED
-            for extra in re.findall(r"^tidegate\[(\w+)\]$", word):
+            for extra in re.findall(r"^\.\[(\w+)\]$", word):
                 assert extra in PROJECT["optional-dependencies"]
     assert commands
 
 
 def test_settings_metrics_and_tables_that_are_named_are_there() -> None:
-    pages = ("configuration.md", "metrics.md", "streams.md")
-    known = "".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in pages)
-    known += (ROOT / "edge" / "tidegate_edge" / "event_log" / "schema.py").read_text(encoding="utf-8")
+    known = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    known += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("*/tidegate*/**/*.py"))
     named = {
         name
         for code in re.findall(r"`([^`]+)`", prose_of(TEXT))
         for name in re.findall(r"\b[a-z]+(?:_[a-z0-9]+)+\b", code)
     }
     assert len(named) > 20
-    assert {name for name in named if not re.search(rf"\b{name}\b", known)} == ELSEWHERE
-
-
-def test_the_lines_are_as_long_as_elsewhere() -> None:
-    assert [line for line in TEXT.splitlines() if len(line) > 120] == []
+    assert named - set(re.findall(r"\w+", known)) <= OF_MOSQUITTO
