@@ -8,7 +8,10 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 # Tests mostly wait, for processes, faults and timeouts: three workers keep two cores busy.
 WORKERS ?= 3
 
-.PHONY: demo dev test faults simulate check lint bench picture clean
+# The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
+unexport PYTHONDONTWRITEBYTECODE
+
+.PHONY: demo dev test faults simulate check lint bench docs picture clean
 
 .venv/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -55,6 +58,10 @@ check: lint
 
 bench: .venv/installed
 	$(BIN)/python -m bench
+
+# The pages that are made from the code: settings, commands, metrics.
+docs: .venv/installed
+	$(BIN)/python -m tidegate.cli.reference docs
 
 # The README's picture of the monitor, made anew; takes a minute and a half.
 picture: .venv/installed

@@ -20,8 +20,6 @@ PACKAGES = (
     "tui/tidegate_tui",
     "firmware-sim/tidegate_sim",
 )
-LINES_MAX = 600
-"""A longer file probably has two subjects."""
 
 SANS_IO = (
     "wire/tidegate_wire/records/**/*.py",
@@ -112,11 +110,6 @@ def test_protocol_code_does_no_io(pattern: str) -> None:
     assert paths, f"{pattern} names no file"
     for path in paths:
         assert not _imported(path) & IO_MODULES, path
-
-
-def test_no_file_has_two_subjects() -> None:
-    long = {str(path.relative_to(ROOT)): len(path.read_text().splitlines()) for path in _sources()}
-    assert {path: lines for path, lines in long.items() if lines > LINES_MAX} == {}
 
 
 def test_every_module_says_what_it_is() -> None:

@@ -1,17 +1,17 @@
 """The reference pages, made from what they are about: `python -m tidegate.cli.reference docs`.
 
 configuration.md    every setting of every part, from the settings models
-cli.md              every command, from its help
+cli.md              a line for every command
+metrics.md          its tables of the parts' metrics
 """
 
 from __future__ import annotations
 
+import importlib
 import json
-import os
+import re
 import sys
 from collections.abc import Iterator
-from contextlib import redirect_stdout
-from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -23,13 +23,12 @@ from tidegate.cli.part_command import settings_model
 from tidegate.cli.parts import PARTS, Part
 from tidegate.setting_facts import SettingFacts, setting_facts
 from tidegate.setting_shapes import nested_model
-
-_HELP_WIDTH = 100
+from tidegate_wire.observability.metric import Metric
 
 _CONFIGURATION = """\
 # Configuration
 
-<!-- Made by `python -m tidegate.cli.reference docs` from the settings models; do not edit. -->
+<!-- Made by `make docs` from the settings models; do not edit. -->
 
 Every part takes its settings from four places; the first that has a value wins:
 
@@ -47,7 +46,9 @@ for each mistake, with the file's line.
 _COMMANDS = """\
 # The command line
 
-<!-- Made by `python -m tidegate.cli.reference docs` from the commands' help; do not edit. -->
+<!-- Made by `make docs` from the commands' help; do not edit. -->
+
+`tidegate COMMAND --help` has examples and every option; those of the parts are [their settings](configuration.md).
 
 Data goes to stdout, talk and progress to stderr. Progress is drawn on a terminal, and is a plain line every few seconds
 elsewhere; colours only where a terminal shows them and `NO_COLOR` is not set. `--json` prints what is read as JSON,
@@ -97,48 +98,42 @@ def _row(fact: SettingFacts) -> str:
 
 def commands_page() -> str:
     """docs/cli.md."""
-    lines = [_COMMANDS]
-    for words, text in command_helps():
-        lines += [f"## {' '.join(words)}", "", "```text", text, "```", ""]
-    return "\n".join(lines)
+    rows = [
+        f"| `{' '.join(words)}` | {command.get_short_help_str(200)} |" for words, command in commands() if words[1:]
+    ]
+    return "\n".join([_COMMANDS, "| command | does |", "|---|---|", *rows, ""])
 
 
-def command_helps() -> Iterator[tuple[tuple[str, ...], str]]:
-    """Each command with its help, without the options that every part's settings become: those have a page."""
-    yield from _helps(typer.main.get_command(make_app()), ("tidegate",))
+def commands() -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Each command, with the words that call it."""
+    yield from _with_inner(typer.main.get_command(make_app()), ("tidegate",))
 
 
-def _helps(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
-    of_settings = command.context_settings.get("ignore_unknown_options", False)
-    text = _run_help(words)
-    if of_settings:
-        text = text.partition("\nOptions:")[0] + "\nOptions: --config FILE, and each setting (see configuration.md)"
-    yield words, text.strip("\n")
+def _with_inner(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
+    yield words, command
     for name, inner in getattr(command, "commands", {}).items():
-        yield from _helps(inner, (*words, name))
+        yield from _with_inner(inner, (*words, name))
 
 
-def _run_help(words: tuple[str, ...]) -> str:
-    output = StringIO()
-    with redirect_stdout(output):
-        app = typer.main.get_command(make_app())
-        try:
-            app.main(
-                args=[*words[1:], "--help"],
-                prog_name="tidegate",
-                standalone_mode=True,
-                terminal_width=_HELP_WIDTH,
-                max_content_width=_HELP_WIDTH,
-            )
-        except SystemExit as end:
-            if end.code:
-                raise
-    return "\n".join(line.rstrip() for line in output.getvalue().splitlines())
+def metrics_page(page: str) -> str:
+    """docs/metrics.md, with the rows of each part made anew."""
+    for part in ("edge", "bridge", "core"):
+        before, after = re.split(rf"(?:^\| `tidegate_{part}_.*\n)+", page, flags=re.MULTILINE)
+        metrics = importlib.import_module(f"tidegate_{part}.metrics").METRICS
+        page = before + "".join(map(_metric_row, metrics)) + after
+    return page
+
+
+def _metric_row(metric: Metric) -> str:
+    unit = re.search(r"_(seconds|bytes)(_max|_total)?$", metric.name)
+    cells = (f"`{metric.name}`", metric.kind.value, ", ".join(metric.labels), unit[1] if unit else "", metric.help)
+    return f"| {' | '.join(cells)} |\n"
 
 
 def write_pages(directory: Path) -> None:
-    """Write both pages; help is as wide as a page, whatever the terminal."""
-    os.environ["COLUMNS"] = str(_HELP_WIDTH)
+    """Bring the pages in `directory` up to date."""
+    metrics = directory / "metrics.md"
+    metrics.write_text(metrics_page(metrics.read_text(encoding="utf-8")), encoding="utf-8")
     (directory / "configuration.md").write_text(configuration_page(), encoding="utf-8")
     (directory / "cli.md").write_text(commands_page(), encoding="utf-8")
 

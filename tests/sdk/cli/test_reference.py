@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import typer.main
+from typer.testing import CliRunner
 
 from tidegate.cli import make_app
 from tidegate.cli.part_command import settings_model
 from tidegate.cli.parts import PARTS
-from tidegate.cli.reference import command_helps, write_pages
+from tidegate.cli.reference import commands, write_pages
 from tidegate.configuration import flag_for
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -31,7 +33,8 @@ def examples(text: str) -> Iterator[list[str]]:
         yield words[begin:end]
 
 
-HELPS = dict(command_helps())
+APP = make_app()
+HELPS = {words: CliRunner().invoke(APP, [*words[1:], "--help"], prog_name="tidegate").output for words, _ in commands()}
 EXAMPLES = sorted({tuple(call) for text in HELPS.values() for call in examples(text)})
 
 
@@ -69,14 +72,12 @@ def parse(command: Any, words: list[str]) -> None:
             parent = context
 
 
-def test_the_pages_are_up_to_date(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLUMNS", "100")
+def test_the_pages_are_up_to_date(tmp_path: Path) -> None:
+    shutil.copy(DOCS / "metrics.md", tmp_path)
     write_pages(tmp_path)
-    for name in ("configuration.md", "cli.md"):
+    for name in ("configuration.md", "cli.md", "metrics.md"):
         written = (DOCS / name).read_text(encoding="utf-8")
-        assert written == (tmp_path / name).read_text(encoding="utf-8"), (
-            f"docs/{name} is out of date: python -m tidegate.cli.reference docs"
-        )
+        assert written == (tmp_path / name).read_text(encoding="utf-8"), f"docs/{name} is out of date: make docs"
 
 
 @pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
@@ -88,8 +89,3 @@ def test_every_setting_of_a_part_has_its_row_and_its_option(part: Any) -> None:
     for name, field in settings_model(part).model_fields.items():
         assert f"\n| `{name}` |" in section
         assert flag_for(name) in options or "table" in str(section), field
-
-
-@pytest.mark.parametrize("words", HELPS, ids=" ".join)
-def test_every_command_has_its_section(words: tuple[str, ...]) -> None:
-    assert f"\n## {' '.join(words)}\n" in (DOCS / "cli.md").read_text(encoding="utf-8")
