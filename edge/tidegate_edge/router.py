@@ -11,6 +11,7 @@ from typing import Final
 from tidegate_edge.event_log import Event
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
+from tidegate_wire.uplink.event import device_headers
 
 TIME_PROPERTY: Final = "time"
 """The MQTT 5 user property in which a device says when an event happened."""
@@ -76,7 +77,9 @@ class Router:
                     now_ms,
                     message.payload,
                     message.packet_id,
-                    json.dumps(properties, ensure_ascii=False) if properties else None,
+                    json.dumps(device_headers(message), ensure_ascii=False)
+                    if properties or message.content_type is not None
+                    else None,
                     message.dup,
                 )
             )

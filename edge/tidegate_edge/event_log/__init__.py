@@ -1,6 +1,6 @@
 """The event log: events on the edge's own disk, from the acknowledgement to the device until the core has them."""
 
-from tidegate_edge.event_log.changes import Change, CutRows, RefuseEvent, SettleCut, TakeProducer
+from tidegate_edge.event_log.changes import Change, CutRows, LoseMessage, RefuseEvent, SettleCut, TakeProducer
 from tidegate_edge.event_log.cuts import CutBatch, EncodedBatch, Refusal
 from tidegate_edge.event_log.event import Event
 from tidegate_edge.event_log.log import EventLog
@@ -18,6 +18,7 @@ __all__ = [
     "KeepRetained",
     "LogLimits",
     "LogStats",
+    "LoseMessage",
     "Refusal",
     "RefuseEvent",
     "Rows",

@@ -5,10 +5,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from tidegate_edge.errors import CutConflict
 from tidegate_edge.event_log.cuts import CutBatch, EncodedBatch, Refusal, insert_batches
+from tidegate_edge.event_log.event import Event
 from tidegate_edge.event_log.state import HeldProducer, StreamState
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
@@ -60,6 +61,8 @@ class CutRows(Change[tuple[CutBatch, ...]]):
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
     batches: Sequence[EncodedBatch]
+    target_bytes: int = 0
+    """How large the stream's next cut may be, before compression."""
 
     def apply(self, transaction: Transaction) -> tuple[CutBatch, ...]:
         """Insert the batches; the rows count as cut from here on.
@@ -107,6 +110,8 @@ class SettleCut(Change[None]):
     cut of the stream lies above, so that uncut rows stay above all cut ones."""
     refused: Mapping[int, Refusal] = field(default_factory=dict)
     """Batches, by number, that will never be taken: kept for the operator, and lost for the consumers."""
+    stored_records: Mapping[int, int] = field(default_factory=dict)
+    """Of returned batches, by number: so many of the first records are in the core all the same, and leave the log."""
 
     def apply(self, transaction: Transaction) -> None:
         """Delete rows and batches; write loss records."""
@@ -140,6 +145,15 @@ class SettleCut(Change[None]):
             ).fetchall()
             gone = [sequence for sequence, device in rows if partition_for(device, partitions) not in returned]
             transaction.delete_rows(state, gone)
+        for batch in batches:
+            if count := self.stored_records.get(batch.number):
+                rows = transaction.connection.execute(
+                    f"SELECT sequence, device FROM {state.table} WHERE sequence BETWEEN ? AND ?", (first, last)
+                ).fetchall()
+                own = [
+                    n for n, device in rows if not partitions or partition_for(device, partitions) == batch.partition
+                ]
+                state.uncut -= transaction.delete_rows(state, own[:count])
         state.uncut += sum(batch.record_count for batch in batches if batch.number in self.returned)
         state.first_uncut = min(state.first_uncut, first)
 
@@ -168,6 +182,41 @@ class RefuseEvent(Change[None]):
         )
         state.uncut -= transaction.delete_range(state, self.sequence, self.sequence)
         state.first_uncut = EventSequence(self.sequence + 1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoseMessage(Change[None]):
+    """Write a loss record for a message that was too large to be stored, and so has no sequence."""
+
+    stream: str
+    device: str
+    topic: str
+    size_bytes: int
+    reason: str
+
+    def apply(self, transaction: Transaction) -> None:
+        """Append it to the loss stream."""
+        facts = {"device": self.device, "topic": self.topic[:REASON_LENGTH_MAX], "size_bytes": self.size_bytes}
+        transaction.add_loss(self.stream, 0, 0, 1, why="too_large", reason=self.reason, **facts)
+
+
+@dataclass(frozen=True, slots=True)
+class AddNote(Change[None]):
+    """Keep a note of the log's host."""
+
+    note: bytes
+
+    def apply(self, transaction: Transaction) -> None:
+        """Behind those that there are."""
+        transaction.add_note(self.note)
+
+
+class Group(NamedTuple):
+    """What is committed together, or waits together for room."""
+
+    events: Sequence[Event]
+    changes: Sequence[Change[Any]]
+    note: bytes
 
 
 def _keep_refused(

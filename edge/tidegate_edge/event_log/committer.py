@@ -11,13 +11,13 @@ import sqlite3
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, Literal
 
 from tidegate_edge.errors import CutConflict, EventLogFailed
-from tidegate_edge.event_log.changes import Change
+from tidegate_edge.event_log.changes import Change, Group
 from tidegate_edge.event_log.cuts import CutBatch, load_batches
-from tidegate_edge.event_log.event import Event
 from tidegate_edge.event_log.repeats import JOURNAL_ENTRIES_MAX, RepeatWindows, entries_from_bytes
 from tidegate_edge.event_log.schema import PAGE_BYTES, table_of
 from tidegate_edge.event_log.space import Reserve, free_bytes
@@ -115,7 +115,7 @@ class Committer:
             producer=self._producer,
         )
 
-    def commit(self, groups: Sequence[Sequence[Event]], changes: Sequence[Change[Any]]) -> Committed:
+    def commit(self, groups: Sequence[Group], changes: Sequence[Change[Any]]) -> Committed:
         """One transaction: every change, and as many groups as there is room for.
 
         Raises:
@@ -124,18 +124,24 @@ class Committer:
             EventLogFailed: the log can't be used any more.
         """
         blocked: Blocked = ""
-        if groups and not (free_bytes(self._directory) >= self.limits.disk_free_bytes_min and self._reserve.hold()):
-            blocked, groups = "disk_full", ()
+        if any(group.events for group in groups) and not (
+            free_bytes(self._directory) >= self.limits.disk_free_bytes_min and self._reserve.hold()
+        ):
+            blocked, groups = "disk_full", list(takewhile(lambda group: not group.events, groups))
         transaction = self._begin()
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             results = [_apply(change, transaction) for change in changes]
             appended = 0
             for group in groups:
-                if not transaction.has_room():
+                if group.events and not transaction.has_room():
                     blocked = "backlog_full"
                     break
-                transaction.append(group)
+                transaction.append(group.events)
+                for change in group.changes:
+                    change.apply(transaction)
+                if group.note:
+                    transaction.add_note(group.note)
                 appended += 1
             transaction.finish()
             folded = self._fold_repeats(transaction)
@@ -240,7 +246,7 @@ class Committer:
         self._next_batch = transaction.next_batch
         self._lost_events = transaction.lost_events
         for why, count in transaction.losses.items():
-            self._losses[why] += count
+            self._losses[why] = self._losses.get(why, 0) + count
         self._repeats_left_out += transaction.repeats_left_out
         self._producer = transaction.producer
         self._written_bytes += transaction.written_bytes

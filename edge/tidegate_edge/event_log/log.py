@@ -7,10 +7,10 @@ import sqlite3
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from tidegate_edge.errors import EventLogFailed
-from tidegate_edge.event_log.changes import Change
+from tidegate_edge.event_log.changes import Change, Group
 from tidegate_edge.event_log.committer import Blocked, Committer, failure
 from tidegate_edge.event_log.cuts import CutBatch
 from tidegate_edge.event_log.database import Database
@@ -20,6 +20,7 @@ from tidegate_edge.event_log.reader import Rows, oldest_event_time_ms, read_rows
 from tidegate_edge.event_log.retained import read_retained
 from tidegate_edge.event_log.schema import table_of
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
+from tidegate_edge.event_log.wear import Wear, WearBudget
 from tidegate_edge.event_log.writer import Writer
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -40,6 +41,10 @@ class EventLog:
         """As of the last commit."""
         self._directory = directory
         self._lock = lock
+        limits = committer.limits
+        self._budget = WearBudget(
+            time.monotonic(), bytes_per_day=limits.write_bytes_per_day, interval_ms_max=limits.commit_interval_ms_max
+        )
         self._database = database
         self._reader: Database
         self._writer: Writer
@@ -81,7 +86,7 @@ class EventLog:
         self._writer = Writer(database, committer, on_commit=self._committed, on_failure=self._failed.set_result)
         return self
 
-    async def append(self, events: Sequence[Event]) -> None:
+    async def append(self, events: Sequence[Event], changes: Sequence[Change[Any]] = (), note: bytes = b"") -> None:
         """Return once the events are on disk, in the order given; a PUBLISH sent again is not stored again.
 
         Waits while the log or the disk is full. If the caller is cancelled they may be stored all the same.
@@ -90,7 +95,37 @@ class EventLog:
             EventLogFailed: the log can't be written.
             EventLogClosed: it is closed, or was closed before there was room.
         """
-        await self._writer.append(events)
+        await self._writer.append(Group(events, changes, note))
+
+    def note(self, note: bytes) -> None:
+        """Keep a note with the next transaction, whether or not there is room for events."""
+        self._writer.note(note)
+
+    async def notes(self) -> list[bytes]:
+        """The notes that were committed since `Transaction.clear_notes`, in order."""
+        return await self.query(
+            lambda connection: [row[0] for row in connection.execute("SELECT note FROM host_notes")]
+        )
+
+    async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:
+        """Read tables that changes have made, between two transactions.
+
+        Raises:
+            EventLogFailed: the log can't be read.
+        """
+        try:
+            return await self._database.run(read)
+        except sqlite3.Error as error:
+            raise failure(error, self._directory) from error
+
+    def gather_s(self) -> float:
+        """How long a group that begins now is to fill before it is appended, for the wear budget."""
+        return self._budget.gather_s(time.monotonic())
+
+    @property
+    def wear(self) -> Wear:
+        """What the log costs its card."""
+        return self._budget.wear(time.monotonic())
 
     async def change(self, change: Change[T]) -> T:
         """Apply a change (see `changes`) in the writer's next transaction.

@@ -32,8 +32,8 @@ class DirectoryLock:
         Raises:
             EventLogInUse: another process has it.
         """
-        path = directory / _LOCK_NAME
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self.path = directory / _LOCK_NAME
+        self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -85,7 +85,13 @@ def _open(
         raise _damaged(path, str(error)) from error
 
 
-def _check(connection: sqlite3.Connection, path: Path, edge: str) -> None:
+def owner_of(connection: sqlite3.Connection, path: Path) -> str:
+    """The edge whose log this is.
+
+    Raises:
+        EventLogDamaged: it is no event log.
+        EventLogTooNew: a later version wrote it.
+    """
     if connection.execute("PRAGMA application_id").fetchone() != (APPLICATION_ID,):
         raise EventLogDamaged(
             f"{path} is an SQLite database of some other program", hint="give the edge a --data-dir of its own"
@@ -97,6 +103,11 @@ def _check(connection: sqlite3.Connection, path: Path, edge: str) -> None:
             hint="start the version of Tidegate that wrote it, or a later one",
         )
     (owner,) = connection.execute("SELECT value FROM meta WHERE key = 'edge'").fetchone()
+    return str(owner)
+
+
+def _check(connection: sqlite3.Connection, path: Path, edge: str) -> None:
+    owner = owner_of(connection, path)
     if owner != edge:
         raise WrongEdge(
             f"{path} belongs to the edge {owner!r}, not to {edge!r}",

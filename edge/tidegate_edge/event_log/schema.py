@@ -128,6 +128,7 @@ def create_streams(connection: sqlite3.Connection, names: tuple[str, ...]) -> tu
     every = (*known, *(name for name in names if name not in known))
     connection.execute("BEGIN IMMEDIATE")
     connection.execute(_RETAINED)
+    connection.execute("CREATE TABLE IF NOT EXISTS host_notes (note BLOB NOT NULL)")
     for name in every[len(known) :]:
         connection.execute(
             f"CREATE TABLE {table_of(name)} ("

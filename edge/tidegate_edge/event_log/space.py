@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 
@@ -12,6 +13,41 @@ def free_bytes(directory: Path) -> int:
     """What an unprivileged process may still write to the file system of `directory`."""
     stat = os.statvfs(directory)
     return stat.f_bavail * stat.f_frsize
+
+
+def sync(path: Path) -> None:
+    """Have a file, or the names in a directory, on disk."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def replace_database(path: Path, new: Path, why: str) -> None:
+    """Put `new` in the place of a database that nobody has open, whose files move to a folder `WHY-N` beside it."""
+    sync(new)
+    new.replace(f"{path}.{why}")
+    sync(path.parent)
+    finish_replacing(path, why)
+
+
+def finish_replacing(path: Path, why: str) -> None:
+    """Do what is left of `replace_database`, if anything: a crash may come between any two of its steps."""
+    new = Path(f"{path}.{why}")
+    if not new.exists():
+        return
+    old = [file for suffix in ("-shm", "-wal", "-journal", "") if (file := Path(f"{path}{suffix}")).exists()]
+    if old:
+        folders = (path.with_name(f"{why}-{number}") for number in count(1))
+        aside = next(folder for folder in folders if not (folder / path.name).exists())
+        aside.mkdir(exist_ok=True)
+        for file in old:
+            file.replace(aside / file.name)
+        sync(aside)
+        sync(path.parent)
+    new.replace(path)
+    sync(path.parent)
 
 
 class Reserve:

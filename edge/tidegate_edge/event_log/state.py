@@ -10,7 +10,7 @@ from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.observability.histogram import COUNT_BOUNDS, Histogram
 
 WhenFull = Literal["refuse", "drop_oldest"]
-LossReason = Literal["backlog_full", "refused"]
+LossReason = Literal["backlog_full", "refused", "too_large", "damaged"]
 
 _MIB = 1024 * 1024
 
@@ -33,6 +33,10 @@ class LogLimits:
     twice the write-ahead log as it usually is (`CHECKPOINT_BYTES`)."""
     refused_bytes_max: int = 16 * _MIB
     """Refused batches kept for the operator; the oldest go first."""
+    write_bytes_per_day: int = 4_000_000_000
+    """The wear budget (`wear`); 0 for none. A consumer card of 32 GB lasts five and a half years with this."""
+    commit_interval_ms_max: int = 200
+    """How long a group may gather for the budget's sake: five small commits a second are within the default."""
     wal_bytes_max: int = 64 * _MIB
     """The write-ahead log beyond which the writer waits for readers, so that it can begin again at its start."""
 

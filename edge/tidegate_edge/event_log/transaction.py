@@ -118,7 +118,9 @@ class Transaction:
         for name, rows in by_stream.items():
             self._insert(self.stream(name), rows)
 
-    def add_loss(self, stream: str, first: int, last: int, count: int, *, why: LossReason, reason: str) -> None:
+    def add_loss(
+        self, stream: str, first: int, last: int, count: int, *, why: LossReason, reason: str, **facts: object
+    ) -> None:
         """Write down that `count` events of a range are gone, as an event of the loss stream."""
         self.losses[why] += count
         fields = {
@@ -129,11 +131,20 @@ class Transaction:
             "count": count,
             "reason": reason,
             "time_ms": self.now_ms,
+            **facts,
         }
         payload = json.dumps(fields, ensure_ascii=False).encode()
         record = Event(LOSS_STREAM, self._edge, LOSS_TOPIC, self.now_ms, self.now_ms, payload, 0, None)
         self._insert(self.stream(LOSS_STREAM), [record])
         self.lost_events += count
+
+    def add_note(self, note: bytes) -> None:
+        """Keep a note of the log's host."""
+        self.connection.execute("INSERT INTO host_notes VALUES (?)", (note,))
+
+    def clear_notes(self) -> None:
+        """Drop all notes so far."""
+        self.connection.execute("DELETE FROM host_notes")
 
     def delete_range(self, state: StreamState, first: int, last: int) -> int:
         """Delete rows; returns how many there were."""

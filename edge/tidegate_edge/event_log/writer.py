@@ -10,10 +10,9 @@ from typing import Any, Final, TypeVar
 import structlog
 
 from tidegate_edge.errors import EventLogClosed, EventLogFailed
-from tidegate_edge.event_log.changes import Change
+from tidegate_edge.event_log.changes import AddNote, Change, Group
 from tidegate_edge.event_log.committer import Blocked, Committed, Committer, DiskFull, Locked
 from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import Event
 from tidegate_edge.event_log.state import CommitStats, LogStats
 
 GROUPS_WAITING_MAX: Final = 64
@@ -50,7 +49,7 @@ class Writer:
         self._committer = committer
         self._on_commit = on_commit
         self._on_failure = on_failure
-        self._groups: deque[tuple[Sequence[Event], asyncio.Future[None]]] = deque()
+        self._groups: deque[tuple[Group, asyncio.Future[None]]] = deque()
         self._changes: deque[tuple[Change[Any], asyncio.Future[Any]]] = deque()
         self._slots = asyncio.Semaphore(GROUPS_WAITING_MAX)
         self._wake = asyncio.Event()
@@ -68,7 +67,7 @@ class Writer:
         """Why appends wait; empty while they don't."""
         return self._blocked
 
-    async def append(self, events: Sequence[Event]) -> None:
+    async def append(self, group: Group) -> None:
         """Return once the events are on disk. If the caller is cancelled they may be stored all the same.
 
         Raises:
@@ -76,7 +75,14 @@ class Writer:
             EventLogClosed: it is closed, or was closed before there was room.
         """
         async with self._slots:
-            await self._enqueue(self._groups, events)
+            await self._enqueue(self._groups, group)
+
+    def note(self, note: bytes) -> None:
+        """Keep a note with the next transaction."""
+        unheard: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        unheard.cancel()
+        self._changes.append((AddNote(note), unheard))
+        self._wake.set()
 
     async def change(self, change: Change[T]) -> T:
         """Apply a change in the next transaction and return what it gives.
@@ -141,7 +147,7 @@ class Writer:
         events = 0
         for group, _ in self._groups:
             groups.append(group)
-            events += len(group)
+            events += len(group.events)
             if events >= EVENTS_PER_COMMIT_MAX:
                 break
         started_s = asyncio.get_running_loop().time()
@@ -173,10 +179,10 @@ class Writer:
             elif committed.blocked == "disk_full":
                 await self._database.run(lambda _: self._committer.shrink())
 
-    def _count(self, stored: Sequence[Sequence[Event]], seconds: float) -> None:
+    def _count(self, stored: Sequence[Group], seconds: float) -> None:
         self.commits.seconds.observe(seconds)
         if stored:
-            self.commits.events.observe(sum(map(len, stored)))
+            self.commits.events.observe(sum(len(group.events) for group in stored))
 
     def _answer(self, committed: Committed, changes: deque[tuple[Change[Any], asyncio.Future[Any]]]) -> None:
         self._on_commit(committed.stats)

@@ -112,13 +112,15 @@ class BatchEncoder:
             encoded_bytes=sum(builder.size_bytes for builder in builders.values()),
         )
 
-    def again(self, batch: CutBatch, rows: Rows) -> bytes:
+    def again(self, batch: CutBatch, rows: Rows, records_max: int | None = None) -> bytes:
         """The bytes of a batch that was cut before, from the rows of its range."""
         builder = self._builder(batch.producer_id, batch.producer_epoch, batch.base_sequence)
         partitions = batch.device_partitions
         for device, body, time_ms in self._bodies(rows):
             if partitions == 0 or partition_for(device.decode(), partitions) == batch.partition:
                 builder.append_encoded(time_ms, body)
+                if builder.record_count == records_max:
+                    return builder.build()
         if builder.record_count != batch.record_count:
             raise EventLogDamaged(
                 f"{batch.stream}: rows {batch.first_sequence} to {batch.last_sequence} were cut into a batch of"

@@ -5,18 +5,33 @@ value      the MQTT payload, untouched
 timestamp  event time, ms since the Unix epoch
 headers    `edge` the edge's id, `topic` the MQTT topic, `sequence` the edge's number for the event in its stream,
            `received` receive time in ms since the Unix epoch (numbers as decimal ASCII, so that any Kafka tool
-           shows them), then the MQTT 5 user properties as they came
+           shows them), `content-type` if the message has one, then the MQTT 5 user properties as they came; one that
+           would hide a header of ours has `user.` before its name
 """
 
 from __future__ import annotations
 
+import re
 import zlib
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from tidegate_wire.mqtt import ReceivedMessage
 
 HEADER_EDGE: Final = "edge"
 HEADER_TOPIC: Final = "topic"
 HEADER_SEQUENCE: Final = "sequence"
 HEADER_RECEIVED: Final = "received"
+HEADER_CONTENT_TYPE: Final = "content-type"
+
+USER_PREFIX: Final = "user."
+_TAKEN: Final = re.compile(r"(user\.)*(edge|topic|sequence|received|content-type)")
+"""Our names, and those that the prefix makes of them: these get it once more, so that it can be undone."""
+
+EVENT_OVERHEAD_BYTES: Final = 170
+"""What a batch of one event takes at most beside payload, topic, device, edge and the device's headers."""
+
+_HEADER_OVERHEAD_BYTES: Final = 6
 
 LOSS_STREAM: Final = "tidegate.losses"
 """The stream of loss records: one JSON object for each range of events that an edge dropped, and why."""
@@ -38,3 +53,24 @@ def partition_for(key: str, partitions: int) -> int:
     """The partition of an edge (or a device, where the stream says so): CRC-32 of its id, modulo the partitions."""
     assert partitions > 0, partitions
     return zlib.crc32(key.encode()) % partitions
+
+
+def device_headers(message: ReceivedMessage) -> tuple[tuple[str, str], ...]:
+    """The headers that follow the edge's own. A user property `content-type` stands in for a missing content type."""
+    headers = [] if message.content_type is None else [(HEADER_CONTENT_TYPE, message.content_type)]
+    free = None if headers else HEADER_CONTENT_TYPE
+    for name, value in message.user_properties:
+        headers.append((USER_PREFIX + name if name != free and _TAKEN.fullmatch(name) else name, value))
+    return tuple(headers)
+
+
+def property_name(header: str) -> str:
+    """What the device called the user property that became this header."""
+    return header.removeprefix(USER_PREFIX) if _TAKEN.fullmatch(header) else header
+
+
+def batch_bytes(edge: str, message: ReceivedMessage) -> int:
+    """The most that a record batch with this message alone can take."""
+    size_bytes = EVENT_OVERHEAD_BYTES + len(message.payload) + len((edge + message.client_id + message.topic).encode())
+    headers = device_headers(message)
+    return size_bytes + sum(len((name + value).encode()) + _HEADER_OVERHEAD_BYTES for name, value in headers)

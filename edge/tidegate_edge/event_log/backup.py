@@ -1,0 +1,119 @@
+"""Copies an event log into one file, while its edge runs or not, and puts such a file back."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import quote
+
+from tidegate_edge.errors import EventLogDamaged, EventLogFailed
+from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of
+from tidegate_edge.event_log.space import replace_database, sync
+from tidegate_wire.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backup:
+    """What a backup holds."""
+
+    edge: str
+    events: int
+    size_bytes: int
+
+
+def back_up(data_dir: Path, target: Path) -> Backup:
+    """Write the log as of one commit to `target`, which appears whole or not at all.
+
+    All pages are copied in one step. The shell's `.backup` takes a hundred at a time, and begins anew at every commit.
+
+    Raises:
+        ConfigError: there is no log, or `target` is one of its files.
+        EventLogDamaged, EventLogTooNew: the log is none that could be restored.
+        EventLogFailed: it can't be read, or `target` can't be written.
+    """
+    path = data_dir / FILE_NAME
+    with _copying(path, target) as partial:
+        if not path.is_file():
+            raise ConfigError(f"{data_dir} has no event log", hint="give the edge's --data-dir")
+        if target.resolve().parent == data_dir.resolve() and target.name.startswith(f"{path.stem}."):
+            raise ConfigError(f"{target} is a name of the event log's own", hint="name a file on another disk")
+        partial.touch(0o600)
+        with closing(_read_only(path)) as source, closing(sqlite3.connect(partial)) as copy:
+            source.backup(copy)
+            copy.execute("PRAGMA journal_mode = DELETE")  # one file, which can be read on a read-only medium
+        backup = _examine(partial, path)
+        sync(partial)
+        partial.replace(target)
+        sync(target.parent)
+    return backup
+
+
+def restore(source: Path, data_dir: Path, *, replace: bool = False) -> Backup:
+    """Make a backup the log of `data_dir`. With `replace`, a log that is there moves to a folder `replaced-N`.
+
+    Raises:
+        EventLogInUse: an edge runs on the directory.
+        ConfigError: there is no such backup, or the directory has a log and `replace` is not given.
+        EventLogDamaged, EventLogTooNew: the backup can't be used.
+        EventLogFailed: it can't be read, or the directory can't be written.
+    """
+    path = data_dir / FILE_NAME
+    with _copying(source, path) as partial:
+        if not source.is_file():
+            raise ConfigError(f"{source} is no file", hint="name one that `tidegate edge backup` made")
+        backup = _examine(source, source)
+        data_dir.mkdir(parents=True, exist_ok=True)
+        lock = DirectoryLock(data_dir)
+        try:
+            if path.exists() and not replace:
+                raise ConfigError(
+                    f"{data_dir} has an event log, perhaps with events that the core does not have",
+                    hint="--replace moves it aside",
+                )
+            with closing(_read_only(source)) as original, closing(sqlite3.connect(partial)) as copy:
+                original.backup(copy)
+            if os.geteuid() == 0:  # the edge runs as whoever owns its directory
+                owner = data_dir.stat()
+                for made in (partial, lock.path):
+                    shutil.chown(made, owner.st_uid, owner.st_gid)
+            replace_database(path, partial, "replaced")
+        finally:
+            lock.release()
+    return backup
+
+
+@contextmanager
+def _copying(source: Path, target: Path) -> Iterator[Path]:
+    """Gives a name to write to, of which nothing is left afterwards."""
+    partial = target.parent / f"{target.name}.partial"
+    try:
+        try:
+            partial.unlink(missing_ok=True)
+            yield partial
+        finally:
+            partial.unlink(missing_ok=True)
+    except (OSError, sqlite3.OperationalError) as error:
+        raise EventLogFailed(
+            f"{source} can't be copied to {target}: {error}", hint="look at the permissions and the free space of both"
+        ) from error
+    except sqlite3.DatabaseError as error:
+        raise EventLogDamaged(f"{source} is no healthy event log: {error}", hint="nothing was changed") from error
+
+
+def _read_only(path: Path) -> sqlite3.Connection:
+    return sqlite3.connect(f"file:{quote(str(path))}?mode=ro", uri=True)
+
+
+def _examine(path: Path, shown_as: Path) -> Backup:
+    with closing(_read_only(path)) as connection:
+        edge = owner_of(connection, shown_as)
+        (finding,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+        if finding != "ok":
+            raise sqlite3.DatabaseError(finding)
+        (events,) = connection.execute("SELECT count(*) FROM all_events").fetchone()
+    return Backup(edge=edge, events=events, size_bytes=path.stat().st_size)

@@ -1,0 +1,102 @@
+"""What the log writes to its card, and how long events gather so that it stays within a budget.
+
+A commit costs a block or two however little it holds, so fewer commits are the only way to write less. The budget is a
+token bucket: while it has credit every event is synced at once; in debt, the next group gathers until the debt is paid.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+DAY_S: Final = 86_400
+
+ERASE_CYCLES: Final = 1_000
+WRITE_AMPLIFICATION: Final = 4
+"""What is assumed of a consumer card, whose makers state neither: a card of 32 GB then takes 8 TB."""
+
+BURST_S: Final = 3_600
+"""The credit that can be saved up, as time of the budget."""
+
+BURST_BYTES_PER_S_MAX: Final = 1_000_000
+"""Credit is spent no faster than this, so that it lasts through devices catching up: minutes, at the default."""
+
+DEVICE_WINDOW_MIN: Final = 10
+"""A device with so many events in a group may have stopped at its limit of unacknowledged ones (10 in Paho's Java
+client, 20 in mosquitto). The next group does not gather then, or the device would fall behind for good."""
+
+AVERAGE_S: Final = 3_600
+"""Time constant of the rate that is reported."""
+
+AVERAGE_S_MIN: Final = 10
+"""What is written in the first moments is spread over so long."""
+
+
+class Wear(NamedTuple):
+    """What the log costs its card."""
+
+    written_bytes: int
+    """Since the log was opened."""
+    bytes_per_day: int
+    """At the rate of the last hour or so."""
+    budget_bytes_per_day: int
+    """0: there is none."""
+    commit_interval_ms: int
+    """How long the last group gathered for the budget's sake."""
+
+
+def card_life_years(bytes_per_day: float, card_bytes: int) -> float:
+    """How long a new consumer card lasts at that rate; infinite where nothing is written."""
+    if bytes_per_day <= 0:
+        return math.inf
+    return card_bytes * ERASE_CYCLES / WRITE_AMPLIFICATION / bytes_per_day / 365
+
+
+class WearBudget:
+    """Is told what was written, and says how long to gather. Times are seconds of a monotonic clock."""
+
+    def __init__(self, now_s: float, *, bytes_per_day: int, interval_ms_max: int) -> None:
+        self._bytes_per_day = bytes_per_day
+        self._bytes_per_s = bytes_per_day / DAY_S
+        self._interval_s_max = interval_ms_max / 1000
+        self._credit_bytes = self._bytes_per_s * BURST_S
+        self._opened_s = self._written_s = now_s
+        self._written_bytes = 0
+        self._recent_bytes = 0.0
+        self._is_device_behind = False
+        self._interval_s = 0.0
+
+    def wrote(self, now_s: float, size_bytes: int) -> None:
+        """So much went to the disk since the last call."""
+        spent = min(size_bytes, (now_s - self._written_s) * (BURST_BYTES_PER_S_MAX + self._bytes_per_s))
+        debt_max = 2 * self._interval_s_max * self._bytes_per_s  # what gathering could not save is not owed for ever
+        self._credit_bytes = max(-debt_max, self._credit(now_s) - spent)
+        self._recent_bytes = self._recent(now_s) + size_bytes
+        self._written_bytes += size_bytes
+        self._written_s = now_s
+
+    def stored(self, devices: Iterable[str]) -> None:
+        """A group was stored; `devices` names the sender of each event in it that awaits an acknowledgement."""
+        self._is_device_behind = (
+            self._credit_bytes < 0 and max(Counter(devices).values(), default=0) >= DEVICE_WINDOW_MIN
+        )
+
+    def gather_s(self, now_s: float) -> float:
+        """How long a group that begins now is to fill."""
+        debt = 0.0 if self._is_device_behind else -self._credit(now_s)
+        self._interval_s = min(self._interval_s_max, debt / self._bytes_per_s) if debt > 0 else 0.0
+        return self._interval_s
+
+    def wear(self, now_s: float) -> Wear:
+        """The figures as of now."""
+        seen_s = max(AVERAGE_S_MIN, -AVERAGE_S * math.expm1((self._opened_s - now_s) / AVERAGE_S))
+        per_day = round(self._recent(now_s) / seen_s * DAY_S)
+        return Wear(self._written_bytes, per_day, self._bytes_per_day, round(1000 * self._interval_s))
+
+    def _credit(self, now_s: float) -> float:
+        return min(self._bytes_per_s * BURST_S, self._credit_bytes + (now_s - self._written_s) * self._bytes_per_s)
+
+    def _recent(self, now_s: float) -> float:
+        return self._recent_bytes * math.exp((self._written_s - now_s) / AVERAGE_S)
