@@ -36,6 +36,7 @@ KINDS: dict[Any, str] = {
     str: "text",
     int: "number",
     bool: "true or false",
+    bool | None: "true or false or null",
     int | None: "number or null",
     float | None: "number or null",
 }

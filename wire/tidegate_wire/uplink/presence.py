@@ -60,7 +60,7 @@ class Presence:
     started_ms: int | None = None
     """When the edge's process started (Unix time); the counts below begin there."""
     interval_ms: int | None = None
-    """How often the edge says this."""
+    """The edge says this again within so long."""
     software: str = ""
     received_events: int = 0
     """PUBLISH packets of devices."""
@@ -74,15 +74,39 @@ class Presence:
     devices_connected: int = 0
     devices_known: int = 0
     """Devices that sent something since the edge started, as far as it remembers."""
+    watched: bool | None = None
+    """Whether it reports often because somebody looks; None: it reports every `interval_ms` in any case."""
+    metered: bool = False
+    """The setting: its link is paid by the byte."""
+    linger_ms: int | None = None
+    """The setting `uplink_linger_ms`: events that wait no longer than this are no backlog to worry about."""
+    hears_bridge: bool | None = None
+    """False: it is connected, but its hellos or batches get no answer."""
+    link_sent_bytes_day: int | None = None
+    """Bytes a day that its uplink sends, by the last 24 hours; TCP/IP and TLS are estimated."""
+    link_received_bytes_day: int | None = None
+    """The same, received."""
+    disk_written_bytes_day: int | None = None
+    """Bytes a day that its event log writes to the disk."""
+    disk_write_budget_bytes_day: int | None = None
+    """What it may write, for the card to last."""
+    certificate_ends_ms: int | None = None
+    """When its certificate ends; None: it has none."""
+    clock_offset_ms: int | None = None
+    """How far its clock is ahead of the bridge's, at least; negative: behind."""
+    address: str = ""
+    """Where its uplink comes from."""
+    twin_address: str = ""
+    """Where another edge with the same id connects from; empty: there is none."""
     streams: tuple[StreamPresence, ...] = ()
     devices: tuple[DevicePresence, ...] = ()
     """The most recently heard first, as many as fit."""
 
-    def encode(self) -> bytes:
-        """The JSON payload, of at most `PRESENCE_BYTES_MAX`: it names as many devices as fit."""
+    def encode(self, bytes_max: int = PRESENCE_BYTES_MAX) -> bytes:
+        """The JSON payload, of at most `bytes_max`: it names as many devices as fit."""
         payload = to_json(asdict(self))
         devices = self.devices
-        while len(payload) > PRESENCE_BYTES_MAX and devices:
+        while len(payload) > bytes_max and devices:
             devices = devices[: len(devices) // 2]
             payload = to_json(asdict(replace(self, devices=devices)))
         return payload
@@ -115,6 +139,18 @@ class Presence:
             disk_total_bytes=get_optional(fields, "disk_total_bytes", int),
             devices_connected=get(fields, "devices_connected", int, 0),
             devices_known=get(fields, "devices_known", int, 0),
+            watched=get_optional(fields, "watched", bool),
+            metered=get(fields, "metered", bool, False),
+            linger_ms=get_optional(fields, "linger_ms", int),
+            hears_bridge=get_optional(fields, "hears_bridge", bool),
+            link_sent_bytes_day=get_optional(fields, "link_sent_bytes_day", int),
+            link_received_bytes_day=get_optional(fields, "link_received_bytes_day", int),
+            disk_written_bytes_day=get_optional(fields, "disk_written_bytes_day", int),
+            disk_write_budget_bytes_day=get_optional(fields, "disk_write_budget_bytes_day", int),
+            certificate_ends_ms=get_optional(fields, "certificate_ends_ms", int),
+            clock_offset_ms=get_optional(fields, "clock_offset_ms", int),
+            address=get(fields, "address", str, ""),
+            twin_address=get(fields, "twin_address", str, ""),
             streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
             devices=tuple(_device(device) for device in _list(fields, "devices")),
         )
