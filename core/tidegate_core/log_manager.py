@@ -31,10 +31,10 @@ from tidegate_core.log.identity import (
     write_identity,
 )
 from tidegate_core.log.log import CHECKPOINT_INTERVAL_BYTES, CHECKPOINT_INTERVAL_BYTES_MIN
+from tidegate_core.log.producers import EXPIRATION_MS_DEFAULT
 from tidegate_core.log.segment import SEGMENT_SUFFIX, LogPosition
 from tidegate_core.opening import create_partition, open_partition
 from tidegate_core.partition import Partition
-from tidegate_core.producers import EXPIRATION_MS_DEFAULT
 from tidegate_core.upkeep import compact_partition, keep_in_bounds
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.observability.histogram import Distribution

@@ -11,11 +11,10 @@ from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.history import rebuild_producers
 from tidegate_core.log.identity import PartitionIdentity, load_identity, write_identity
+from tidegate_core.log.producers import ProducerStates
 from tidegate_core.log.recovery import create_log, open_log
-from tidegate_core.log.reset import finish_reset
-from tidegate_core.log.snapshots import load_snapshot, remove_snapshots
+from tidegate_core.log.snapshots import finish_reset, load_snapshot, remove_snapshots
 from tidegate_core.partition import Partition
-from tidegate_core.producers import ProducerStates
 from tidegate_wire.records import BatchHeader
 
 

@@ -24,24 +24,19 @@ from tidegate_core.errors import (
     StorageError,
     StorageFailed,
 )
-from tidegate_core.high_watermark import HighWatermark
 from tidegate_core.log.admission import check_new_batch, check_replicated_batches
 from tidegate_core.log.control import ControlRecord, read_voters
 from tidegate_core.log.files import storage_error
 from tidegate_core.log.flusher import Flusher
-from tidegate_core.log.history import rebuild_producers, take_snapshot
+from tidegate_core.log.history import offset_for_time, offset_of_latest_time, rebuild_producers, take_snapshot
 from tidegate_core.log.identity import PartitionIdentity, write_identity
 from tidegate_core.log.log import Log
-from tidegate_core.log.partition_snapshot import PartitionSnapshot
-from tidegate_core.log.reset import decide_reset
+from tidegate_core.log.producers import ProducerStates
 from tidegate_core.log.segment import Segment
-from tidegate_core.log.snapshots import snapshot_offset, write_snapshot
-from tidegate_core.log.times import offset_for_time, offset_of_latest_time
-from tidegate_core.producers import ProducerStates
+from tidegate_core.log.snapshots import PartitionSnapshot, decide_reset, snapshot_offset, write_snapshot
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_core.results import AppendResult, ReadResult, duplicate_of
-from tidegate_core.syncing import Syncing
-from tidegate_core.waits import OffsetWaits, ReadWait, ReadWaits
+from tidegate_core.watermarks import HighWatermark, OffsetWaits, ReadWait, ReadWaits, Syncing
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import BatchHeader, stamp, stamp_log_append_time
 

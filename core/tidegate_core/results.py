@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from tidegate_core.log.log import Log
-from tidegate_core.producers import WrittenBatch
+from tidegate_core.log.producers import WrittenBatch
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 
 

@@ -17,8 +17,8 @@ from typing import Final
 import structlog
 
 from tidegate_core.errors import PartitionDamaged
+from tidegate_core.log.damage import SegmentCheck
 from tidegate_core.log.segment import Segment
-from tidegate_core.log.segment_check import SegmentCheck
 from tidegate_core.partition import Partition
 
 ROUND_PAUSE_S: Final = 10.0

@@ -9,10 +9,10 @@ import structlog
 
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.compaction import CleanedSegment, CompactionStopped, Compactor, plan_compaction
-from tidegate_core.log.compaction_state import load_state, save_state
 from tidegate_core.log.files import OpenFiles
-from tidegate_core.log.retention import retention_start
+from tidegate_core.log.history import retention_start
 from tidegate_core.log.segment import Segment, segment_path
+from tidegate_core.log.swap import load_state, save_state
 from tidegate_core.partition import Partition
 
 _logger = structlog.get_logger()

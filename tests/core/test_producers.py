@@ -14,7 +14,7 @@ from tidegate_core.errors import (
     OutOfOrderSequence,
     UnknownProducer,
 )
-from tidegate_core.producers import BATCHES_KEPT, GAP_PATIENCE_MS, GAPS_MAX, ProducerStates
+from tidegate_core.log.producers import BATCHES_KEPT, GAP_PATIENCE_MS, GAPS_MAX, ProducerStates
 from tidegate_wire.identifiers import Offset, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX, BatchHeader
 

@@ -14,7 +14,7 @@ from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.fetch import FetchedPartition, encode_fetch
 from tidegate_core.protocol.translate import milliseconds
 from tidegate_core.protocol.versions import Api
-from tidegate_core.waits import ReadWait
+from tidegate_core.watermarks import ReadWait
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode, RequestHeader
 

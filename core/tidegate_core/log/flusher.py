@@ -8,13 +8,18 @@ slow one holds up only those in its own group.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, Protocol
 
-from tidegate_core.log.files import NO_DESCRIPTOR_ERRORS
-from tidegate_core.log.sync_job import SyncJob
+import structlog
+
+from tidegate_core.log.files import NO_DESCRIPTOR_ERRORS, sync_directory
+from tidegate_core.log.segment import LogPosition
 from tidegate_wire.observability.histogram import Histogram
 
 SYNC_THREADS: Final = 4
@@ -22,6 +27,49 @@ SYNC_THREADS: Final = 4
 
 RETRY_DELAY_S: Final = 0.05
 """Before asking again for a file descriptor, when there was none: connections close meanwhile."""
+
+_logger = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class SyncJob:
+    """What has to be done so that everything before `end` is on disk."""
+
+    end: LogPosition
+    descriptors: list[int]
+    directory: Path | None
+    """Whose names changed."""
+    checkpoint: Callable[[], None] | None
+    """Moves the recovery point to `end`; to be called after the sync."""
+    generation: int
+    """Of the log; it grows when the log is cut, and then this job says nothing about what is there now."""
+
+    def run(self) -> None:
+        """Sync.
+
+        Raises:
+            OSError: not everything before `end` is on disk.
+        """
+        try:
+            for descriptor in self.descriptors:
+                os.fdatasync(descriptor)
+            if self.directory is not None:
+                sync_directory(self.directory)
+        finally:
+            self.abandon()
+
+    def write_checkpoint(self) -> None:
+        """Write the checkpoint; a failure is only logged, since the next start then scans more."""
+        assert self.checkpoint is not None
+        try:
+            self.checkpoint()
+        except OSError as error:
+            _logger.warning("checkpoint_not_written", offset=self.end.offset, error=str(error))
+
+    def abandon(self) -> None:
+        """Close the descriptors."""
+        while self.descriptors:
+            os.close(self.descriptors.pop())
 
 
 class Syncable(Protocol):

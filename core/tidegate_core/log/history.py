@@ -1,17 +1,18 @@
-"""What a log's past adds up to: its producers, and what a follower takes over that is behind the log's start."""
+"""Questions to a log's past: who wrote it, where the records of a time stand, and what retention lets go."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from tidegate_core.errors import PartitionDamaged
-from tidegate_core.log.app_state import app_state_at, load_app_state
-from tidegate_core.log.files import DamagedFile
+from tidegate_core.log.files import DamagedFile, storage_error
 from tidegate_core.log.log import Log
-from tidegate_core.log.partition_snapshot import PartitionSnapshot
-from tidegate_core.log.snapshots import load_snapshot
-from tidegate_core.producers import ProducerStates
+from tidegate_core.log.producers import ProducerStates
+from tidegate_core.log.segment import LogPosition, Segment
+from tidegate_core.log.snapshots import PartitionSnapshot, app_state_at, load_app_state, load_snapshot
 from tidegate_wire.identifiers import Offset
+from tidegate_wire.records import BatchError, BatchHeader, read_records
 
 _HINT: Final = "another node may have it"
 
@@ -67,3 +68,100 @@ def take_snapshot(log: Log, producers: ProducerStates, high_watermark: Offset, n
         app_state=app_state,
         compacted_to=Offset(log.tombstones_removed_to() + 1),
     ).encode()
+
+
+def offset_for_time(log: Log, time_ms: int, end: LogPosition) -> tuple[Offset, int] | None:
+    """The first record before `end` with a timestamp of at least `time_ms`: its offset and timestamp.
+
+    Raises:
+        PartitionDamaged: a batch on the way is not what was written.
+        StorageFailed, StorageError: a file can't be read.
+    """
+    for segment in log.segments:
+        if segment.largest_timestamp_ms < time_ms:
+            continue
+        if segment.base_offset > end.segment_base:
+            break
+        found = _first_at_or_after(log, segment, time_ms, end)
+        if found is not None:
+            return found
+    return None
+
+
+def _first_at_or_after(log: Log, segment: Segment, time_ms: int, end: LogPosition) -> tuple[Offset, int] | None:
+    for batch in _batches_at_or_after(log, segment, time_ms, end):
+        try:
+            for record in read_records(batch):
+                if record.timestamp_ms >= time_ms and record.offset >= log.log_start_offset:
+                    return record.offset, record.timestamp_ms
+        except BatchError:  # the CRC fits, so a client sent it so: what the header says has to do
+            header = BatchHeader.parse(batch)
+            return max(header.base_offset, log.log_start_offset), header.max_timestamp_ms
+    return None
+
+
+def _batches_at_or_after(log: Log, segment: Segment, time_ms: int, end: LogPosition) -> Iterator[bytes]:
+    """The batches of the segment before `end` that hold a record at or after `time_ms`."""
+    end_byte = end.byte if segment.base_offset == end.segment_base else segment.size_bytes
+    try:
+        for position, header in segment.walk(segment.load_index().place_for_time(time_ms), end_byte):
+            if header.max_timestamp_ms >= time_ms and header.last_offset >= log.log_start_offset:
+                yield segment.read_batch(position, header)
+    except OSError as error:
+        raise storage_error(error, f"{segment.path} can't be read") from error
+
+
+def offset_of_latest_time(log: Log, end: LogPosition) -> tuple[Offset, int] | None:
+    """The first record before `end` that has the largest timestamp: its offset and timestamp.
+
+    Raises:
+        PartitionDamaged: a batch on the way is not what was written.
+        StorageFailed, StorageError: a file can't be read.
+    """
+    latest: tuple[Offset, int] | None = None
+    for segment in log.segments:
+        largest_ms = segment.largest_timestamp_ms
+        if segment.base_offset > end.segment_base or largest_ms < 0 or (latest and largest_ms <= latest[1]):
+            continue
+        found = _first_at_or_after(log, segment, largest_ms, end)
+        if found is None and segment.base_offset == end.segment_base:  # its latest record is not before `end`
+            found = _latest_by_walking(log, segment, end)
+        if found is not None and (latest is None or found[1] > latest[1]):
+            latest = found
+    return latest
+
+
+def _latest_by_walking(log: Log, segment: Segment, end: LogPosition) -> tuple[Offset, int] | None:
+    try:
+        largest_ms = max((header.max_timestamp_ms for _, header in segment.walk(None, end.byte)), default=-1)
+    except OSError as error:
+        raise storage_error(error, f"{segment.path} can't be read") from error
+    return _first_at_or_after(log, segment, largest_ms, end) if largest_ms >= 0 else None
+
+
+def retention_start(log: Log, high_watermark: Offset, now_ms: int) -> Offset | None:
+    """Where the log may begin now; None if nothing may go. Whole segments go, below the high watermark.
+
+    Age counts from a segment's last append, that is from arrival: the records' own times may be weeks old when an edge
+    comes back, or wrong when a device's clock is.
+    """
+    config = log.config
+    if not config.deletes:
+        return None
+    start: Offset | None = None
+    excess_bytes = log.size_bytes - config.retention_bytes if config.retention_bytes >= 0 else 0
+    for segment in log.segments[:-1]:
+        excess_bytes -= segment.size_bytes
+        is_old = _is_expired(segment, config.retention_ms, now_ms)
+        is_too_much = config.retention_bytes >= 0 and excess_bytes >= 0
+        if segment.end_offset > high_watermark or not (is_old or is_too_much):
+            return start
+        start = segment.end_offset
+    active = log.segments[-1]
+    if active.size_bytes and active.end_offset <= high_watermark and _is_expired(active, config.retention_ms, now_ms):
+        start = active.end_offset
+    return start
+
+
+def _is_expired(segment: Segment, retention_ms: int, now_ms: int) -> bool:
+    return 0 <= retention_ms < now_ms - segment.last_append_ms

@@ -17,17 +17,13 @@ import structlog
 
 from tidegate_core.errors import OffsetOutOfRange, PartitionDamaged, StorageFailed
 from tidegate_core.log.checkpoint import Checkpoint, CheckpointWriter
-from tidegate_core.log.compaction_state import load_state, save_state
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.control import VoterSets
-from tidegate_core.log.epochs import LeaderEpochs
+from tidegate_core.log.control import LeaderEpochs, VoterSets
 from tidegate_core.log.files import DELETED_SUFFIX, OpenFiles, replace_file, storage_error, sync_directory
-from tidegate_core.log.partition_snapshot import PartitionSnapshot
-from tidegate_core.log.reset import carry_out_reset
+from tidegate_core.log.flusher import SyncJob
 from tidegate_core.log.segment import OFFSET_DELTA_MAX, LogPosition, Segment, segment_path
-from tidegate_core.log.snapshots import remove_snapshots
-from tidegate_core.log.swap import carry_out_swap, decide_swap
-from tidegate_core.log.sync_job import SyncJob
+from tidegate_core.log.snapshots import PartitionSnapshot, carry_out_reset, remove_snapshots
+from tidegate_core.log.swap import carry_out_swap, decide_swap, load_state, save_state
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchHeader
 

@@ -25,13 +25,10 @@ import structlog
 
 from tidegate_core.errors import CorruptBatchRefused, PartitionDamaged
 from tidegate_core.log.checkpoint import CHECKPOINT_NAME, Checkpoint, load_checkpoint
-from tidegate_core.log.compaction_state import COMPACTION_NAME
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.control import VoterSets, begins_epoch, read_voters
-from tidegate_core.log.epochs import LeaderEpochs
+from tidegate_core.log.control import LeaderEpochs, VoterSets, begins_epoch, read_voters
 from tidegate_core.log.files import DELETED_SUFFIX, PARTIAL_SUFFIX, DamagedFile, OpenFiles, replace_file, sync_directory
 from tidegate_core.log.identity import PartitionIdentity
-from tidegate_core.log.index import SegmentSummary, SparseIndex
 from tidegate_core.log.log import Log
 from tidegate_core.log.segment import (
     CHUNK_BYTES,
@@ -40,11 +37,13 @@ from tidegate_core.log.segment import (
     SEGMENT_SUFFIX,
     LogPosition,
     Segment,
+    SegmentSummary,
+    SparseIndex,
     crc_fits,
     read_forward,
     segment_path,
 )
-from tidegate_core.log.swap import finish_swaps
+from tidegate_core.log.swap import COMPACTION_NAME, finish_swaps
 from tidegate_wire.identifiers import NodeId, Offset
 from tidegate_wire.records import HEADER_BYTES, BatchHeader
 from tidegate_wire.records.header import HEADER

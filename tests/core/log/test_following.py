@@ -25,12 +25,11 @@ from tidegate_core.errors import (
     StorageFailed,
 )
 from tidegate_core.log import files
-from tidegate_core.log.app_state import write_app_state
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
-from tidegate_core.log.partition_snapshot import PartitionSnapshot
+from tidegate_core.log.snapshots import PartitionSnapshot, write_app_state
 from tidegate_core.partition import Partition
 from tidegate_core.upkeep import compact_partition, keep_in_bounds
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset, ProducerId

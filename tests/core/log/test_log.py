@@ -28,11 +28,11 @@ from tests.core.log.support import (
 from tidegate_core.errors import OffsetOutOfRange
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.files import OpenFiles
+from tidegate_core.log.history import offset_for_time
 from tidegate_core.log.identity import PartitionIdentity
-from tidegate_core.log.index import INDEX_INTERVAL_BYTES
 from tidegate_core.log.log import Log
 from tidegate_core.log.recovery import create_log, open_log
-from tidegate_core.log.times import offset_for_time
+from tidegate_core.log.segment import INDEX_INTERVAL_BYTES
 from tidegate_core.upkeep import keep_in_bounds
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchHeader, Compression, iter_batches, read_records, stamp

@@ -21,9 +21,9 @@ from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
-from tidegate_core.log.partition_snapshot import PartitionSnapshot
+from tidegate_core.log.producers import ProducerStates
+from tidegate_core.log.snapshots import PartitionSnapshot
 from tidegate_core.partition import Partition
-from tidegate_core.producers import ProducerStates
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import BatchHeader, iter_batches, stamp
 

@@ -13,14 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.core.log.support import NOW_MS, checkpoint, make_batch, open_or_create, values
-from tidegate_core.log.app_state import load_app_state, write_app_state
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
-from tidegate_core.log.partition_snapshot import PartitionSnapshot
+from tidegate_core.log.producers import ProducerStates
+from tidegate_core.log.snapshots import PartitionSnapshot, load_app_state, write_app_state
 from tidegate_core.partition import Partition
-from tidegate_core.producers import ProducerStates
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset, ProducerId
 from tidegate_wire.records import BatchHeader, stamp
 

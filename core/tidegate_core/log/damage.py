@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_core.errors import PartitionDamaged
-from tidegate_core.log.epochs import LeaderEpochs
+from tidegate_core.log.control import LeaderEpochs
 from tidegate_core.log.segment import Segment, crc_fits
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
