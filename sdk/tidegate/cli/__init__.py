@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+import importlib
 import sys
-from collections.abc import Container
-from typing import Annotated
+from collections.abc import Container, Mapping, Sequence
+from typing import Annotated, Final
 
 import typer
 
-from tidegate.cli import completion, config, demo, dev, doctor, init, parts, passwd, pki, quorum, tail, tui, verify
+from tidegate.cli import completion, parts
 from tidegate.cli.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage
 
 HELP = """\b
@@ -27,10 +29,35 @@ every event once, in order per device, none lost.
 Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
 """
 
+COMMANDS: Final = {
+    "tail": ("tail.tail", "Print the events of a stream as they come."),
+    "tui": ("tui.tui", "Watch events on their way."),
+    "verify": ("verify.verify", "Compare what was acknowledged with what the core has."),
+    "demo": ("demo.demo", "Run the whole path with an outage, and prove it."),
+    "passwd": ("passwd.passwd", "Set the password of a device's account."),
+    "doctor": ("doctor.doctor", "Look for what would go wrong here."),
+    "init": ("init.init", "Write a commented configuration file."),
+    "completion": ("completion.completion", "Print the script for completion in your shell."),
+    "dev": ("dev.make_app", "Run a whole Tidegate on this machine."),
+    "quorum": ("quorum.make_app", "Choose which core nodes vote."),
+    "pki": ("pki.make_app", "Make certificates for TLS."),
+}
+"""Each command's `module.function` in this package, and its summary. A function `make_...` returns a group of commands;
+any other is the command, and its help is the module's `FUNCTION_HELP`, or else its `HELP`."""
+
+PART_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
+    "edge": {},
+}
+"""As `COMMANDS`, for those that follow the name of a part."""
+
 
 def main() -> None:
     """Run the command with the process's arguments; ends the process."""
-    command = typer.main.get_command(make_app(completed=completion.words_to_complete()))
+    gc.disable()  # loading makes no garbage
+    try:
+        command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))
+    finally:
+        gc.enable()
     try:
         code = command.main(prog_name="tidegate", standalone_mode=False)
     except USAGE_ERROR as error:
@@ -40,30 +67,40 @@ def main() -> None:
     sys.exit(code if isinstance(code, int) else 0)
 
 
-def make_app(*, completed: Container[str] = ()) -> typer.Typer:
-    """The command with all its subcommands; only parts among the words that a shell wants completed are imported."""
-    app = typer.Typer(
-        no_args_is_help=True, add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False, help=HELP
-    )
+def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> typer.Typer:
+    """The command. Where the words `called` name one of its commands it has that alone, so that no other is imported.
+
+    A part is imported only if it is called, or among the words that a shell wants `completed`.
+    """
+    app = parts.command_group(HELP)
     app.callback()(_tidegate)
-    parts.add_part_commands(app, completed=completed)
-    app.command("tail", help=tail.HELP, short_help="Print the events of a stream as they come.")(tail.tail)
-    app.command("tui", help=tui.HELP, short_help="Watch events on their way.")(tui.tui)
-    app.command("verify", help=verify.HELP, short_help="Compare what was acknowledged with what the core has.")(
-        verify.verify
-    )
-    app.command("demo", help=demo.HELP, short_help="Run the whole path with an outage, and prove it.")(demo.demo)
-    app.add_typer(dev.make_app(), name="dev", short_help="Run a whole Tidegate on this machine.")
-    app.add_typer(quorum.make_app(), name="quorum", short_help="Choose which core nodes vote.")
-    app.add_typer(pki.make_app(), name="pki", short_help="Make certificates for TLS.")
-    app.command("passwd", help=passwd.HELP, short_help="Set the password of a device's account.")(passwd.passwd)
-    app.command("doctor", help=doctor.HELP, short_help="Look for what would go wrong here.")(doctor.doctor)
-    app.command("init", help=init.HELP, short_help="Write a commented configuration file.")(init.init)
-    app.add_typer(config.make_app(completed=completed), name="config", short_help="See each setting, and why it is so.")
-    app.command("completion", help=completion.HELP, short_help="Print the script for completion in your shell.")(
-        completion.completion
-    )
+    first, second = [*called, "", ""][:2]
+    wants_all = first not in {*COMMANDS, *(part.name for part in parts.PARTS)}
+    for part in parts.PARTS:
+        if wants_all or part.name == first:
+            group = parts.command_group()
+            if wants_all or "--help" in called or second[:1].isalpha():
+                _add(group, PART_COMMANDS.get(part.name, {}))
+            parts.add_runner(app, part, group, at_once=part.name in completed or not wants_all)
+    _add(app, {name: row for name, row in COMMANDS.items() if wants_all or name == first})
+    if wants_all:
+        from tidegate.cli import config  # noqa: PLC0415 # as those of the table
+
+        explain = config.make_app(completed=completed)
+        app.add_typer(explain, name="config", short_help="See each setting, and why it is so.")
     return app
+
+
+def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]]) -> None:
+    for name, (where, summary) in commands.items():
+        module_name, _, function_name = where.rpartition(".")
+        module = importlib.import_module(f"{__name__}.{module_name}")
+        function = getattr(module, function_name)
+        if function_name.startswith("make_"):
+            app.add_typer(function(), name=name, short_help=summary)
+        else:
+            words = getattr(module, f"{function_name.upper()}_HELP", None) or module.HELP
+            app.command(name, help=words, short_help=summary)(function)
 
 
 def _print_version(wanted: bool) -> None:

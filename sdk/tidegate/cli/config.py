@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate.cli.parts import PARTS, Part, add_part_command
+from tidegate.cli.parts import PARTS, Part, add_part_command, command_group
 from tidegate.cli.terminal import styled
 from tidegate.cli.text import printable
 from tidegate_wire.address import hide_password
@@ -40,16 +40,7 @@ default), what it means, and what else it may be. Give the options with which yo
 
 def make_app(*, completed: Container[str] = ()) -> typer.Typer:
     """`tidegate config` and what belongs to it; `completed` are words that a shell wants completed."""
-    app = typer.Typer(
-        add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False, no_args_is_help=True, help=HELP
-    )
-    explain = typer.Typer(
-        add_completion=False,
-        rich_markup_mode=None,
-        pretty_exceptions_enable=False,
-        no_args_is_help=True,
-        help=EXPLAIN_HELP,
-    )
+    app, explain = command_group(HELP), command_group(EXPLAIN_HELP)
     for part in PARTS:
         add_part_command(
             explain,

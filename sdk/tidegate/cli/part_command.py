@@ -6,6 +6,7 @@ So a setting is described in one place, and may be given as flag, as environment
 
 from __future__ import annotations
 
+import gc
 import importlib
 import inspect
 import os
@@ -26,6 +27,7 @@ from tidegate.cli.parts import Part
 from tidegate.cli.running import run_until_stopped
 from tidegate.configuration import GatheredSettings, flag_for, gather_settings, load_settings, variable_for
 from tidegate.setting_shapes import SettingKind, shape_of
+from tidegate_wire.errors import ConfigError
 from tidegate_wire.open_files import allow_open_files
 
 
@@ -73,9 +75,12 @@ def _run(call: PartCall) -> None:
     settings = call.load()
     assert isinstance(settings, LogSettings)
     configure_logs(settings)
+    gc.disable()  # loading makes no garbage
     # The Kafka schemas register themselves with hypothesis where that is installed, as for our own tests.
     with extra_required(call.part.name, call.part.name), left_out("hypothesis"):
         service = importlib.import_module(f"{call.part.package}.service")
+    gc.freeze()  # and what it made stays: no later collection needs to look at it
+    gc.enable()
     allow_open_files()
     run_until_stopped(service.run(settings))
 
@@ -115,8 +120,12 @@ def make_function(
     model = settings_model(part)
     own = own or {}
 
-    def command(*, config: Path | None, debug: bool, **options: Any) -> None:
+    def command(*, context: typer.Context, config: Path | None, debug: bool, **options: Any) -> None:
         with failures_reported(debug=debug, prints_data=prints_data):
+            if named := context.invoked_subcommand:
+                if config or any(value is not None for value in options.values()):
+                    raise ConfigError(f"options go behind the command: {context.command_path} {named} OPTIONS")
+                return
             mine = {parameter.name: options.pop(parameter.name) for parameter in own.values()}
             file = config or config_file_from_environment(part)
             act(PartCall(part=part, model=model, flags=options, file=file), **mine)
@@ -126,6 +135,7 @@ def make_function(
     debug_flag = typer.Option("--debug", help="Show the traceback of an error.")
     signature = inspect.Signature(
         [
+            keyword("context", typer.Context, None),
             keyword("config", Annotated[Path | None, config_option], None),
             *(option for option in settings if option is not None),
             *own.values(),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass
@@ -85,10 +86,26 @@ def part_named(name: PartName) -> Part:
     return next(part for part in PARTS if part.name == name.value)
 
 
-def add_part_commands(app: typer.Typer, *, completed: Container[str] = ()) -> None:
-    """Register the command that runs each part; `completed` are words that a shell wants completed."""
-    for part in PARTS:
-        add_part_command(app, part, part.summary, _runner, prefix="tidegate", completed=completed)
+def command_group(words: str | None = None) -> typer.Typer:
+    """An empty group of commands, plain as all of ours; called without one it shows `words`, if it has any."""
+    return typer.Typer(
+        add_completion=False,
+        rich_markup_mode=None,
+        pretty_exceptions_enable=False,
+        no_args_is_help=words is not None,
+        help=words,
+    )
+
+
+def add_runner(app: typer.Typer, part: Part, group: typer.Typer, *, at_once: bool) -> None:
+    """Register the command that runs a part; `at_once` with its options, and with the commands of `group` below it."""
+    if at_once and group.registered_commands:
+        with suppress(ConfigError):  # its packages are missing, which the plain command says
+            run = _runner(part)
+            group.callback(invoke_without_command=True, help=run.__doc__, subcommand_metavar="[COMMAND]")(run)
+            app.add_typer(group, name=part.name, short_help=part.summary)
+            return
+    add_part_command(app, part, part.summary, _runner, prefix="tidegate", completed=[part.name] if at_once else [])
 
 
 def add_part_command(
@@ -113,7 +130,7 @@ def add_part_command(
 
     def command(context: typer.Context) -> None:
         with failures_reported(debug="--debug" in context.args):
-            chosen = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+            chosen = command_group()
             chosen.command()(make(part))
         chosen(args=context.args, prog_name=f"{prefix} {part.name}")
 
@@ -126,6 +143,7 @@ def add_part_command(
 
 
 def _runner(part: Part) -> Callable[..., None]:
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # or it reads the metadata of every installed package
     from tidegate.cli import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
 
     return part_command.make(part)

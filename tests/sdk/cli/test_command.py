@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.metadata
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,27 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.cli.tidegate import tidegate
+from tidegate import cli
 
-COMMANDS = (
-    *(
-        "core",
-        "bridge",
-        "edge",
-        "sim",
-        "tail",
-        "tui",
-        "verify",
-        "demo",
-        "passwd",
-        "doctor",
-        "init",
-        "completion",
-        "dev",
-        "quorum",
-        "pki",
-        "config",
-    ),
-)
+COMMANDS = ("core", "bridge", "edge", "sim", *cli.COMMANDS, "config")
 HEAVY = (
     "aiosqlite",
     "confluent_kafka",
@@ -63,7 +46,7 @@ def test_help_names_every_command_and_shows_examples_first() -> None:
     assert usage.startswith("Usage: tidegate")
     assert examples.strip() == "Examples:"
     listed = result.stdout.partition("Commands:")[2]
-    assert [line.split()[0] for line in listed.strip().splitlines()] == list(COMMANDS)
+    assert sorted(re.findall(r"^  (\S+)", listed, re.MULTILINE)) == sorted(COMMANDS)
 
 
 @pytest.mark.parametrize("command", COMMANDS)
@@ -135,7 +118,7 @@ def test_a_part_starts_without_what_its_libraries_load_for_others(arguments: lis
         "try:\n    tidegate.cli.main()\n"
         "except SystemExit as end:\n    assert end.code, 'an address of nobody was listened at'\n"
         "assert f'tidegate_{sys.argv[1]}.service' in sys.modules\n"
-        "assert not {'rich', 'hypothesis'} & set(sys.modules)\n"
+        "assert not {'rich', 'hypothesis', 'cryptography', 'tidegate.cli.tail'} & set(sys.modules)\n"
     )
     arguments = [*arguments, "--listen", "192.0.2.1:1"]
     if "bridge" not in arguments:

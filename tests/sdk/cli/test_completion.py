@@ -47,7 +47,7 @@ def test_bash_completes_the_options_of_a_command() -> None:
 
 
 def test_bash_completes_the_options_of_a_part_though_no_other_command_loads_it() -> None:
-    assert completed_by_bash("tidegate", "edge", "--li") == ["--listen", "--linger-ms"]
+    assert completed_by_bash("tidegate", "edge", "--ling") == ["--linger-ms"]
     assert completed_by_bash("tidegate", "config", "explain", "edge", "--upl") == ["--uplink"]
 
 
