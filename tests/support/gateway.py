@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-import sys
 import time
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, wait_until
 from tidegate import Consumer, Event
 from tidegate.errors import UnknownStreamError
+from tidegate.local import topology
 from tidegate.verification import Verdict, Verification
 from tidegate_wire.ledger import read_ledger
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -77,17 +77,14 @@ class Gateway:
 
     def _arguments(self, name: PartName) -> list[str]:
         wiring = self.wiring
-        listen = ["--listen", self.address(name)]
-        data = ["--data-dir", str(self.data_dir(name))]
         options = wiring.options.get(name, [])
         if name == "core":
-            return ["core", "--node-id", "1", *listen, *data, *options]
+            return topology.core_node(1, self.address(name), self.data_dir(name), *options)
         if name != "edge":
-            if wiring.broker_port is not None:
-                listen = ["--broker", f"mqtt://127.0.0.1:{wiring.broker_port}"]
-            return ["bridge", *listen, "--core", self.address("core"), *options]
-        uplink_port = wiring.uplink_port or wiring.broker_port or self.ports["bridge"]
-        return ["edge", "--id", "edge-1", *listen, "--uplink", f"mqtt://127.0.0.1:{uplink_port}", *data, *options]
+            edges_at = f"127.0.0.1:{wiring.broker_port or self.ports[name]}"
+            return topology.bridge(edges_at, self.address("core"), *options, is_broker=wiring.broker_port is not None)
+        uplink = f"127.0.0.1:{wiring.uplink_port or wiring.broker_port or self.ports['bridge']}"
+        return topology.edge("edge-1", self.address(name), uplink, self.data_dir(name), *options)
 
     def start(self, *names: PartName) -> None:
         """Start the named parts at once, and wait until all are ready."""
@@ -126,8 +123,9 @@ class Gateway:
         ledger = self.directory / f"ledger-{name}.jsonl"
         if ledger not in self._ledgers:
             self._ledgers.append(ledger)
-        command = [sys.executable, "-m", "tidegate", "sim", "--target", f"mqtt://{self.address('edge')}"]
-        command += ["--devices", str(devices), "--rate", str(rate_hz), "--seconds", str(seconds), "--name", name]
+        command = topology.fleet(
+            [self.address("edge")], "--name", name, devices=devices, rate_hz=rate_hz, seconds=seconds
+        )
         command += ["--ledger", str(ledger), "--reconnect-seconds-max", "1", *arguments]
         return self._stack.enter_context(Process(command, self.directory / f"sim-{name}.log"))
 

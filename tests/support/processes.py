@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import json
-import os
 import signal
 import socket
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from tests.support.ports import free_port
+from tidegate.local import processes
 
-READY_TIMEOUT_S = 30.0
+READY_TIMEOUT_S = processes.READY_TIMEOUT_S
 
 
 def wait_until(condition: Callable[[], bool], timeout_s: float, what: str) -> None:
@@ -35,50 +33,20 @@ def accepts_connections(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-class Process:
-    """A program under test; stdout and stderr go to a file beside its data."""
+class Process(processes.Process):
+    """A program under test: it runs at once, and no longer than its `with`."""
 
-    def __init__(self, command: list[str], log_path: Path, env: dict[str, str] | None = None) -> None:
-        self.command = command
-        self.log_path = log_path
-        with log_path.open("ab") as log:
-            self._popen = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=os.environ | (env or {}),
-            )
-
-    @property
-    def pid(self) -> int:
-        return self._popen.pid
-
-    def running(self) -> bool:
-        return self._popen.poll() is None
+    def __init__(self, command, log_path, env=None) -> None:
+        super().__init__(command, log_path, env)
+        self.start(own_session=False)
 
     def output(self) -> str:
         return self.log_path.read_text(encoding="utf-8", errors="replace")
 
-    def send_signal(self, number: signal.Signals) -> None:
-        self._popen.send_signal(number)
-
-    def kill(self) -> None:
-        """kill -9, and wait for the kernel to have cleaned up."""
-        self._popen.kill()
-        self._popen.wait(timeout=10)
-
     def terminate(self, timeout_s: float = 20.0) -> int:
         """SIGTERM, as an init system sends it; returns the exit code, and fails if the process does not end."""
-        self._popen.terminate()
+        self.send_signal(signal.SIGTERM)
         return self.wait(timeout_s)
-
-    def wait(self, timeout_s: float) -> int:
-        try:
-            return self._popen.wait(timeout=timeout_s)
-        except subprocess.TimeoutExpired:
-            self.kill()
-            raise AssertionError(f"{self.command} did not end in {timeout_s} s:\n{self.output()}") from None
 
     def __enter__(self) -> Self:
         return self
@@ -92,37 +60,8 @@ class Process:
             sys.stderr.write(f"--- output of {' '.join(self.command)}\n{self.output()[-8000:]}\n")
 
 
-class TidegatePart(Process):
-    """`tidegate core|bridge|edge|sim ...`, started with `--ready-file`."""
-
-    def __init__(
-        self,
-        arguments: list[str],
-        directory: Path,
-        *,
-        name: str | None = None,
-        env: dict[str, str] | None = None,
-        wrapper: Sequence[str] = (),
-    ) -> None:
-        """`wrapper` stands before the command; it has to end in an exec, so that signals reach the part."""
-        name = name or arguments[0]
-        self.ready_path = directory / f"{name}.ready.json"
-        self.ready_path.unlink(missing_ok=True)
-        super().__init__(
-            [*wrapper, sys.executable, "-m", "tidegate", *arguments, "--ready-file", str(self.ready_path)],
-            directory / f"{name}.log",
-            env,
-        )
-
-    def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> dict[str, Any]:
-        """What the part announced, at least `listen` as HOST:PORT."""
-        deadline = time.monotonic() + timeout_s
-        while not self.ready_path.exists():
-            assert self.running(), f"{self.command} ended:\n{self.output()}"
-            assert time.monotonic() < deadline, f"{self.command} is not ready after {timeout_s} s:\n{self.output()}"
-            time.sleep(0.02)
-        facts: dict[str, Any] = json.loads(self.ready_path.read_text(encoding="utf-8"))
-        return facts
+class TidegatePart(processes.Part, Process):
+    """`tidegate core|bridge|edge|sim ...` under test."""
 
 
 @contextmanager

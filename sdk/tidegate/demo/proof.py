@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from tidegate.local.errors import PartFailedError
+from tidegate.local.processes import PartFailedError
 
 VERIFY_TIMEOUT_S: Final = 60.0
 INTEGRITY_EXIT_CODE: Final = 5

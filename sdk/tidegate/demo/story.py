@@ -6,6 +6,7 @@ The core is a cluster of three nodes; what its clients are told is where all thr
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -14,11 +15,11 @@ from tidegate.demo.counts import Counts, FleetCounts, GroupCounts, acknowledged_
 from tidegate.demo.display import Display
 from tidegate.demo.options import DemoOptions
 from tidegate.demo.proof import Proof, prove
+from tidegate.local import topology
 from tidegate.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_leader
-from tidegate.local.errors import PartFailedError
-from tidegate.local.processes import ListeningPart, Part, Processes, free_ports
+from tidegate.local.processes import Part, PartFailedError, Process, Processes, free_ports
 from tidegate.local.relay import Relay
-from tidegate.local.topology import NODES, STREAM, bridge, core_node, edge
+from tidegate.local.topology import NODES, STREAM
 from tidegate_wire.address import Address
 
 RATE_HZ: Final = 20.0
@@ -66,11 +67,11 @@ class Story:
         self._display = display
         self._core = ""
         """Where the nodes of the core are, as clients are told."""
-        self._nodes: list[ListeningPart] = []
+        self._nodes: list[Part] = []
         self._node_addresses: list[Address] = []
-        self._edges: list[ListeningPart] = []
+        self._edges: list[Part] = []
         self._edge_addresses: list[Address] = []
-        self._others: list[Part] = []
+        self._others: list[Process] = []
         self._ledger = directory / "ledger.jsonl"
         self._fleet_counts = FleetCounts(directory / "fleet.json")
         self._group_counts = GroupCounts([directory / f"member-{number}.txt" for number in range(MEMBERS)])
@@ -98,7 +99,7 @@ class Story:
         display.headline("every event once, in order, none lost: watch it break, and count")
         display.phase("starting three core nodes, a bridge, two edges and two consumers, each its own process")
         await self._start_parts()
-        fleet = await self._start_fleet()
+        fleet = self._start_fleet()
         start_s = time.monotonic()
         who = "1 device replays" if options.devices == 1 else f"{options.devices} devices replay"
         display.phase(f"{who} recorded temperatures, {RATE_HZ * options.devices:,.0f} events a second")
@@ -115,10 +116,10 @@ class Story:
             await self._watch_until(cut_s + options.outage_s)
             self._relay.mend()
             display.phase("the uplink is back: the tide runs out, oldest first")
-        while fleet.running:
+        while fleet.running():
             await self._tick()
             await asyncio.sleep(_TICK_S)
-        if await fleet.wait() != 0:
+        if await fleet.ended() != 0:
             raise fleet.failure("failed")
         display.phase("the devices are done; the last events arrive")
         missed = await self._drain()
@@ -128,15 +129,15 @@ class Story:
     async def _start_parts(self) -> None:
         await self._start_core()
         self._core_view = CoreView(self._core)
-        to_core = bridge(self._core, logs=self._directory)
+        to_core = Part(topology.bridge("127.0.0.1:0", self._core, "--bridge-id", "bridge"), self._directory)
         self._uplink = await self._relay.start()
         self._edges = [self._edge(name, "127.0.0.1:0") for name in EDGES]
         self._others = [to_core]
         for number, output in enumerate(self._group_counts.paths, start=1):
-            arguments = ["-m", "tidegate.demo.group_member", self._core, GROUP, STREAM, str(output)]
-            self._others.append(Part(f"consumer-{number}", arguments, self._directory))
+            command = [sys.executable, "-m", "tidegate.demo.group_member", self._core, GROUP, STREAM, str(output)]
+            self._others.append(Process(command, self._directory / f"consumer-{number}.log"))
         for part in (to_core, *self._edges, *self._others[1:]):
-            await self._processes.start(part)
+            self._processes.start(part)
         self._relay.target = await to_core.ready()
         self._edge_addresses = [await edge.ready() for edge in self._edges]
 
@@ -145,12 +146,14 @@ class Story:
         self._core = ",".join(map(str, self._node_addresses))
         self._nodes = [self._node(number) for number in range(NODES)]
         for node in self._nodes:
-            await self._processes.start(node)
+            self._processes.start(node)
         for node in self._nodes:
             await node.ready()
 
-    def _node(self, number: int) -> ListeningPart:
-        return core_node(number + 1, self._node_addresses, self._directory, logs=self._directory)
+    def _node(self, number: int) -> Part:
+        name, voters = f"core-{number + 1}", topology.voters(dict(enumerate(self._node_addresses, start=1)))
+        arguments = topology.core_node(number + 1, self._node_addresses[number], self._directory / name, *voters)
+        return Part(arguments, self._directory, name=name)
 
     async def _kill_a_leader(self) -> None:
         """kill -9 of the node that leads most of the stream, and a start on the same disk some time later."""
@@ -162,24 +165,25 @@ class Story:
         number = leader - 1
         self._display.phase(f"core-{number + 1}, which leads the stream, is killed with kill -9: the other two go on")
         dead, self._nodes[number] = self._nodes[number], self._node(number)
-        await dead.kill()
+        dead.kill()
         await self._watch_until(time.monotonic() + LEADER_GONE_S, without=self._nodes[number])
-        await self._processes.start(self._nodes[number])
+        self._processes.start(self._nodes[number])
         await self._nodes[number].ready()
         self._display.phase(f"core-{number + 1} is back, and catches up")
 
-    def _edge(self, name: str, listen: str) -> ListeningPart:
+    def _edge(self, name: str, listen: str) -> Part:
         assert self._uplink is not None
-        return edge(name, listen, self._uplink, self._directory, logs=self._directory)
+        arguments = topology.edge(name, listen, self._uplink, self._directory / name, *topology.EAGER_UPLINK)
+        return Part(arguments, self._directory, name=name)
 
-    async def _start_fleet(self) -> Part:
+    def _start_fleet(self) -> Process:
         options = self._options
-        targets = ",".join(f"mqtt://{address}" for address in self._edge_addresses)
-        arguments = ["-m", "tidegate", "sim", "--target", targets, "--trace", "bundled"]
-        arguments += ["--devices", str(options.devices), "--rate", str(RATE_HZ), "--seconds", str(options.seconds)]
-        arguments += ["--ledger", str(self._ledger), "--status-file", str(self._fleet_counts.path)]
-        fleet = Part("devices", arguments, self._directory)
-        await self._processes.start(fleet)
+        command = topology.fleet(
+            self._edge_addresses, devices=options.devices, rate_hz=RATE_HZ, seconds=options.seconds
+        )
+        command += ["--trace", "bundled", "--ledger", str(self._ledger), "--status-file", str(self._fleet_counts.path)]
+        fleet = Process(command, self._directory / "devices.log")
+        self._processes.start(fleet)
         return fleet
 
     async def _kill_an_edge(self) -> None:
@@ -189,9 +193,9 @@ class Story:
             f"{name} is killed with kill -9, and started again on the same disk",
             uplink_is_cut=bool(self._options.outage_s),
         )
-        await self._edges[-1].kill()
+        self._edges[-1].kill()
         self._edges[-1] = self._edge(name, str(address))
-        await self._processes.start(self._edges[-1])
+        self._processes.start(self._edges[-1])
         await self._edges[-1].ready()
 
     def _committed(self, view: CoreView) -> int:
@@ -202,7 +206,7 @@ class Story:
             self._asking = asyncio.create_task(asyncio.to_thread(view.committed, STREAM), name="ask the core")
         return self._last_committed
 
-    async def _watch_until(self, time_s: float, *, without: Part | None = None) -> None:
+    async def _watch_until(self, time_s: float, *, without: Process | None = None) -> None:
         """Show the counts until `time_s`, in seconds of `time.monotonic`; all parts have to run, `without` excepted."""
         while time.monotonic() < time_s:
             await self._tick(without)
@@ -219,14 +223,14 @@ class Story:
                 return missed
             await asyncio.sleep(_TICK_S)
 
-    async def _tick(self, without: Part | None = None) -> None:
+    async def _tick(self, without: Process | None = None) -> None:
         """Show the counts as they are now.
 
         Raises:
             PartFailedError: a part that has to run ended.
         """
         for part in (*self._nodes, *self._edges, *self._others):
-            if part is not without and not part.running:
+            if part is not without and not part.running():
                 raise part.failure("ended before the demo did")
         assert self._core_view is not None
         published, acknowledged = self._fleet_counts.read()

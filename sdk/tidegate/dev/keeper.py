@@ -9,9 +9,8 @@ from enum import StrEnum
 
 from tidegate.dev.log_files import bound_log
 from tidegate.dev.restarts import Restarts
-from tidegate.local.errors import PartFailedError
 from tidegate.local.process_identity import ProcessIdentity, identify
-from tidegate.local.processes import ListeningPart, Part
+from tidegate.local.processes import Part, PartFailedError, Process
 from tidegate_wire.address import Address
 
 Tell = Callable[[str], None]
@@ -42,7 +41,7 @@ class Keeper:
 
     def __init__(
         self,
-        part: Part,
+        part: Process,
         *,
         what: str,
         tell: Tell,
@@ -88,12 +87,12 @@ class Keeper:
             except PartFailedError:
                 if first:
                     raise
-                await self.part.kill()
+                self.part.kill()
             else:
                 if not first:
                     self._tell(f"{self.part.name} is up again")
                 first = False
-            code = await self.part.wait()
+            code = await self.part.ended()
             self.up.clear()
             await asyncio.sleep(self._pause_s(code, time.monotonic() - started_s))
 
@@ -101,7 +100,7 @@ class Keeper:
         """kill -9, and start it again `down_s` later; returns when it was killed, by time.monotonic()."""
         self._down_s = down_s
         killed_s = time.monotonic()
-        await self.part.kill()
+        self.part.kill()
         self.up.clear()
         self._enter(PartState.KILLED)
         return killed_s
@@ -114,11 +113,10 @@ class Keeper:
     async def _start(self) -> None:
         self._enter(PartState.STARTING)
         bound_log(self.part.log_path)
-        await self.part.start()
-        assert self.part.pid is not None
+        self.part.start()
         self.identity = identify(self.part.pid)
         self._changed()
-        if isinstance(self.part, ListeningPart):
+        if isinstance(self.part, Part):
             self.address = await self.part.ready()
             if self._on_ready is not None:
                 self._on_ready(self.address)

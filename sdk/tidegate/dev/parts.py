@@ -12,7 +12,7 @@ from tidegate.dev.options import DevOptions
 from tidegate.dev.state import Ports
 from tidegate.local import topology
 from tidegate.local.process_identity import ProcessIdentity
-from tidegate.local.processes import Part
+from tidegate.local.processes import Part, Process
 from tidegate.local.relay import Relay
 from tidegate_wire.address import Address
 
@@ -45,25 +45,24 @@ class Parts:
         tell: Tell,
         changed: Callable[[], None],
     ) -> None:
-        nodes = [Address("127.0.0.1", port) for port in ports.kafka]
-        logs, config = data_dir.logs, ["--config", str(data_dir.core_config)]
+        nodes = {number: Address("127.0.0.1", port) for number, port in enumerate(ports.kafka, start=1)}
+        logs, config = data_dir.logs, [*topology.voters(nodes), "--config", str(data_dir.core_config)]
 
-        def keep(part: Part, what: str, on_ready: Callable[[Address], None] | None = None) -> Keeper:
+        def keep(part: Process, what: str, on_ready: Callable[[Address], None] | None = None) -> Keeper:
             return Keeper(part, what=what, tell=tell, changed=changed, on_ready=on_ready)
 
         def connect(address: Address) -> None:
             relay.target = address
 
-        self.nodes = [
-            keep(topology.core_node(number, nodes, data_dir.path, logs=logs, options=config), "Kafka")
-            for number in range(1, len(nodes) + 1)
-        ]
-        self.bridge = keep(topology.bridge(ports.core, logs=logs), "uplink", connect)
-        uplink = Address("127.0.0.1", ports.uplink)
-        self.edge = keep(
-            topology.edge(EDGE, f"127.0.0.1:{ports.mqtt}", uplink, data_dir.path, logs=logs, options=_ALL_PARTITIONS),
-            "MQTT",
-        )
+        def node(number: int) -> Part:
+            name = f"core-{number}"
+            return Part(topology.core_node(number, nodes[number], data_dir.path / name, *config), logs, name=name)
+
+        bridge = topology.bridge("127.0.0.1:0", ports.core, "--bridge-id", "bridge")
+        edge = topology.edge(EDGE, f"127.0.0.1:{ports.mqtt}", f"127.0.0.1:{ports.uplink}", data_dir.path / EDGE)
+        self.nodes = [keep(node(number), "Kafka") for number in nodes]
+        self.bridge = keep(Part(bridge, logs), "uplink", connect)
+        self.edge = keep(Part([*edge, *topology.EAGER_UPLINK, *_ALL_PARTITIONS], logs, name=EDGE), "MQTT")
         self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
 
     def __iter__(self) -> Iterator[Keeper]:
@@ -87,9 +86,9 @@ class Parts:
             await asyncio.gather(*(keeper.stop() for keeper in group))
 
 
-def _fleet(options: DevOptions, ports: Ports, data_dir: DataDir) -> Part:
+def _fleet(options: DevOptions, ports: Ports, data_dir: DataDir) -> Process:
     """Devices that publish until they are stopped, remember where they were, and keep no ledger."""
-    arguments = ["sim", "--target", f"mqtt://127.0.0.1:{ports.mqtt}", "--trace", "bundled", "--seconds", "0"]
-    arguments += ["--devices", str(options.devices), "--rate", str(options.rate_hz), "--name", "sensor"]
-    arguments += ["--flash-dir", str(data_dir.flash(options.devices)), "--status-file", str(data_dir.fleet_status)]
-    return Part(DEVICES, ["-m", "tidegate", *arguments], data_dir.logs)
+    command = topology.fleet([f"127.0.0.1:{ports.mqtt}"], devices=options.devices, rate_hz=options.rate_hz, seconds=0)
+    command += ["--trace", "bundled", "--name", "sensor"]
+    command += ["--flash-dir", str(data_dir.flash(options.devices)), "--status-file", str(data_dir.fleet_status)]
+    return Process(command, data_dir.logs / f"{DEVICES}.log")

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-AHEAD_MAX: Final = 1_000_000
-"""Numbers kept that were read before lower ones; far more than an edge has in flight."""
+from tidegate.verification import SequenceSet
 
 
 class SequenceCheck:
@@ -20,32 +17,29 @@ class SequenceCheck:
         """Every number from `begin` to here was read."""
         self.doubled = 0
         self.out_of_order = 0
-        self._ahead: set[int] = set()
+        self._seen = SequenceSet()
         self._last_of: dict[str, int] = {}
 
     @property
     def read(self) -> int:
         """How many different events were read."""
-        return self.through - self.begin + 1 + len(self._ahead)
+        return len(self._seen)
 
     def take(self, device: str, sequence: int) -> None:
         """A consumer read the event with this number."""
         if sequence < self.begin:
             return
-        if sequence <= self.through or sequence in self._ahead:
+        if not self._seen.add(sequence):
             self.doubled += 1
             return
         if sequence < self._last_of.get(device, 0):
             self.out_of_order += 1
         self._last_of[device] = sequence
-        if sequence == self.through + 1 or len(self._ahead) < AHEAD_MAX:
-            self._ahead.add(sequence)
-        while self.through + 1 in self._ahead:
+        while self.through + 1 in self._seen:
             self.through += 1
-            self._ahead.remove(self.through)
 
     def faults(self, end: int) -> list[str]:
         """What is wrong with the numbers from `begin` to `end`, all of them acknowledged; nothing if all is well."""
-        lost = max(0, end - self.through) - sum(number <= end for number in self._ahead)
+        lost = sum(number not in self._seen for number in range(self.through + 1, end + 1))
         found = [(lost, "lost"), (self.doubled, "read twice"), (self.out_of_order, "read out of order")]
         return [f"{count:,} {what}" for count, what in found if count > 0]

@@ -13,15 +13,15 @@ from tidegate.dev import control, control_socket
 from tidegate.dev.data_dir import DataDir
 from tidegate.dev.edge_log import EdgeLog, Stored
 from tidegate.dev.errors import CommandRefusedError
-from tidegate.dev.keeper import Keeper, PartState, Tell
+from tidegate.dev.keeper import Keeper, Tell
 from tidegate.dev.log_files import bound_log
 from tidegate.dev.options import DevOptions
 from tidegate.dev.parts import Parts
 from tidegate.dev.state import DevState, Ports
 from tidegate.dev.welcome import endpoints
 from tidegate.local.core_view import CoreView
-from tidegate.local.errors import PartFailedError
 from tidegate.local.process_identity import ProcessIdentity
+from tidegate.local.processes import PartFailedError
 from tidegate.local.relay import Relay
 from tidegate.local.topology import STREAM
 
@@ -181,7 +181,7 @@ class Supervisor:
                 f"{', '.join(down)} is down already, and two of three nodes down would stop the core",
                 hint="wait until it is up again: `tidegate dev status`",
             )
-        if not keeper.part.running:
+        if not keeper.part.running():
             raise CommandRefusedError(f"{command.part} does not run now")
         return await keeper.kill(command.down_s)
 
@@ -216,7 +216,7 @@ def _part_fields(keeper: Keeper) -> dict[str, Any]:
         "name": keeper.part.name,
         "what": keeper.what,
         "state": keeper.state.value,
-        "pid": keeper.part.pid if keeper.state in {PartState.UP, PartState.STARTING} else None,
+        "pid": keeper.part.pid if keeper.part.running() else None,
         "address": None if keeper.address is None else str(keeper.address),
         "for_s": round(keeper.state_s, 1),
         "restarts": keeper.restarts,

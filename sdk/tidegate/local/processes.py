@@ -1,4 +1,7 @@
-"""Parts as processes: each for itself, started with `--ready-file`, and gone when whoever started it is."""
+"""The processes of a gateway on one machine, for `tidegate dev`, `tidegate demo`, the tests and the benchmarks.
+
+Methods that wait block; under asyncio, `ended` and `ready` do not.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,20 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from tidegate.local.errors import PartFailedError
 from tidegate_wire.address import Address
+from tidegate_wire.errors import UnreachableError
+
+TIDEGATE: Final = (sys.executable, "-m", "tidegate")
+"""The command, of this very installation."""
 
 READY_TIMEOUT_S: Final = 60.0
 """From start to ready; two cores do it in two seconds, a machine that is busy with ten other things in twenty."""
@@ -34,6 +42,10 @@ _PR_SET_PDEATHSIG: Final = 1
 _libc = ctypes.CDLL(None)
 
 
+class PartFailedError(UnreachableError):
+    """A part did not come up, or ended before its time; the message shows the end of its log."""
+
+
 def die_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
     """In the child: get this signal when its parent, process `parent`, is gone, however it went (prctl(2))."""
     _libc.prctl(_PR_SET_PDEATHSIG, number)
@@ -41,60 +53,91 @@ def die_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
         os._exit(1)
 
 
-class Part:
-    """One process; its output goes to a log file. It may be started again after it ended."""
+class Process:
+    """A program whose output goes to a log file, after which it is named. It may be started again after it ended."""
 
-    def __init__(self, name: str, arguments: Sequence[str], directory: Path) -> None:
-        self.name = name
-        self.log_path = directory / f"{name}.log"
-        self._command = [sys.executable, *arguments]
-        self._process: asyncio.subprocess.Process | None = None
+    def __init__(self, command: Sequence[str], log_path: Path, env: Mapping[str, str] | None = None) -> None:
+        self.name = log_path.stem
+        self.command = list(command)
+        self.log_path = log_path
+        self._env = {"PYTHONUNBUFFERED": "1", **(env or {})}
+        self._started: subprocess.Popen[bytes] | None = None
 
     @property
+    def _popen(self) -> subprocess.Popen[bytes]:
+        assert self._started is not None, f"{self.name} was never started"
+        return self._started
+
+    @property
+    def pid(self) -> int:
+        """The process's id, also after it ended."""
+        return self._popen.pid
+
     def running(self) -> bool:
         """Whether the process is there."""
-        return self._process is not None and self._process.returncode is None
+        return self._started is not None and self._started.poll() is None
 
-    @property
-    def pid(self) -> int | None:
-        """The process's id, also after it ended; None before it was started."""
-        return None if self._process is None else self._process.pid
-
-    async def start(self) -> None:
-        """Start the process, in a session of its own: Ctrl-C is for whoever started it to handle."""
+    def start(self, *, own_session: bool = True) -> None:
+        """Start it. In a session of its own it hears no Ctrl-C, and dies with the thread that started it."""
         with self.log_path.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                *self._command,
-                stdin=asyncio.subprocess.DEVNULL,
+            self._started = subprocess.Popen(
+                self.command,
+                stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,
-                preexec_fn=partial(die_with, os.getpid()),
-                env=os.environ | {"PYTHONUNBUFFERED": "1"},
+                start_new_session=own_session,
+                preexec_fn=partial(die_with, os.getpid()) if own_session else None,  # noqa: PLW1509 # takes no lock
+                env=os.environ | self._env,
             )
 
-    async def kill(self) -> None:
-        """kill -9."""
-        assert self._process is not None
-        if self.running:
-            self._process.kill()
-        await self._process.wait()
+    def send_signal(self, number: signal.Signals) -> None:
+        """Signal it, if it still runs."""
+        self._popen.send_signal(number)
 
-    async def wait(self) -> int:
-        """The exit code, once the process ended; less than 0: the signal that ended it."""
-        assert self._process is not None
-        return await self._process.wait()
+    def kill(self) -> None:
+        """kill -9, and wait for the kernel to have cleaned up."""
+        self._popen.kill()
+        self._popen.wait()
+
+    def wait(self, timeout_s: float) -> int:
+        """The exit code; less than 0: the signal that ended it.
+
+        Raises:
+            PartFailedError: it did not end in time, and was killed.
+        """
+        try:
+            return self._popen.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            self.kill()
+            raise self.failure(f"did not end in {timeout_s:g} s") from None
+
+    async def ended(self) -> int:
+        """The exit code, whenever it ends."""
+        popen = self._popen
+        if popen.poll() is None:
+            try:
+                handle = os.pidfd_open(popen.pid)
+            except ProcessLookupError:  # a thread in `wait_ready` has just seen it end
+                return popen.wait()
+            loop, gone = asyncio.get_running_loop(), asyncio.Event()
+            loop.add_reader(handle, gone.set)
+            try:
+                await gone.wait()
+            finally:
+                loop.remove_reader(handle)
+                os.close(handle)
+        return popen.wait()
 
     async def stop(self) -> None:
         """SIGTERM, and SIGKILL for what does not end by it."""
-        if self._process is None or not self.running:
+        if not self.running():
             return
-        self._process.terminate()
+        self.send_signal(signal.SIGTERM)
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
-                await self._process.wait()
+                await self.ended()
         except TimeoutError:
-            await self.kill()
+            self.kill()
 
     def failure(self, what: str) -> PartFailedError:
         """The error that this part failed, with the end of its log."""
@@ -114,33 +157,50 @@ class Part:
             return []
 
 
-class ListeningPart(Part):
-    """A `tidegate` part that announces where it listens."""
+class Part(Process):
+    """`tidegate core|bridge|edge ...`, which announces where it listens; its log is in `directory`.
 
-    def __init__(self, name: str, arguments: Sequence[str], directory: Path) -> None:
-        self._ready_path = directory / f"{name}.ready.json"
-        super().__init__(name, ["-m", "tidegate", *arguments, "--ready-file", str(self._ready_path)], directory)
+    `wrapper` stands before the command; it has to end in an exec, so that signals reach the part.
+    """
 
-    async def start(self) -> None:
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        directory: Path,
+        *,
+        name: str | None = None,
+        env: Mapping[str, str] | None = None,
+        wrapper: Sequence[str] = (),
+    ) -> None:
+        name = name or arguments[0]
+        self.ready_path = directory / f"{name}.ready.json"
+        command = [*wrapper, *TIDEGATE, *arguments, "--ready-file", str(self.ready_path)]
+        super().__init__(command, directory / f"{name}.log", env)
+
+    def start(self, *, own_session: bool = True) -> None:
         """Start the process; what an earlier one announced is forgotten."""
-        self._ready_path.unlink(missing_ok=True)
-        await super().start()
+        self.ready_path.unlink(missing_ok=True)
+        super().start(own_session=own_session)
 
-    async def ready(self) -> Address:
-        """The address it listens on.
+    def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> dict[str, Any]:
+        """What it announced, at least `listen` as HOST:PORT.
 
         Raises:
             PartFailedError: it ended, or is not ready in time.
         """
-        deadline_s = asyncio.get_running_loop().time() + READY_TIMEOUT_S
-        while not self._ready_path.exists():
-            if not self.running:
+        deadline_s = time.monotonic() + timeout_s
+        while not self.ready_path.exists():
+            if not self.running():
                 raise self.failure("ended before it was ready")
-            if asyncio.get_running_loop().time() > deadline_s:
-                raise self.failure(f"is not ready after {READY_TIMEOUT_S:.0f} s")
-            await asyncio.sleep(_POLL_INTERVAL_S)
-        facts: dict[str, Any] = json.loads(self._ready_path.read_text(encoding="utf-8"))
-        return Address.parse(facts["listen"])
+            if time.monotonic() > deadline_s:
+                raise self.failure(f"is not ready after {timeout_s:.0f} s")
+            time.sleep(_POLL_INTERVAL_S)
+        facts: dict[str, Any] = json.loads(self.ready_path.read_text(encoding="utf-8"))
+        return facts
+
+    async def ready(self) -> Address:
+        """The address it listens on; raises as `wait_ready`."""
+        return Address.parse((await asyncio.to_thread(self.wait_ready))["listen"])
 
 
 def free_ports(count: int) -> list[int]:
@@ -156,13 +216,13 @@ class Processes:
     """All processes of a run; leaving the context ends every one of them, the last started first."""
 
     def __init__(self) -> None:
-        self._parts: list[Part] = []
+        self._parts: list[Process] = []
 
-    async def start(self, part: Part) -> None:
+    def start(self, part: Process) -> None:
         """Start a part, and remember to end it."""
         if part not in self._parts:
             self._parts.append(part)
-        await part.start()
+        part.start()
 
     async def __aenter__(self) -> Self:
         return self

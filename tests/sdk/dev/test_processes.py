@@ -16,9 +16,8 @@ import pytest
 from tests.support.processes import wait_until
 from tidegate.dev.keeper import Keeper, PartState
 from tidegate.dev.log_files import LOG_BYTES_MAX, bound_log
-from tidegate.local.errors import PartFailedError
 from tidegate.local.process_identity import end_all, identify, is_running, own_age_s, own_identity, wait_for_end
-from tidegate.local.processes import ListeningPart, Part
+from tidegate.local.processes import Part, PartFailedError, Process
 
 SLEEPS = "import time; time.sleep(600)"
 DEAF = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); {SLEEPS}"
@@ -91,7 +90,7 @@ class Told:
     def __init__(self, directory: Path, program: str) -> None:
         self.lines: list[str] = []
         self.changes = 0
-        part = Part("child", ["-c", program], directory)
+        part = Process([sys.executable, "-c", program], directory / "child.log")
         self.keeper = Keeper(part, what="test", tell=self.lines.append, changed=self._changed)
 
     def _changed(self) -> None:
@@ -123,7 +122,7 @@ async def test_a_part_that_ends_by_itself_is_started_again_and_that_is_said(tmp_
         await asyncio.gather(task, return_exceptions=True)
         await told.keeper.stop()
     assert told.keeper.state is PartState.STOPPED
-    assert not told.keeper.part.running
+    assert not told.keeper.part.running()
 
 
 async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_counts_as_no_failure(
@@ -151,7 +150,7 @@ async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_coun
 
 
 async def test_a_part_that_never_comes_up_is_an_error_with_the_end_of_its_log(tmp_path: Path) -> None:
-    part = ListeningPart("edge", ["edge", "--id", "a b"], tmp_path)
+    part = Part(["edge", "--id", "a b"], tmp_path)
     keeper = Keeper(part, what="MQTT", tell=lambda _: None, changed=lambda: None)
     with pytest.raises(PartFailedError, match=r"(?s)edge ended before it was ready.*is not an edge id") as error:
         await keeper.run()
