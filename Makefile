@@ -16,8 +16,9 @@ unexport PYTHONDONTWRITEBYTECODE
 .venv/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
 	$(PYTHON) -m venv .venv
-	{ $(PIP) --only-binary :all: uv && $(BIN)/uv pip install --quiet --python $(BIN)/python --editable '.[dev]'; } \
+	{ $(PIP) --only-binary :all: uv && $(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable '.[dev]'; } \
 	  || $(PIP) --editable '.[dev]'
+	$(BIN)/python -m compileall -q */tidegate*/
 	touch $@
 
 demo: .venv/installed

@@ -106,7 +106,7 @@ def commands_page() -> str:
 
 def commands() -> Iterator[tuple[tuple[str, ...], Any]]:
     """Each command, with the words that call it."""
-    yield from _with_inner(typer.main.get_command(make_app()), ("tidegate",))
+    yield from _with_inner(typer.main.get_command(make_app(completed={part.name for part in PARTS})), ("tidegate",))
 
 
 def _with_inner(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:

@@ -33,7 +33,7 @@ def examples(text: str) -> Iterator[list[str]]:
         yield words[begin:end]
 
 
-APP = make_app()
+APP = make_app(completed={part.name for part in PARTS})
 HELPS = {words: CliRunner().invoke(APP, [*words[1:], "--help"], prog_name="tidegate").output for words, _ in commands()}
 EXAMPLES = sorted({tuple(call) for text in HELPS.values() for call in examples(text)})
 
