@@ -4,6 +4,7 @@ The directory's own id is made with it, so that a node whose disk was wiped is t
 
 DIR/lock            held (flock) while the core runs; contains its process id
 DIR/meta.json       format version, node id, directory id; once the node has a cluster, that one's id and founders
+DIR/clock           how long the node has run, by which records and producers age
 DIR/votes           votes in elections, of all partitions
 DIR/TOPIC-INDEX/    a partition
 """
@@ -11,11 +12,13 @@ DIR/TOPIC-INDEX/    a partition
 from __future__ import annotations
 
 import base64
+import errno
 import fcntl
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -24,8 +27,11 @@ from uuid import UUID, uuid4
 from crc32c import crc32c
 
 from tidegate_core.errors import DataDirError
-from tidegate_core.log.files import replace_file
+from tidegate_core.log.checkpoint import load_checkpoint
+from tidegate_core.log.files import DamagedFile, replace_file, seal_twice, unseal_either
 from tidegate_core.log.identity import PartitionIdentity, id_of_old_topic, write_identity
+from tidegate_core.log.segment import SEGMENT_SUFFIX
+from tidegate_wire.errors import ConfigError
 from tidegate_wire.identifiers import NodeId
 
 FORMAT_VERSION: Final = 2
@@ -34,6 +40,17 @@ _SINGLE_NODE_VERSION: Final = 1
 
 LOCK_NAME: Final = "lock"
 META_NAME: Final = "meta.json"
+CLOCK_NAME: Final = "clock"
+_CLOCK_KIND: Final = b"TGCLOCK1"
+
+_REMEDIES: Final = {
+    errno.EROFS: "the kernel makes a disk read-only after errors: look at dmesg, check it (fsck) and mount it writable;"
+    " under systemd, name the folder in ReadWritePaths=",
+    errno.EACCES: "give the folder and all in it to the user that runs the core (chown -R)",
+    errno.EPERM: "give the folder and all in it to the user that runs the core (chown -R), and look at lsattr",
+    errno.EEXIST: "a file stands in the folder's place: move it away",
+    errno.ENOTDIR: "a file stands in the folder's path: move it away",
+}
 
 _PARTITION_DIRECTORY = re.compile(r"(?P<topic>[a-zA-Z0-9._-]{1,249})-(?P<index>0|[1-9][0-9]{0,9})")
 
@@ -62,9 +79,25 @@ class DataDir:
 
         Raises:
             DataDirError: in use, another node's, or written by a newer version.
-            OSError: it can't be made, read or written.
+            ConfigError: it is read-only, not ours, or no directory.
+            OSError: the disk fails.
         """
+        try:
+            return cls._claim(path, node_id)
+        except OSError as error:
+            if error.errno not in _REMEDIES:
+                raise
+            raise ConfigError(
+                f"--data-dir: {path} can't be written: {error.strerror}",
+                hint=f"{_REMEDIES[error.errno]}; or choose another --data-dir",
+            ) from error
+
+    @classmethod
+    def _claim(cls, path: Path, node_id: NodeId) -> DataDir:
         path.mkdir(parents=True, exist_ok=True)
+        if not os.access(path, os.W_OK):
+            code = errno.EROFS if os.statvfs(path).f_flag & os.ST_RDONLY else errno.EACCES
+            raise OSError(code, os.strerror(code))
         lock = _lock(path)
         try:
             meta = _load_meta(path / META_NAME, node_id)
@@ -113,6 +146,43 @@ class DataDir:
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
+
+
+class RunningClock:
+    """Milliseconds that pass while the node runs, whatever its date says; they go on where the last run left off.
+
+    How long a node was off can't be told from a date that was set meanwhile, so that time does not count.
+    """
+
+    def __init__(self, directory: Path, monotonic_s: Callable[[], float], wall_clock_ms: int) -> None:
+        self._path = directory / CLOCK_NAME
+        self._monotonic_s = monotonic_s
+        try:
+            start_ms = int(unseal_either(_CLOCK_KIND, self._path.read_bytes()))
+        except (OSError, ValueError):
+            start_ms = max(_times_in_logs(directory, wall_clock_ms), default=wall_clock_ms)
+        self._origin_ms = start_ms - int(monotonic_s() * 1000)
+
+    def now_ms(self) -> int:
+        """The time; only differences mean anything, and only on this node."""
+        return self._origin_ms + int(self._monotonic_s() * 1000)
+
+    def save(self) -> None:
+        """Write the time down. Where that fails or is lost, the next run begins earlier and keeps records longer."""
+        with suppress(OSError):
+            replace_file(self._path, seal_twice(_CLOCK_KIND, b"%d\n" % self.now_ms()), durable=False)
+
+
+def _times_in_logs(path: Path, wall_clock_ms: int) -> Iterator[int]:
+    """When segments were last appended to: the clock has run at least so far."""
+    for _, _, directory in _partitions(path):
+        with suppress(OSError, DamagedFile):
+            checkpoint = load_checkpoint(directory)
+            if checkpoint is not None and checkpoint.segment_times is None:
+                for segment in directory.glob(f"*{SEGMENT_SUFFIX}"):
+                    yield min(segment.stat().st_mtime_ns // 1_000_000, wall_clock_ms)
+            elif checkpoint is not None:
+                yield from (time_ms for _, time_ms in checkpoint.segment_times or ())
 
 
 def _partitions(path: Path) -> Iterator[tuple[str, int, Path]]:

@@ -18,7 +18,7 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.data_dir import DataDir
+from tidegate_core.data_dir import DataDir, RunningClock
 from tidegate_core.errors import PartitionDamaged, PartitionError, PartitionExists, StorageError
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.files import DELETED_SUFFIX, DamagedFile, OpenFiles, storage_error, sync_directory
@@ -35,6 +35,7 @@ from tidegate_core.log.producers import EXPIRATION_MS_DEFAULT
 from tidegate_core.log.segment import SEGMENT_SUFFIX, LogPosition
 from tidegate_core.opening import create_partition, open_partition
 from tidegate_core.partition import Partition
+from tidegate_core.storage import Storage
 from tidegate_core.upkeep import compact_partition, keep_in_bounds
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.observability.histogram import Distribution
@@ -65,13 +66,6 @@ def wall_clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def lead_alone(partition: Partition) -> None:
-    """Let a partition that no other node has lead: what is on this disk is committed."""
-    partition.lead(partition.leader_epoch)
-    partition.set_high_watermark(partition.synced_offset)
-    partition.on_synced = lambda synced: synced.set_high_watermark(synced.synced_offset)
-
-
 class LogManager:
     """Owned by the event loop's thread. `async with await LogManager.open(...)`, or call `close`."""
 
@@ -86,13 +80,21 @@ class LogManager:
     ) -> None:
         self._data_dir = data_dir
         self._config_of = config_of
-        self._clock_ms = clock_ms
         self._producer_expiration_ms = producer_expiration_ms
         self._upkeep_interval_s = upkeep_interval_s
         self._files = OpenFiles()
         self._flusher = Flusher()
         self._janitor = ThreadPoolExecutor(1, thread_name_prefix="janitor")
         self._loop = asyncio.get_running_loop()
+        self.clock = RunningClock(data_dir.path, self._loop.time, clock_ms())
+        self._storage: Storage[Partition] = Storage(
+            node_id=data_dir.node_id,
+            files=self._files,
+            flusher=self._flusher,
+            discard=self._discard,
+            running_ms=self.clock.now_ms,
+        )
+        self.news = self._storage.news
         self._partitions: dict[tuple[str, int], Partition] = {}
         self._unopened: dict[tuple[str, int], StorageError] = {}
         self._upkeep: asyncio.Task[None] | None = None
@@ -175,10 +177,7 @@ class LogManager:
                 index,
                 directory,
                 config,
-                files=self._files,
-                flusher=self._flusher,
-                discard=self._discard,
-                now_ms=self._clock_ms(),
+                self._storage,
                 identity=PartitionIdentity(topic_id, voters, stands_in),
             )
             sync_directory(self._data_dir.path)
@@ -273,6 +272,7 @@ class LogManager:
             partition.close()
         await asyncio.sleep(0)  # what is to be discarded is handed over first
         await asyncio.to_thread(self._janitor.shutdown)
+        self.clock.save()
         self._data_dir.release()
 
     async def __aenter__(self) -> Self:
@@ -317,16 +317,7 @@ class LogManager:
     def _open_one(self, topic: str, index: int, directory: Path, config: LogConfig) -> Partition | StorageError:
         files = OpenFiles()
         try:
-            return open_partition(
-                topic,
-                index,
-                directory,
-                config,
-                files=files,
-                flusher=self._flusher,
-                discard=self._discard,
-                now_ms=self._clock_ms(),
-            )
+            return open_partition(topic, index, directory, config, replace(self._storage, files=files))
         except OSError as error:
             problem = storage_error(error, f"{directory} can't be opened")
         except DamagedFile as error:
@@ -383,14 +374,15 @@ class LogManager:
         ends: dict[Partition, LogPosition] = {}
         while True:
             await asyncio.sleep(self._upkeep_interval_s)
+            await self._loop.run_in_executor(self._janitor, self.clock.save)
             for partition in list(self._partitions.values()):
                 if partition.failure is not None:
                     continue
                 try:
-                    keep_in_bounds(partition, self._clock_ms(), self._producer_expiration_ms)
+                    keep_in_bounds(partition, self.clock.now_ms(), self._producer_expiration_ms)
                     if ends.get(partition) == partition.log.end:
                         partition.request_checkpoint()
-                    await compact_partition(partition, self._files, self._clock_ms())
+                    await compact_partition(partition, self._files, self.clock.now_ms())
                 except (OSError, PartitionError) as error:
                     _logger.warning("upkeep_failed", topic=partition.topic, partition=partition.index, error=str(error))
                 await asyncio.sleep(0)

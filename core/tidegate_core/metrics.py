@@ -291,10 +291,11 @@ async def _of_partitions(node: Node) -> list[Reading]:
             await asyncio.sleep(0)
         partition, replica = hosted.partition, hosted.replica
         labels = (partition.topic, str(partition.index))
+        start, end = partition.client_span
         row: Iterable[float] = (
-            partition.log_start_offset,
-            partition.log_end_offset,
-            partition.high_watermark,
+            start,
+            partition.client_offsets.end_at(partition.log_end_offset),
+            end,
             partition.size_bytes,
             replica.is_leader,
             replica.epoch,

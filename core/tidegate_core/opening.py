@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.files import OpenFiles
-from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.history import rebuild_producers
 from tidegate_core.log.identity import PartitionIdentity, load_identity, write_identity
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.log.recovery import create_log, open_log
 from tidegate_core.log.snapshots import finish_reset, load_snapshot, remove_snapshots
 from tidegate_core.partition import Partition
+from tidegate_core.storage import Storage
 from tidegate_wire.records import BatchHeader
 
 
@@ -23,11 +21,7 @@ def open_partition(
     index: int,
     directory: Path,
     config: LogConfig,
-    *,
-    files: OpenFiles,
-    flusher: Flusher,
-    discard: Callable[[Path], None],
-    now_ms: int,
+    storage: Storage[Partition],
 ) -> Partition:
     """Recover the partition in `directory`, which may take a while; nobody leads it yet.
 
@@ -35,10 +29,12 @@ def open_partition(
         OSError: the directory can't be read, or what it holds not be made safe.
         DamagedFile: what says whose partition it is can't be read.
     """
+    now_ms = storage.running_ms()
     identity = load_identity(directory)
     for path in finish_reset(directory):
-        discard(path)
+        storage.discard(path)
     replay_from, producers = load_snapshot(directory)
+    producers.limit_times(0, now_ms)
 
     def replay(header: BatchHeader) -> None:
         if header.producer_id >= 0:
@@ -47,8 +43,8 @@ def open_partition(
     log = open_log(
         directory,
         config,
-        files,
-        discard=discard,
+        storage.files,
+        discard=storage.discard,
         now_ms=now_ms,
         identity=identity,
         replay_from=replay_from,
@@ -66,7 +62,7 @@ def open_partition(
         log.damage = log.damage or PartitionDamaged(problem, hint="the partition is fetched anew from its leader")
     if len(log.voter_sets.latest[1]) > 1:  # another node has what is damaged here
         log.failure = log.failure or log.damage
-    return Partition(topic, index, identity, log, producers, flusher, now_ms)
+    return Partition(topic, index, identity, log, producers, storage)
 
 
 def create_partition(
@@ -74,11 +70,8 @@ def create_partition(
     index: int,
     directory: Path,
     config: LogConfig,
+    storage: Storage[Partition],
     *,
-    files: OpenFiles,
-    flusher: Flusher,
-    discard: Callable[[Path], None],
-    now_ms: int,
     identity: PartitionIdentity,
 ) -> Partition:
     """Make an empty partition in the existing empty `directory`; nobody leads it yet.
@@ -87,5 +80,7 @@ def create_partition(
         OSError: the files can't be made.
     """
     write_identity(directory, identity)
-    log = create_log(directory, config, files, discard=discard, now_ms=now_ms, voters=identity.voters)
-    return Partition(topic, index, identity, log, ProducerStates(), flusher, now_ms)
+    log = create_log(
+        directory, config, storage.files, discard=storage.discard, now_ms=storage.running_ms(), voters=identity.voters
+    )
+    return Partition(topic, index, identity, log, ProducerStates(), storage)

@@ -25,9 +25,9 @@ from tidegate_core.errors import (
     StorageFailed,
 )
 from tidegate_core.log.admission import check_new_batch, check_replicated_batches
+from tidegate_core.log.client_offsets import ClientOffsets, empty_batches
 from tidegate_core.log.control import ControlRecord, read_voters
 from tidegate_core.log.files import storage_error
-from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.history import offset_for_time, offset_of_latest_time, rebuild_producers, take_snapshot
 from tidegate_core.log.identity import PartitionIdentity, write_identity
 from tidegate_core.log.log import Log
@@ -36,6 +36,7 @@ from tidegate_core.log.segment import Segment
 from tidegate_core.log.snapshots import PartitionSnapshot, decide_reset, snapshot_offset, write_snapshot
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_core.results import AppendResult, ReadResult, duplicate_of
+from tidegate_core.storage import Storage
 from tidegate_core.watermarks import HighWatermark, OffsetWaits, ReadWait, ReadWaits, Syncing
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import BatchHeader, stamp, stamp_log_append_time
@@ -49,8 +50,8 @@ class Partition:
     __slots__ = (
         "_committed_waits",
         "_high_watermark",
-        "_now_ms",
         "_read_waits",
+        "_running_ms",
         "_syncing",
         "failure",
         "identity",
@@ -62,6 +63,7 @@ class Partition:
         "key",
         "leader_epoch",
         "log",
+        "news",
         "on_appended",
         "on_failed",
         "on_synced",
@@ -76,8 +78,7 @@ class Partition:
         identity: PartitionIdentity,
         log: Log,
         producers: ProducerStates,
-        flusher: Flusher,
-        now_ms: int,
+        storage: Storage[Partition],
     ) -> None:
         self.topic = topic
         self.index = index
@@ -100,10 +101,11 @@ class Partition:
         """Called when `synced_offset` moved."""
         self.on_failed: Callable[[Partition], None] = _ignore
         """Called when `failure` is set, and when a shared partition can't be read."""
-        self._now_ms = now_ms
+        self.news = storage.news
+        self._running_ms = storage.running_ms
         self._high_watermark = HighWatermark(log)
         self._syncing = Syncing(
-            log, flusher, take_snapshot=self._take_snapshot, on_synced=self._synced, on_failed=self._fail
+            log, storage.flusher, take_snapshot=self._take_snapshot, on_synced=self._synced, on_failed=self._fail
         )
         self._committed_waits = OffsetWaits()
         self._read_waits = ReadWaits()
@@ -124,6 +126,16 @@ class Partition:
     def high_watermark(self) -> Offset:
         """One after the last record that is safe; what a consumer may read is below."""
         return self._high_watermark.offset
+
+    @property
+    def client_offsets(self) -> ClientOffsets:
+        """Between the log's offsets, which all here are unless it is said, and those that clients know."""
+        return self.log.client_offsets
+
+    @property
+    def client_span(self) -> tuple[Offset, Offset]:
+        """The log's start and the high watermark, as clients are told them."""
+        return self.log.client_offsets.span(self.log.log_start_offset, self._high_watermark.offset)
 
     @property
     def synced_offset(self) -> Offset:
@@ -168,12 +180,13 @@ class Partition:
 
     # --- appending
 
-    def append_as_leader(self, batch: memoryview, now_ms: int) -> AppendResult:
+    def append_as_leader(self, batch: memoryview, now_ms: int, *, may_resume: bool = False) -> AppendResult:
         """Check, deduplicate, stamp and write one record batch (Kafka allows one a partition in a Produce request).
 
         A writable `batch` is stamped in place; a read-only one is copied first. The append is synced in the
         background with all others made meanwhile: await `committed(result.end_offset)`, also for a duplicate, whose
         first copy may still be on its way to the disk. Appends to many partitions may be made first and awaited then.
+        `now_ms` is Unix time; for `may_resume` see `log.producers`.
 
         Raises:
             AppendRefused: a subclass says why; nothing was written.
@@ -188,8 +201,9 @@ class Partition:
             raise self._not_leader()
         log = self.log
         header = check_new_batch(batch, log.config, now_ms)
+        running_ms = self._running_ms()
         if header.producer_id >= 0:
-            written = self.producers.check(header, now_ms)
+            written = self.producers.check(header, running_ms, may_resume=may_resume)
             if written is not None:
                 return duplicate_of(written, self.leader_epoch, log)
         base_offset = log.log_end_offset
@@ -202,20 +216,24 @@ class Partition:
             append_time_ms = now_ms
         header = BatchHeader.parse(batch)
         try:
-            self._write(batch, (header,), now_ms)
+            self._write(batch, (header,), running_ms)
         except DiskFull:
             if header.producer_id >= 0:
-                self.producers.not_written(header, now_ms)
+                self.producers.not_written(header, running_ms)
             raise
         if header.producer_id >= 0:
-            self.producers.record(header, now_ms)
+            self.producers.record(header, running_ms)
+        self.news.appended(self)
         self.on_appended(self)
+        told = log.client_offsets.from_log
         return AppendResult(
-            base_offset, log.log_end_offset, self.leader_epoch, append_time_ms, log.log_start_offset, False
+            told(base_offset), log.log_end_offset, self.leader_epoch, append_time_ms, told(log.log_start_offset), False
         )
 
-    def append_control(self, record: ControlRecord, now_ms: int) -> Offset:
+    def append_control(self, record: ControlRecord, now_ms: int, *, may_hide: bool = False) -> Offset:
         """Write a control record in the epoch that this node leads; returns the offset after it.
+
+        `may_hide`: all voters know `log.client_offsets`, so that it need not take one. Once so, always so.
 
         Raises:
             DiskFull, StorageFailed, PartitionDamaged, PartitionClosed: as `append_as_leader`.
@@ -224,18 +242,23 @@ class Partition:
         if self.failure is not None:
             raise self.failure.with_traceback(None)
         base_offset = self.log.log_end_offset
-        batch = memoryview(record.to_batch(now_ms))
+        hidden = self.client_offsets.hidden
+        if may_hide or hidden:
+            hidden += 1
+        batch = memoryview(record.to_batch(now_ms, hidden))
         voters = read_voters(batch)
         if voters is not None:
             self._share()
         stamp(batch, base_offset, self.leader_epoch)
-        self._write(batch, (BatchHeader.parse(batch),), now_ms)
+        self._write(batch, (BatchHeader.parse(batch),), self._running_ms())
+        self.client_offsets.note(base_offset, hidden)
         if voters is not None:
             self.log.voter_sets.note(base_offset, voters)
+        self.news.appended(self)
         self.on_appended(self)
         return self.log.log_end_offset
 
-    def append_as_follower(self, batches: memoryview, now_ms: int) -> None:
+    def append_as_follower(self, batches: memoryview, _now_ms: int = 0) -> None:
         """Write what the leader has next: whole batches with their offsets and epochs; synced in the background.
 
         Raises:
@@ -258,17 +281,15 @@ class Partition:
             log.compacted_to = checked.compacted_to
         if checked.voter_sets:
             self._share()
-        at = 0
+        at, running_ms = 0, self._running_ms()
         for headers in log.runs(checked.headers):
             end = at + sum(header.size_bytes for header in headers)
-            self._write(batches[at:end], headers, now_ms)
+            self._write(batches[at:end], headers, running_ms)
             at = end
             for header in headers:
                 if header.producer_id >= 0:
-                    self.producers.record(header, now_ms)
-            for offset, voters in checked.voter_sets:
-                if offset < log.log_end_offset:
-                    log.voter_sets.note(offset, voters)
+                    self.producers.record(header, running_ms)
+            checked.note_controls(log.voter_sets, log.client_offsets, log.log_end_offset)
 
     def _share(self) -> None:
         """Other nodes have a say from here on: written down before, since the records that say so may be deleted."""
@@ -280,12 +301,11 @@ class Partition:
                 raise storage_error(error, f"{self.log.directory} can't be written") from error
             self.identity = identity
 
-    def _write(self, batches: memoryview, headers: Sequence[BatchHeader], now_ms: int) -> None:
+    def _write(self, batches: memoryview, headers: Sequence[BatchHeader], running_ms: int) -> None:
         log = self.log
-        self._now_ms = now_ms
         before = log.end if len(headers) > 1 else None
         try:
-            log.append(batches, headers, now_ms)
+            log.append(batches, headers, running_ms)
         except StorageFailed as error:
             self._fail(error)
             raise
@@ -372,7 +392,7 @@ class Partition:
         except (StorageFailed, PartitionDamaged) as error:
             raise self._failed(error) from error
         try:
-            self.producers = rebuild_producers(log, log.log_end_offset, self._now_ms)
+            self.producers = rebuild_producers(log, log.log_end_offset, self._running_ms())
         except (OSError, StorageError) as error:
             raise self._failed(StorageFailed(f"{log.directory} can't be read after it was cut: {error}")) from error
         self._high_watermark.truncated()
@@ -392,13 +412,15 @@ class Partition:
             raise self.failure.with_traceback(None)
         log = self.log
         self._share()
+        now_ms = self._running_ms()
+        snapshot.producers.limit_times(now_ms, now_ms)
         try:
             decide_reset(log.directory, snapshot)
         except OSError as error:
             refused = storage_error(error, f"{log.directory} can't begin anew")
             raise (self._failed(refused) if isinstance(refused, StorageFailed) else refused) from error
         try:
-            log.reset(snapshot, self._now_ms)
+            log.reset(snapshot, now_ms)
         except StorageError as error:
             raise self._failed(error) from error
         self.producers = snapshot.producers
@@ -413,7 +435,7 @@ class Partition:
             OSError: a state beside it can't be.
         """
         with self._watched():
-            return take_snapshot(self.log, self.producers, self.high_watermark, self._now_ms)
+            return take_snapshot(self.log, self.producers, self.high_watermark, self._running_ms())
 
     # --- reading
 
@@ -431,6 +453,30 @@ class Partition:
         with self._watched():
             buffers = tuple(self.log.read(offset, bytes_max, self._high_watermark.position))
         return ReadResult(buffers, sum(map(len, buffers)), self.high_watermark, self.log.log_start_offset)
+
+    def read_for_client(self, offset: Offset, bytes_max: int) -> ReadResult:
+        """As `read`, without control records, and with all offsets as clients know them.
+
+        Raises:
+            OffsetOutOfRange, PartitionDamaged, StorageFailed, PartitionClosed: as `read`.
+        """
+        offsets, high_watermark = self.client_offsets, self.high_watermark
+        start, end = self.client_span
+        if offset < start and offset < offsets.end_at(self.log_start_offset):
+            raise OffsetOutOfRange(f"offset {offset} is not in {self.topic}-{self.index}: {start} to {end}")
+        first = offsets.to_log(offset)
+        if first >= high_watermark and self.log.failure is not None:  # this is not where it ends
+            raise self.log.failure.with_traceback(None)
+        buffers, read_to = self.read(first, bytes_max).buffers, high_watermark
+        if buffers and not offsets.is_same_from(first):
+            batches, read_to = offsets.translate(buffers)
+            buffers = (batches,) if batches else ()
+        if not buffers and offset < end:  # no record is left there, and the reader has to get past that
+            epoch = self.log.epochs.at(first) or LeaderEpoch(0)
+            buffers = (empty_batches(offset, min(offsets.from_log(read_to), end), epoch),)
+        if end < offset <= offsets.from_log(high_watermark):  # it was once given a control record: it is at the end
+            end = offset
+        return ReadResult(buffers, sum(map(len, buffers)), end, start)
 
     def read_for_replica(self, offset: Offset, bytes_max: int) -> tuple[bytes, ...]:
         """As `read`, but up to the log's end: a follower may have what is not committed yet.
@@ -488,6 +534,7 @@ class Partition:
         """Somebody who looked did not find what was written; another node may have it."""
         self.log.note_damage(PartitionDamaged(str(error), hint=error.hint))
         if self.identity.is_shared:
+            self.news.failed(self)
             self.on_failed(self)
 
     def end_offset_for_epoch(self, epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset]:
@@ -558,6 +605,7 @@ class Partition:
         return partial(write_snapshot, directory, end, self.producers.copy(), committed=self.high_watermark)
 
     def _synced(self) -> None:
+        self.news.synced(self)
         self.on_synced(self)
 
     def _fail(self, error: PartitionError) -> None:
@@ -570,6 +618,7 @@ class Partition:
             _logger.error("partition_failed", topic=self.topic, partition=self.index, error=str(error))
         self._tell_all(error)
         self._syncing.waits.reject(error)
+        self.news.failed(self)
         self.on_failed(self)
 
     def _failed(self, error: StorageError) -> StorageError:

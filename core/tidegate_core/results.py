@@ -14,9 +14,9 @@ class AppendResult(NamedTuple):
     """Where a batch stands in the log. It is safe once `Partition.committed(end_offset, leader_epoch)` returned."""
 
     base_offset: Offset
-    """The first record's."""
+    """The first record's, as clients know it; so is `log_start_offset`."""
     end_offset: Offset
-    """One after the last record's: what to pass to `Partition.committed`."""
+    """One after the last record's, in the log: what to pass to `Partition.committed`."""
     leader_epoch: LeaderEpoch
     """In which it is there: a later leader may have cut it."""
     log_append_time_ms: int
@@ -39,10 +39,10 @@ class ReadResult:
 def duplicate_of(written: WrittenBatch, leader_epoch: LeaderEpoch, log: Log) -> AppendResult:
     """The answer to a batch that `log` has already: that of the first time."""
     return AppendResult(
-        written.base_offset,
+        log.client_offsets.from_log(written.base_offset),
         Offset(written.last_offset + 1),
         leader_epoch,
         written.max_timestamp_ms if log.config.message_timestamp_type == "LogAppendTime" else -1,
-        log.log_start_offset,
+        log.client_offsets.from_log(log.log_start_offset),
         True,
     )

@@ -20,7 +20,7 @@ from uuid import uuid5
 import pytest
 from structlog.testing import capture_logs
 
-from tests.core.log.support import ALONE, NOW_MS, TOPIC_ID, append, commit, make_batch, read_all, values
+from tests.core.log.support import ALONE, NOW_MS, TOPIC_ID, append, commit, lead_alone, make_batch, read_all, values
 from tidegate_core import log_manager
 from tidegate_core.data_dir import DataDir
 from tidegate_core.errors import (
@@ -34,7 +34,7 @@ from tidegate_core.errors import (
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import voters_record
 from tidegate_core.log.identity import PartitionIdentity, id_of_old_topic, write_identity
-from tidegate_core.log_manager import LogManager, lead_alone
+from tidegate_core.log_manager import LogManager
 from tidegate_core.opening import open_partition
 from tidegate_core.partition import Partition
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset

@@ -9,7 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.core.log.support import NOW_MS, append, commit, make_batch, opened, read_all, records_in, values
+from tests.core.log.support import (
+    NOW_MS,
+    append,
+    commit,
+    hear,
+    make_batch,
+    opened,
+    read_all,
+    records_in,
+    values,
+)
 from tidegate_core.errors import (
     AppendRefused,
     CorruptBatchRefused,
@@ -327,7 +337,7 @@ async def test_delete_before_moves_the_start_and_stays_after_a_restart(tmp_path:
 async def test_append_of_an_epoch_that_is_over_is_not_committed_by_a_later_one(tmp_path: Path) -> None:
     """A client waits for several partitions one by one: leadership may have gone and come back meanwhile."""
     async with opened(tmp_path / "p") as partition:
-        partition.on_synced = lambda _: None
+        hear(partition, synced=lambda _: None)
         partition.lead(LeaderEpoch(1))
         lost = partition.append_as_leader(memoryview(make_batch(values(1))), NOW_MS)
         partition.follow(LeaderEpoch(2))

@@ -124,7 +124,7 @@ def logs_are_not_synced() -> Iterator[None]:
 
 @contextmanager
 def producers_are_not_recognised() -> Iterator[None]:
-    with patch.object(ProducerStates, "check", lambda _self, _header: None):
+    with patch.object(ProducerStates, "check", lambda *_arguments, **_options: None):
         yield
 
 

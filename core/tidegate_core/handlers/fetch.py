@@ -70,7 +70,7 @@ async def fetch(node: Node, header: RequestHeader, request: FetchRequest, rights
     if wanted and wait_ms > 0:
         deadline = asyncio.get_running_loop().time() + wait_ms / 1000
         while fetched.size_bytes < bytes_min and not fetched.is_final:
-            is_over = not await _more(node, wanted, fetched, deadline)
+            is_over = not await _more(node, wanted, deadline)
             if is_over and (rights is None or not fetched.size_bytes):
                 break
             fetched = _read(node, wanted, bytes_max, rights)
@@ -91,13 +91,14 @@ def _read(node: Node, wanted: list[_Wanted], bytes_max: int, rights: Rights | No
                 rights.check(_NEEDED, ResourceType.TOPIC, topic)
             partition = node.partition(topic, index, leader_epoch)
             if room > 0:
-                result = partition.read(offset, min(partition_bytes_max, room))
+                result = partition.read_for_client(offset, min(partition_bytes_max, room))
                 room -= result.size_bytes
                 fetched = FetchedPartition(
                     index, 0, result.high_watermark, result.log_start_offset, result.buffers, result.size_bytes
                 )
             else:  # the client asks again, with this partition before those that filled the answer
-                fetched = FetchedPartition(index, 0, partition.high_watermark, partition.log_start_offset, (), 0)
+                start, end = partition.client_span
+                fetched = FetchedPartition(index, 0, end, start, (), 0)
         except Exception as error:  # becomes this partition's answer
             is_final = True
             fetched = FetchedPartition(index, refusal_of(error).code, -1, -1, (), 0)
@@ -108,19 +109,18 @@ def _read(node: Node, wanted: list[_Wanted], bytes_max: int, rights: Rights | No
     return _Fetched(topics, bytes_max - room, is_final)
 
 
-async def _more(node: Node, wanted: list[_Wanted], fetched: _Fetched, deadline: float) -> bool:
-    """Whether a partition's high watermark moved past what was fetched, before the deadline."""
+async def _more(node: Node, wanted: list[_Wanted], deadline: float) -> bool:
+    """Whether a partition's high watermark moves before the deadline."""
     loop = asyncio.get_running_loop()
     happened: asyncio.Future[bool] = loop.create_future()
     timer = loop.call_at(deadline, _resolver(happened, outcome=False))
     on_more = _resolver(happened, outcome=True)
-    watermarks = (part.high_watermark for _, parts in fetched.topics for part in parts)
     waits: list[ReadWait] = []
     try:
-        for (topic, index, offset, _, _), watermark in zip(wanted, watermarks, strict=True):
+        for topic, index, *_ in wanted:
             partition = node.partition(topic, index)
             if partition.failure is None:  # else it has no more, and calls back at once
-                waits.append(partition.when_readable(Offset(max(offset, watermark)), on_more))
+                waits.append(partition.when_readable(partition.high_watermark, on_more))
         return await happened
     except KafkaError:
         return True  # it was deleted meanwhile: reading again tells

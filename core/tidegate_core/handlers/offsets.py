@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from tidegate_core.errors import OffsetOutOfRange
 from tidegate_core.metadata.names import check_not_internal
 from tidegate_core.node import Client, Node
 from tidegate_core.partition import Partition
@@ -67,10 +68,11 @@ async def list_offsets(node: Node, request: ListOffsetsRequest, client: Client) 
 
 def _find(partition: Partition, timestamp_ms: int) -> tuple[int, int, int]:
     """Offset, its time, and the leader epoch where that is known."""
+    start, end = partition.client_span
     if timestamp_ms == LATEST:
-        return partition.high_watermark, _UNKNOWN, partition.leader_epoch
+        return end, _UNKNOWN, partition.leader_epoch
     if timestamp_ms in _BEGINNINGS:
-        return partition.log_start_offset, _UNKNOWN, _UNKNOWN
+        return start, _UNKNOWN, _UNKNOWN
     if timestamp_ms == LATEST_TIERED:
         return _UNKNOWN, _UNKNOWN, _UNKNOWN
     if timestamp_ms == MAX_TIMESTAMP:
@@ -79,7 +81,9 @@ def _find(partition: Partition, timestamp_ms: int) -> tuple[int, int, int]:
         found = partition.offset_for_time(timestamp_ms)
     else:
         raise KafkaError(ErrorCode.unsupported_version, f"a time of {timestamp_ms} has no meaning here")
-    return (*(found or (_UNKNOWN, _UNKNOWN)), _UNKNOWN)
+    if found is None:
+        return _UNKNOWN, _UNKNOWN, _UNKNOWN
+    return partition.client_offsets.from_log(found[0]), found[1], _UNKNOWN
 
 
 async def offset_for_leader_epoch(node: Node, request: OffsetForLeaderEpochRequest, client: Client) -> Fields:
@@ -110,7 +114,8 @@ async def offset_for_leader_epoch(node: Node, request: OffsetForLeaderEpochReque
 def _end_for_reader(partition: Partition, epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset]:
     """Of an epoch that this log had, everything committed stands, and what was read was committed."""
     found, end = partition.end_offset_for_epoch(epoch)
-    return found, max(end, partition.high_watermark) if found == epoch else end
+    end = partition.client_offsets.from_log(end)
+    return found, max(end, partition.client_span[1]) if found == epoch else end
 
 
 async def delete_records(node: Node, request: DeleteRecordsRequest, client: Client) -> Fields:
@@ -125,8 +130,8 @@ async def delete_records(node: Node, request: DeleteRecordsRequest, client: Clie
                 client.check_topic(topic.name)
                 check_not_internal(topic.name)
                 partition = _settled(node, topic.name, part.partition_index)
-                before = partition.high_watermark if part.offset == _TO_HIGH_WATERMARK else Offset(part.offset)
-                low = await _delete_before(node, partition, before, deadline_s)
+                before = await _delete_before(node, partition, _in_log(partition, part.offset), deadline_s)
+                low, _ = partition.client_offsets.span(before, partition.high_watermark)
             except Exception as error:  # becomes this partition's answer
                 refusal = refusal_of(error)
             partitions.append(
@@ -138,6 +143,18 @@ async def delete_records(node: Node, request: DeleteRecordsRequest, client: Clie
             )
         topics.append({"name": topic.name, "partitions": partitions})
     return {"topics": topics}
+
+
+def _in_log(partition: Partition, offset: int) -> Offset:
+    """Up to where in the log a client wants to delete."""
+    offsets, high_watermark = partition.client_offsets, partition.high_watermark
+    if offset == _TO_HIGH_WATERMARK:
+        return high_watermark
+    if not 0 <= offset <= offsets.from_log(high_watermark):
+        raise OffsetOutOfRange(f"offset {offset} is not between 0 and the end, {partition.client_span[1]}")
+    if offset <= partition.client_span[0]:
+        return partition.log_start_offset
+    return min(offsets.to_log(offset), high_watermark)
 
 
 async def _delete_before(node: Node, partition: Partition, offset: Offset, deadline_s: float) -> Offset:

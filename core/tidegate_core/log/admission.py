@@ -11,8 +11,9 @@ from tidegate_core.errors import (
     MessageTooLarge,
     TransactionRefused,
 )
+from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.control import begins_epoch, read_voters
+from tidegate_core.log.control import VoterSets, begins_epoch, read_hidden, read_voters
 from tidegate_core.log.segment import OFFSET_MAX
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import (
@@ -88,8 +89,19 @@ class ReplicatedBatches:
     headers: list[BatchHeader]
     voter_sets: list[tuple[Offset, tuple[NodeId, ...]]]
     """Those that control records among them set, and where."""
+    controls: list[tuple[Offset, int]]
+    """Where control records stand, and how many offsets are hidden behind each."""
     compacted_to: Offset | None
     """Before this offset the leader's compaction took records; None if all are there."""
+
+    def note_controls(self, voter_sets: VoterSets, client_offsets: ClientOffsets, end: Offset) -> None:
+        """Enter what the control records before `end` say, which are written."""
+        for offset, voters in self.voter_sets:
+            if offset < end:
+                voter_sets.note(offset, voters)
+        for offset, hidden in self.controls:
+            if offset < end:
+                client_offsets.note(offset, hidden)
 
 
 def check_replicated_batches(
@@ -102,6 +114,7 @@ def check_replicated_batches(
     """
     headers: list[BatchHeader] = []
     voter_sets: list[tuple[Offset, tuple[NodeId, ...]]] = []
+    controls: list[tuple[Offset, int]] = []
     compacted_to: Offset | None = None
     epoch = max(last_epoch, 0)
     try:
@@ -118,6 +131,7 @@ def check_replicated_batches(
                     f"offset {header.base_offset}: epoch {header.leader_epoch} was not begun after {last_epoch}"
                 )
             if header.is_control:
+                controls.append((header.base_offset, read_hidden(batch)))
                 voters = read_voters(batch)
                 if voters is not None:
                     voter_sets.append((header.base_offset, voters))
@@ -130,4 +144,4 @@ def check_replicated_batches(
         raise CorruptBatchRefused(str(error)) from error
     if epoch > leader_epoch and headers:
         raise CorruptBatchRefused(f"a batch of epoch {epoch} from a leader of epoch {leader_epoch}")
-    return ReplicatedBatches(headers, voter_sets, compacted_to)
+    return ReplicatedBatches(headers, voter_sets, controls, compacted_to)

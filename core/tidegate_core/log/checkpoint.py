@@ -6,6 +6,8 @@
 - `voter_sets`: who voted from which offset on (KIP-853); the records that say so may be deleted.
 - `compacted_to`: batches before lack records that compaction removed, here or where they were copied from.
 - `segment_created_ms`: when the segment of the recovery point was begun, for `segment.ms`.
+- `segment_times`: where each segment ends, and when it was last appended to. Times are the node's `RunningClock`'s.
+- `controls`: where control records stand, and how many offsets are hidden from clients behind each.
 
 A missing or damaged file costs a full scan of the log, and never a record. It holds its content twice: who voted can't
 be read from anywhere else once the records that say so were deleted.
@@ -40,6 +42,9 @@ class Checkpoint:
     segment_created_ms: int = 0
     voter_sets: tuple[tuple[int, tuple[NodeId, ...]], ...] = ()
     compacted_to: Offset = OFFSET_ZERO
+    segment_times: tuple[tuple[int, int], ...] | None = ()
+    controls: tuple[tuple[int, int], ...] | None = ()
+    """Both are None in the file of a version that did not keep them."""
 
     def encode(self) -> bytes:
         """As the file holds it: JSON behind a seal, so that a person can read it."""
@@ -51,6 +56,8 @@ class Checkpoint:
             "segment_created_ms": self.segment_created_ms,
             "voter_sets": self.voter_sets,
             "compacted_to": self.compacted_to,
+            "segment_times": self.segment_times,
+            "controls": self.controls,
         }
         return seal_twice(_KIND, json.dumps(fields).encode() + b"\n")
 
@@ -74,9 +81,15 @@ class Checkpoint:
                     for offset, voters in fields.get("voter_sets", ())
                 ),
                 compacted_to=Offset(fields.get("compacted_to", OFFSET_ZERO)),
+                segment_times=_pairs(fields.get("segment_times")),
+                controls=_pairs(fields.get("controls")),
             )
         except (KeyError, TypeError) as error:
             raise DamagedFile(f"a field is missing or of another type: {error}") from error
+
+
+def _pairs(listed: list[list[int]] | None) -> tuple[tuple[int, int], ...] | None:
+    return None if listed is None else tuple((first, second) for first, second in listed)
 
 
 def _unseal(data: bytes) -> bytes:
@@ -113,6 +126,10 @@ class CheckpointWriter:
     def recovery_point(self) -> LogPosition | None:
         """What the file holds."""
         return self._content.recovery_point
+
+    def is_at(self, end: LogPosition) -> bool:
+        """Whether the file says all there is to say of a log that ends there."""
+        return self._content.recovery_point == end and self._content.segment_times is not None
 
     def advance(self, generation: int, content: Checkpoint, prepare: Callable[[], None]) -> None:
         """Move the recovery point, after `prepare` wrote what has to be on disk before it.

@@ -204,7 +204,6 @@ class Compactor:
             if not new.removed_records and len(group) == 1:
                 path.unlink()
                 return None
-            os.utime(descriptor, ns=(time.time_ns(), new.last_append_ms * 1_000_000))
             os.fsync(descriptor)
         except BaseException:
             path.unlink(missing_ok=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
+from functools import cached_property
 from typing import Any, Final, Literal
 
 from tidegate_core.errors import InvalidLogConfig
@@ -14,12 +15,20 @@ _INT32_MAX: Final = 2**31 - 1
 _INT64_MAX: Final = 2**63 - 1
 _DAY_MS: Final = 24 * 60 * 60 * 1000
 
+SEGMENTS_PER_RETENTION_MS: Final = 10
+SEGMENTS_PER_RETENTION_BYTES: Final = 4
+"""Retention removes whole segments, so they are cut to fit it: a log keeps a tenth longer, or a quarter more."""
+
+ROLL_MS_MIN: Final = 1000
+ROLL_BYTES_MIN: Final = 1024 * 1024
+"""No retention makes segments smaller than these: each costs a checkpoint."""
+
 
 def _setting(name: str, default: Any, *, low: int = 0, high: int = _INT64_MAX) -> Any:
     return field(default=default, metadata={"name": name, "low": low, "high": high})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class LogConfig:
     """How a topic's partitions keep their records. Times are in milliseconds, sizes in bytes; -1 is no limit."""
 
@@ -71,10 +80,20 @@ class LogConfig:
         """How long a segment takes records at most, and how long a closed one waits, by `max.compaction.lag.ms`."""
         return (self.max_compaction_lag_ms + 1) // 2
 
-    @property
+    @cached_property
     def roll_ms(self) -> int:
         """A segment is closed this long after it was begun, however small."""
-        return min(self.segment_ms, self.compaction_due_ms) if self.compacts else self.segment_ms
+        roll_ms = min(self.segment_ms, self.compaction_due_ms) if self.compacts else self.segment_ms
+        if self.deletes and self.retention_ms != UNLIMITED:
+            return min(roll_ms, max(self.retention_ms // SEGMENTS_PER_RETENTION_MS, ROLL_MS_MIN))
+        return roll_ms
+
+    @cached_property
+    def roll_bytes(self) -> int:
+        """A segment is closed before it would grow past this."""
+        if self.deletes and self.retention_bytes != UNLIMITED:
+            return min(self.segment_bytes, max(self.retention_bytes // SEGMENTS_PER_RETENTION_BYTES, ROLL_BYTES_MIN))
+        return self.segment_bytes
 
     @property
     def deletes(self) -> bool:

@@ -1,4 +1,4 @@
-"""Control records: what replicas write into a log for themselves. Consumers skip them.
+"""Control records: what replicas write into a log for themselves. Clients get none (`client_offsets`).
 
 A control record's key is its version and type. Types are Kafka's: 2 begins an epoch (LeaderChangeMessage, KIP-595), 6
 says who votes from here on (KIP-853), as JSON here, since Kafka's layout carries endpoints that are metadata's with us.
@@ -22,6 +22,7 @@ from tidegate_wire.records import BatchError, RecordBatchBuilder, read_records
 LEADER_CHANGE: Final = 2
 VOTERS: Final = 6
 
+_HIDDEN: Final = b"hidden-offsets"
 _KEY: Final = struct.Struct(">hh")
 _LEADER: Final = struct.Struct(">hi")
 _VOTER: Final = struct.Struct(">ib")
@@ -37,10 +38,10 @@ class ControlRecord:
     key: bytes
     value: bytes
 
-    def to_batch(self, now_ms: int) -> bytearray:
-        """A batch of this record alone, to be stamped with its offset and epoch."""
+    def to_batch(self, now_ms: int, hidden: int = 0) -> bytearray:
+        """A batch of this record alone, to be stamped; behind it clients' offsets are `hidden` less than the log's."""
         builder = RecordBatchBuilder(is_control=True)
-        builder.append(now_ms, self.key, self.value)
+        builder.append(now_ms, self.key, self.value, [(_HIDDEN, b"%d" % hidden)] if hidden else ())
         return bytearray(builder.build())
 
 
@@ -65,6 +66,18 @@ def begins_epoch(batch: bytes | memoryview) -> bool:
     try:
         return any(_KEY.unpack_from(record.key or b"")[1] == LEADER_CHANGE for record in read_records(batch))
     except (BatchError, struct.error) as error:
+        raise CorruptBatchRefused(f"a control record can't be read: {error!r}") from error
+
+
+def read_hidden(batch: bytes | memoryview) -> int:
+    """How many offsets are hidden from clients behind a control batch.
+
+    Raises:
+        CorruptBatchRefused: it can't be read.
+    """
+    try:
+        return sum(int(dict(record.headers).get(_HIDDEN) or 0) for record in read_records(batch))
+    except (BatchError, ValueError) as error:
         raise CorruptBatchRefused(f"a control record can't be read: {error!r}") from error
 
 

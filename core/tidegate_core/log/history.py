@@ -67,6 +67,7 @@ def take_snapshot(log: Log, producers: ProducerStates, high_watermark: Offset, n
         producers=committed_producers(log, producers, high_watermark, now_ms),
         app_state=app_state,
         compacted_to=Offset(log.tombstones_removed_to() + 1),
+        controls=log.client_offsets.before(start).entries,
     ).encode()
 
 
@@ -105,10 +106,14 @@ def _batches_at_or_after(log: Log, segment: Segment, time_ms: int, end: LogPosit
     end_byte = end.byte if segment.base_offset == end.segment_base else segment.size_bytes
     try:
         for position, header in segment.walk(segment.load_index().place_for_time(time_ms), end_byte):
-            if header.max_timestamp_ms >= time_ms and header.last_offset >= log.log_start_offset:
+            if header.max_timestamp_ms >= time_ms and _is_for_clients(log, header):
                 yield segment.read_batch(position, header)
     except OSError as error:
         raise storage_error(error, f"{segment.path} can't be read") from error
+
+
+def _is_for_clients(log: Log, header: BatchHeader) -> bool:
+    return header.record_count > 0 and not header.is_control and header.last_offset >= log.log_start_offset
 
 
 def offset_of_latest_time(log: Log, end: LogPosition) -> tuple[Offset, int] | None:
@@ -124,7 +129,7 @@ def offset_of_latest_time(log: Log, end: LogPosition) -> tuple[Offset, int] | No
         if segment.base_offset > end.segment_base or largest_ms < 0 or (latest and largest_ms <= latest[1]):
             continue
         found = _first_at_or_after(log, segment, largest_ms, end)
-        if found is None and segment.base_offset == end.segment_base:  # its latest record is not before `end`
+        if found is None:  # its latest record is not before `end`, deleted, or a control record
             found = _latest_by_walking(log, segment, end)
         if found is not None and (latest is None or found[1] > latest[1]):
             latest = found
@@ -133,7 +138,8 @@ def offset_of_latest_time(log: Log, end: LogPosition) -> tuple[Offset, int] | No
 
 def _latest_by_walking(log: Log, segment: Segment, end: LogPosition) -> tuple[Offset, int] | None:
     try:
-        largest_ms = max((header.max_timestamp_ms for _, header in segment.walk(None, end.byte)), default=-1)
+        batches = segment.walk(None, end.byte if segment.base_offset == end.segment_base else segment.size_bytes)
+        largest_ms = max((header.max_timestamp_ms for _, header in batches if _is_for_clients(log, header)), default=-1)
     except OSError as error:
         raise storage_error(error, f"{segment.path} can't be read") from error
     return _first_at_or_after(log, segment, largest_ms, end) if largest_ms >= 0 else None

@@ -17,6 +17,7 @@ import structlog
 
 from tidegate_core.errors import OffsetOutOfRange, PartitionDamaged, StorageFailed
 from tidegate_core.log.checkpoint import Checkpoint, CheckpointWriter
+from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import LeaderEpochs, VoterSets
 from tidegate_core.log.files import DELETED_SUFFIX, OpenFiles, replace_file, storage_error, sync_directory
@@ -51,6 +52,7 @@ class Log:
         segments: list[Segment],
         epochs: LeaderEpochs,
         voter_sets: VoterSets,
+        client_offsets: ClientOffsets,
         checkpoint: Checkpoint,
         discard: Callable[[Path], None],
         is_dense: bool = True,
@@ -62,6 +64,7 @@ class Log:
         """The topic's; may be replaced at any time."""
         self.epochs = epochs
         self.voter_sets = voter_sets
+        self.client_offsets = client_offsets
         self.damage = damage
         """The first bytes found to be gone or changed; the rest can still be read."""
         self.failure = failure
@@ -73,7 +76,8 @@ class Log:
         self.log_start_offset = max(checkpoint.log_start_offset, segments[0].base_offset)
         self.segments = segments
         self._active = segments[-1]
-        self._active_created_ms = checkpoint.segment_created_ms or self._active.last_append_ms
+        last_ms = self._active.last_append_ms
+        self._active_created_ms = min(checkpoint.segment_created_ms or last_ms, last_ms)
         self._bases = [segment.base_offset for segment in segments]
         self._files = files
         self._discard = discard
@@ -118,7 +122,7 @@ class Log:
     @property
     def is_checkpointed(self) -> bool:
         """Whether the next start has nothing to scan."""
-        return self._checkpoint.recovery_point == self.end
+        return self._checkpoint.is_at(self.end)
 
     @property
     def recovery_offset(self) -> Offset:
@@ -161,7 +165,7 @@ class Log:
         """Batches to be appended, divided by the segments that they go into."""
         first, base, size_bytes = 0, self._active.base_offset, self._active.size_bytes
         for number, header in enumerate(headers):
-            is_full = size_bytes + header.size_bytes > self.config.segment_bytes
+            is_full = size_bytes + header.size_bytes > self.config.roll_bytes
             if size_bytes and (is_full or header.last_offset - base > OFFSET_DELTA_MAX):
                 if number > first:
                     yield headers[first:number]
@@ -192,7 +196,7 @@ class Log:
 
     def _must_roll(self, active: Segment, append_bytes: int, last_offset: int, now_ms: int) -> bool:
         return (
-            active.size_bytes + append_bytes > self.config.segment_bytes
+            active.size_bytes + append_bytes > self.config.roll_bytes
             or now_ms - self._active_created_ms >= self.config.roll_ms
             or last_offset - active.base_offset > OFFSET_DELTA_MAX
         )
@@ -282,6 +286,8 @@ class Log:
             segment_created_ms=self._active_created_ms,
             voter_sets=self.voter_sets.entries,
             compacted_to=self.compacted_to,
+            segment_times=tuple((segment.end_offset, segment.last_append_ms) for segment in self.segments),
+            controls=self.client_offsets.entries,
         )
         self._unindexed.clear()
         self._appended_since_checkpoint = 0
@@ -404,6 +410,7 @@ class Log:
         self.log_start_offset = offset
         self.epochs.cut_start(offset)
         self.voter_sets.cut_start(offset)
+        self.client_offsets.cut_start(offset)
 
     @property
     def has_deleted(self) -> bool:
@@ -450,11 +457,14 @@ class Log:
                 segment_created_ms=segment.last_append_ms,
                 voter_sets=self.voter_sets.before(end.offset).entries,
                 compacted_to=min(self.compacted_to, end.offset),
+                segment_times=tuple((min(one.end_offset, end.offset), one.last_append_ms) for one in self.segments),
+                controls=self.client_offsets.before(end.offset).entries,
             )
             self._checkpoint.truncate(content)
         except OSError as error:
             raise storage_error(error, f"{self.directory} can't be truncated") from error
         self.compacted_to = content.compacted_to
+        self.client_offsets = self.client_offsets.before(end.offset)
         self.epochs, self.voter_sets = LeaderEpochs(content.leader_epochs), VoterSets(content.voter_sets)
         try:
             self._remove(self.segments[:at:-1])
@@ -501,6 +511,7 @@ class Log:
         self.segments, self._bases, self._active = [segment], [base], segment
         self.log_start_offset = base
         self.compacted_to = snapshot.compacted_to
+        self.client_offsets = ClientOffsets(snapshot.controls)
         self.is_dense = True
         self._active_created_ms = now_ms
         self._unindexed.clear()

@@ -3,11 +3,11 @@
 A partition keeps, for each producer id, its epoch and its last five batches: Kafka clients have at most five requests
 in flight, so a re-sent batch is among them, and is answered with the offsets it already has.
 
-A producer id that is not known must begin with sequence 0. Kafka up to 2.3 said so too; since KIP-360 it takes any
-first sequence, to be kind to producers that it forgot after a day. Here they are remembered for months, and being kind
-has a price: if a producer's first batch is refused (a full disk) and its second, sent at once behind it, is taken, the
-first can never be stored any more; and a batch re-sent by a forgotten producer would be stored twice. So the answer is
-UNKNOWN_PRODUCER_ID, upon which clients take a new epoch or id and send what they have not seen acknowledged.
+A producer that is not known may begin in the middle of its sequence: its topic was made anew, or it was forgotten. But
+its first batch may also have been refused, or be late, and could never be stored once its second is. So the batch is
+first asked for again; a client that sends in order (`may_resume`) and has nothing earlier goes on from there, as with
+Kafka (KIP-360). An edge's batches come through any bridge in any order, so it is told UNKNOWN_PRODUCER_ID, upon which
+it takes a new id and sends what it has not seen acknowledged.
 
 Before a client is told that a batch is out of order, it is asked for two seconds to send it again. After a change of
 leaders librdkafka can send a batch before those that timed out at the old leader; told OUT_OF_ORDER_SEQUENCE_NUMBER, it
@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from tidegate_core.errors import (
@@ -45,6 +46,9 @@ EXPIRATION_MS_DEFAULT: Final = 180 * 24 * 60 * 60 * 1000
 GAP_PATIENCE_MS: Final = 2_000
 """How long a batch may come before its predecessors. One try more is enough for librdkafka, whose tries are at most a
 second apart; below the 3 s after which our bridge asks the edge to send everything again."""
+
+RESUME_TRIES: Final = 3
+"""A client that sends the same batch so often, and none before it, has none before it; some clients try four times."""
 
 GAPS_MAX: Final = 1_000
 """Producers whose next batch is waited for at once; further ones take the place of the oldest."""
@@ -74,6 +78,17 @@ class Producer(NamedTuple):
     last_append_ms: int
 
 
+@dataclass(slots=True)
+class _Gap:
+    """An earlier batch of a producer is missing."""
+
+    since_ms: int
+    lowest_sequence: int
+    """Of the batches that came meanwhile."""
+    tries: int = 0
+    """How often that one came."""
+
+
 class ProducerStates:
     """The producers of one partition, the one that wrote last at the end."""
 
@@ -81,8 +96,7 @@ class ProducerStates:
 
     def __init__(self, producers_max: int = PRODUCERS_MAX) -> None:
         self._producers: dict[ProducerId, Producer] = {}
-        self._gaps: dict[ProducerId, int] = {}
-        """Since when (ms) an earlier batch of a producer is missing."""
+        self._gaps: dict[ProducerId, _Gap] = {}
         self.producers_max = producers_max
 
     def __len__(self) -> int:
@@ -96,8 +110,12 @@ class ProducerStates:
         """All producers, the one that wrote longest ago first (DescribeProducers)."""
         return iter(self._producers.items())
 
-    def check(self, header: BatchHeader, now_ms: int) -> WrittenBatch | None:
+    def check(
+        self, header: BatchHeader, now_ms: int, *, may_resume: bool = False, lost_to: int = 0
+    ) -> WrittenBatch | None:
         """Whether a new batch may be appended: None if so, or the batch it repeats.
+
+        Damage took batches before the offset `lost_to`: a producer that may be missing one of those is not known.
 
         Raises:
             InvalidProducerEpoch: a newer holder of the id has written.
@@ -109,11 +127,7 @@ class ProducerStates:
         producer = self._producers.get(header.producer_id)
         if producer is None:
             if header.base_sequence != 0:
-                unknown = UnknownProducer(
-                    f"producer {header.producer_id} is not known here and begins at sequence {header.base_sequence}",
-                    hint="take a new producer id or epoch (InitProducerId) and send again from sequence 0",
-                )
-                raise self._missing_before(header, now_ms, unknown)
+                self._check_unknown(header, now_ms, may_resume=may_resume)
             return None
         if header.producer_epoch < producer.epoch:
             raise InvalidProducerEpoch(
@@ -122,32 +136,46 @@ class ProducerStates:
                 hint="another holder of this producer id took over; take a new epoch (InitProducerId)",
             )
         if header.producer_epoch > producer.epoch:
-            if header.base_sequence != 0:
-                begun = OutOfOrderSequence(
-                    f"producer {header.producer_id} begins epoch {header.producer_epoch} at sequence "
-                    f"{header.base_sequence}"
-                )
-                raise self._missing_before(header, now_ms, begun)
+            if header.base_sequence == 0:
+                return None
+        elif header.base_sequence == (producer.batches[-1].last_sequence + 1) % _SEQUENCES:
             return None
+        else:
+            for batch in producer.batches:
+                if batch.base_sequence == header.base_sequence and batch.last_sequence == header.last_sequence:
+                    return batch
+        # With fewer than five kept, none was dropped: one before them was never stored here, or damage took it.
+        is_unseen = (may_resume or lost_to > 0) and len(producer.batches) < BATCHES_KEPT
+        if is_unseen if _is_before(producer, header) else producer.batches[0].base_offset < lost_to:
+            self._check_unknown(header, now_ms, may_resume=may_resume and _is_ahead(producer, header))
+            return None
+        raise self._refusal(producer, header, now_ms)
+
+    def _check_unknown(self, header: BatchHeader, now_ms: int, *, may_resume: bool) -> None:
+        gap = self._gap(header, now_ms)
+        has_waited = gap.tries >= RESUME_TRIES or now_ms - gap.since_ms >= GAP_PATIENCE_MS
+        if not (may_resume and has_waited and header.base_sequence == gap.lowest_sequence):
+            unknown = UnknownProducer(
+                f"producer {header.producer_id} is not known here and begins at sequence {header.base_sequence}",
+                hint="take a new producer id or epoch (InitProducerId) and send again from sequence 0",
+            )
+            raise _missing_before(gap, now_ms, unknown)
+
+    def _refusal(self, producer: Producer, header: BatchHeader, now_ms: int) -> AppendRefused:
+        """What to say of a batch that neither follows those of its producer nor is one of them."""
         last_sequence = producer.batches[-1].last_sequence
-        ahead = (header.base_sequence - last_sequence - 1) % _SEQUENCES
-        if ahead == 0:
-            return None
-        for batch in producer.batches:
-            if batch.base_sequence == header.base_sequence and batch.last_sequence == header.last_sequence:
-                return batch
-        behind_oldest = (producer.batches[0].base_sequence - header.last_sequence - 1) % _SEQUENCES
-        if ahead > _SEQUENCES // 2 and behind_oldest < _SEQUENCES // 2:
-            raise DuplicateSequence(
+        if _is_before(producer, header):
+            return DuplicateSequence(
                 f"producer {header.producer_id} repeats sequence {header.base_sequence}, and is at {last_sequence}"
             )
         out_of_order = OutOfOrderSequence(
-            f"producer {header.producer_id} sends sequence {header.base_sequence} after {last_sequence}",
+            f"producer {header.producer_id} sends sequence {header.base_sequence} of epoch {header.producer_epoch} "
+            f"after {last_sequence} of epoch {producer.epoch}",
             hint="send the batches between first, or take a new epoch (InitProducerId)",
         )
-        if ahead > _SEQUENCES // 2:
-            raise out_of_order  # it overlaps what is there: nothing that may come yet makes it fit
-        raise self._missing_before(header, now_ms, out_of_order)
+        if not _is_ahead(producer, header):
+            return out_of_order  # it overlaps what is there: nothing that may come yet makes it fit
+        return _missing_before(self._gap(header, now_ms), now_ms, out_of_order)
 
     def not_written(self, header: BatchHeader, now_ms: int) -> None:
         """The disk had no room for a batch that `check` let pass: it is sent again, and is missing because of us.
@@ -156,20 +184,19 @@ class ProducerStates:
         a second time what waits here for a majority that has no room either.
         """
         self._gaps.pop(header.producer_id, None)
-        self._waits_since(header.producer_id, now_ms)
+        self._gap(header, now_ms)
 
-    def _missing_before(self, header: BatchHeader, now_ms: int, lasting: AppendRefused) -> AppendRefused:
-        """What to say of a batch that has to wait for others: `lasting`, if it has waited for long."""
-        since_ms = self._waits_since(header.producer_id, now_ms)
-        if not 0 <= now_ms - since_ms < GAP_PATIENCE_MS:
-            return lasting
-        return EarlierBatchMissing(f"{lasting}; the batches before may come yet", hint="send it again, in order")
-
-    def _waits_since(self, producer_id: ProducerId, now_ms: int) -> int:
-        since_ms = self._gaps.setdefault(producer_id, now_ms)
-        if len(self._gaps) > GAPS_MAX:
-            del self._gaps[next(iter(self._gaps))]
-        return since_ms
+    def _gap(self, header: BatchHeader, now_ms: int) -> _Gap:
+        """Take note of a batch that was not written."""
+        gap = self._gaps.get(header.producer_id)
+        if gap is None:
+            gap = self._gaps[header.producer_id] = _Gap(now_ms, header.base_sequence)
+            if len(self._gaps) > GAPS_MAX:
+                del self._gaps[next(iter(self._gaps))]
+        elif (header.base_sequence - gap.lowest_sequence) % _SEQUENCES > _SEQUENCES // 2:
+            gap.lowest_sequence, gap.tries = header.base_sequence, 0
+        gap.tries += header.base_sequence == gap.lowest_sequence
+        return gap
 
     def record(self, header: BatchHeader, now_ms: int) -> None:
         """The batch with this header is in the log, after the others; also for batches read back from it."""
@@ -205,6 +232,12 @@ class ProducerStates:
         for producer_id in expired:
             del self._producers[producer_id]
         return len(expired)
+
+    def limit_times(self, earliest_ms: int, latest_ms: int) -> None:
+        """Bring the times of the last appends, which another clock may have told, within these."""
+        for producer_id, producer in self._producers.items():
+            if not earliest_ms <= producer.last_append_ms <= latest_ms:
+                self._producers[producer_id] = producer._replace(last_append_ms=latest_ms)
 
     def committed(self, offset: Offset) -> ProducerStates:
         """The table without batches that end after `offset`, which may be cut from the log yet."""
@@ -254,3 +287,22 @@ class ProducerStates:
         if at != len(data):
             raise ValueError(f"{len(data) - at} bytes follow the producer snapshot")
         return offset, states
+
+
+def _is_ahead(producer: Producer, header: BatchHeader) -> bool:
+    """Whether a batch comes after all that are kept of its producer."""
+    ahead = (header.base_sequence - producer.batches[-1].last_sequence - 1) % _SEQUENCES
+    return header.producer_epoch > producer.epoch or ahead <= _SEQUENCES // 2
+
+
+def _is_before(producer: Producer, header: BatchHeader) -> bool:
+    """Whether a batch comes before all that are kept of its producer."""
+    behind_oldest = (producer.batches[0].base_sequence - header.last_sequence - 1) % _SEQUENCES
+    return not _is_ahead(producer, header) and behind_oldest < _SEQUENCES // 2
+
+
+def _missing_before(gap: _Gap, now_ms: int, lasting: AppendRefused) -> AppendRefused:
+    """What to say of a batch that has to wait for others: `lasting`, if it has waited for long."""
+    if not 0 <= now_ms - gap.since_ms < GAP_PATIENCE_MS:
+        return lasting
+    return EarlierBatchMissing(f"{lasting}; the batches before may come yet", hint="send it again, in order")

@@ -16,7 +16,9 @@ import mmap
 import os
 import re
 import struct
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -25,8 +27,9 @@ import structlog
 
 from tidegate_core.errors import CorruptBatchRefused, PartitionDamaged
 from tidegate_core.log.checkpoint import CHECKPOINT_NAME, Checkpoint, load_checkpoint
+from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.control import LeaderEpochs, VoterSets, begins_epoch, read_voters
+from tidegate_core.log.control import LeaderEpochs, VoterSets, begins_epoch, read_hidden, read_voters
 from tidegate_core.log.files import DELETED_SUFFIX, PARTIAL_SUFFIX, DamagedFile, OpenFiles, replace_file, sync_directory
 from tidegate_core.log.identity import PartitionIdentity
 from tidegate_core.log.log import Log
@@ -75,6 +78,8 @@ class _Scan:
     """Whether every offset has its record: no compaction ever took one."""
     epochs: LeaderEpochs
     voter_sets: VoterSets
+    client_offsets: ClientOffsets
+    now_ms: int
     compacted_to: Offset
     segments: list[Segment] = field(default_factory=list)
     scanned_bytes: int = 0
@@ -124,6 +129,7 @@ def create_log(
         segments=[segment],
         epochs=LeaderEpochs(),
         voter_sets=voter_sets,
+        client_offsets=ClientOffsets(),
         checkpoint=checkpoint,
         discard=discard,
     )
@@ -159,6 +165,8 @@ def open_log(
         is_dense=not config.compacts and not (directory / COMPACTION_NAME).exists(),
         epochs=LeaderEpochs(checkpoint.leader_epochs),
         voter_sets=VoterSets(checkpoint.voter_sets or [(-1, identity.voters)]),
+        client_offsets=ClientOffsets(checkpoint.controls or ()),
+        now_ms=now_ms,
         compacted_to=checkpoint.compacted_to,
     )
     _open_segments(scan)
@@ -186,12 +194,15 @@ def open_log(
         segments=scan.segments,
         epochs=scan.epochs,
         voter_sets=scan.voter_sets,
+        client_offsets=scan.client_offsets,
         checkpoint=replace(checkpoint, compacted_to=scan.compacted_to),
         discard=discard,
         is_dense=scan.is_dense,
         damage=scan.damage,
         failure=scan.failure,
     )
+    if checkpoint.controls is None and identity.is_shared:
+        log.client_offsets = ClientOffsets(_find_controls(log))
     if scan.scanned_bytes:
         _logger.info(
             "log_recovered", partition=directory.name, end_offset=log.log_end_offset, scanned_bytes=scan.scanned_bytes
@@ -199,6 +210,19 @@ def open_log(
     for path in leftovers:
         discard(path)
     return log
+
+
+def _find_controls(log: Log) -> Iterator[tuple[int, int]]:
+    """The control records of a log whose checkpoint does not list them: they stand where epochs and voters begin."""
+    epoch_starts = {start for _, start in log.epochs.entries if start > 0}
+    for offset in sorted(epoch_starts | {start for start, _ in log.voter_sets.entries if start >= 0}):
+        if offset < log.log_start_offset:
+            yield offset, 0
+        elif offset < log.log_end_offset:
+            with suppress(PartitionDamaged):  # the log has taken note of it
+                for batch in log.read(Offset(offset), 1, log.end):
+                    if (header := BatchHeader.parse(batch)).is_control:
+                        yield header.base_offset, read_hidden(batch)
 
 
 def _clean_directory(directory: Path) -> list[Path]:
@@ -361,10 +385,19 @@ def _make_segment(scan: _Scan, path: Path, index: SparseIndex, end: LogPosition,
         end_offset=end.offset,
         size_bytes=end.byte,
         index=index,
-        last_append_ms=path.stat().st_mtime_ns // 1_000_000,
+        last_append_ms=min(_last_append_ms(scan, path, end.offset), scan.now_ms),
         trusted_from=trusted_from,
         is_dense=scan.is_dense,
     )
+
+
+def _last_append_ms(scan: _Scan, path: Path, end_offset: Offset) -> int:
+    """When a segment took its last batch; now, if the checkpoint is older than that: in doubt records stay longer."""
+    times = scan.checkpoint.segment_times
+    if times is None:
+        return path.stat().st_mtime_ns // 1_000_000
+    at = bisect_left(times, end_offset, key=lambda entry: entry[0])
+    return times[at][1] if at < len(times) else scan.now_ms
 
 
 def _drop_cached_pages(path: Path, start: int) -> None:
@@ -407,6 +440,7 @@ def _take_note(scan: _Scan, base: Offset, position: int, header: BatchHeader, ba
     if header.is_control and not problem:
         try:
             voters = read_voters(batch)
+            scan.client_offsets.note(offset, read_hidden(batch))
         except CorruptBatchRefused as error:
             problem = str(error)
         else:

@@ -99,7 +99,7 @@ class SparseIndex:
             self.offsets.append(header.base_offset)
             positions.append(position)
             self.timestamps_ms.append(self.largest_timestamp_ms)
-        if header.max_timestamp_ms > self.largest_timestamp_ms:  # noqa: PLR1730  # max() takes three times as long
+        if header.max_timestamp_ms > self.largest_timestamp_ms and not header.is_control:
             self.largest_timestamp_ms = header.max_timestamp_ms
 
     def place_for_offset(self, offset: Offset) -> IndexPlace | None:

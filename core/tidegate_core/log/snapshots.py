@@ -153,6 +153,8 @@ class PartitionSnapshot:
     app_state: bytes | None
     compacted_to: Offset
     """Records before this offset were removed by compaction, tombstones among them."""
+    controls: tuple[tuple[int, int], ...] = ()
+    """The entries of `ClientOffsets` before `offset`."""
 
     def encode(self) -> bytes:
         """As it goes over the wire."""
@@ -165,6 +167,7 @@ class PartitionSnapshot:
                 "producers_bytes": len(producers),
                 "has_app_state": self.app_state is not None,
                 "compacted_to": self.compacted_to,
+                "controls": self.controls,
             }
         ).encode()
         return b"".join((_HEAD_BYTES.pack(len(head)), head, producers, self.app_state or b""))
@@ -189,6 +192,7 @@ class PartitionSnapshot:
                 producers=producers,
                 app_state=data[end:] if head["has_app_state"] else None,
                 compacted_to=Offset(int(head["compacted_to"])),
+                controls=tuple((int(offset), int(hidden)) for offset, hidden in head.get("controls", ())),
             )
         except (struct.error, KeyError, TypeError, RecursionError) as error:
             raise ValueError(f"not a partition's snapshot: {error!r}") from error
@@ -225,6 +229,7 @@ def carry_out_reset(directory: Path, snapshot: PartitionSnapshot) -> tuple[Check
         leader_epochs=snapshot.leader_epochs,
         voter_sets=((-1, snapshot.voters),),
         compacted_to=snapshot.compacted_to,
+        controls=snapshot.controls,
     )
     replace_file(directory / CHECKPOINT_NAME, checkpoint.encode(), durable=True)
     segment_path(directory, offset).touch(0o640)

@@ -14,6 +14,7 @@ from typing import Any
 from uuid import UUID
 
 from tests.core.groups.driver import join_request
+from tests.core.log.support import hear, storage_of
 from tidegate_core.groups.coordinator import CoordinatorLimits, OffsetChange
 from tidegate_core.groups.group import GroupRules
 from tidegate_core.groups.messages import JoinResult, SyncRequest, SyncResult
@@ -132,13 +133,10 @@ class Replica:
             0,
             directory,
             LogConfig.from_names(OFFSETS_TOPIC_SETTINGS),
-            files=OpenFiles(16),
-            flusher=self._flusher,
-            discard=lambda path: path.unlink(missing_ok=True),
-            now_ms=NOW_MS,
+            storage_of(OpenFiles(16), self._flusher, NOW_MS),
             identity=PartitionIdentity(UUID(int=7), (NodeId(1), NodeId(2), NodeId(3))),
         )
-        self.partition.on_synced = lambda _partition: self.commit()
+        hear(self.partition, synced=lambda _partition: self.commit())
         self.groups = GroupService(cluster.rules, cluster.limits, cluster, cluster.deleted.__contains__)
 
     def commit(self) -> None:
@@ -167,7 +165,7 @@ class Replica:
         end = other.log_end_offset if to_end else other.high_watermark
         while mine.log_end_offset < end:
             for buffer in other.read_for_replica(mine.log_end_offset, 1):
-                mine.append_as_follower(memoryview(buffer), NOW_MS)
+                mine.append_as_follower(memoryview(buffer))
         assert mine.log_end_offset >= other.high_watermark
         mine.set_high_watermark(Offset(min(other.high_watermark, mine.log_end_offset)))
 

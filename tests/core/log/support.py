@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID
 
@@ -12,9 +13,9 @@ from tidegate_core.log.config import LogConfig
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.identity import PartitionIdentity
-from tidegate_core.log_manager import lead_alone
 from tidegate_core.opening import create_partition, open_partition
 from tidegate_core.partition import Partition
+from tidegate_core.storage import Mailbox, Storage
 from tidegate_wire.identifiers import BatchSequence, NodeId, Offset, ProducerEpoch, ProducerId
 from tidegate_wire.records import (
     BatchHeader,
@@ -32,6 +33,44 @@ ALONE = (NODE,)
 TOPIC_ID = UUID(int=7)
 
 KeyValue = tuple[bytes | None, bytes | None]
+
+
+@dataclass
+class SetClock:
+    """Stands where a test puts it."""
+
+    now_ms: int
+
+    def __call__(self) -> int:
+        return self.now_ms
+
+
+def set_time(partition: Partition, now_ms: int) -> None:
+    if isinstance(partition._running_ms, SetClock):
+        partition._running_ms.now_ms = now_ms
+
+
+def storage_of(files: OpenFiles, flusher: Flusher, now_ms: int = NOW_MS) -> Storage:
+    return Storage(
+        node_id=NODE,
+        files=files,
+        flusher=flusher,
+        discard=lambda path: path.unlink(missing_ok=True),
+        running_ms=SetClock(now_ms),
+    )
+
+
+def hear(partition: Partition, **listeners: Callable[[Partition], None]) -> None:
+    """Be the partition's owner, who hears at once that it `synced` or `failed`."""
+    partition.news = Mailbox()
+    vars(partition.news).update(listeners)
+
+
+def lead_alone(partition: Partition) -> None:
+    """Let a partition that no other node has lead: what is on this disk is committed."""
+    partition.lead(partition.leader_epoch)
+    partition.set_high_watermark(partition.synced_offset)
+    hear(partition, synced=lambda synced: synced.set_high_watermark(synced.synced_offset))
 
 
 def make_batch(
@@ -58,11 +97,13 @@ def values(count: int, size: int = 10, start: int = 0) -> list[KeyValue]:
 
 def append(partition: Partition, batch: bytes, now_ms: int = NOW_MS) -> Offset:
     """Append, not committed yet; returns the base offset."""
+    set_time(partition, now_ms)
     return partition.append_as_leader(memoryview(bytearray(batch)), now_ms).base_offset
 
 
 async def commit(partition: Partition, batch: bytes, now_ms: int = NOW_MS) -> Offset:
     """Append and wait until it is safe; returns the base offset."""
+    set_time(partition, now_ms)
     result = partition.append_as_leader(memoryview(bytearray(batch)), now_ms)
     async with asyncio.timeout(20):
         await partition.committed(result.end_offset)
@@ -106,33 +147,11 @@ def open_or_create(
     voters: tuple[NodeId, ...] = ALONE,
 ) -> Partition:
     """The partition in `directory`, made for `voters` if it is not there; nobody leads it yet."""
-
-    def discard(path: Path) -> None:
-        path.unlink(missing_ok=True)
-
+    storage = storage_of(files, flusher, now_ms)
     if directory.exists():
-        return open_partition(
-            "events",
-            0,
-            directory,
-            config,
-            files=files,
-            flusher=flusher,
-            discard=discard,
-            now_ms=now_ms,
-        )
+        return open_partition("events", 0, directory, config, storage)
     directory.mkdir()
-    return create_partition(
-        "events",
-        0,
-        directory,
-        config,
-        files=files,
-        flusher=flusher,
-        discard=discard,
-        now_ms=now_ms,
-        identity=PartitionIdentity(TOPIC_ID, voters),
-    )
+    return create_partition("events", 0, directory, config, storage, identity=PartitionIdentity(TOPIC_ID, voters))
 
 
 @asynccontextmanager

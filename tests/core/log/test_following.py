@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.core.log.support import NOW_MS, checkpoint, make_batch, open_or_create, values
+from tests.core.log.support import NOW_MS, checkpoint, hear, make_batch, open_or_create, values
 from tidegate_core.errors import (
     CorruptBatchRefused,
     DiskFull,
@@ -62,7 +62,7 @@ def stamped(batch: bytes | bytearray, offset: int, epoch: int = 1) -> bytes:
 
 
 def take(partition: Partition, *batches: bytes) -> None:
-    partition.append_as_follower(memoryview(b"".join(batches)), NOW_MS)
+    partition.append_as_follower(memoryview(b"".join(batches)))
 
 
 def begun(offset: int, epoch: int) -> bytes:
@@ -96,7 +96,7 @@ async def test_follower_keeps_the_leaders_bytes_and_can_lead_with_its_producers(
             leader.append_as_leader(memoryview(make_batch(values(1, 300), producer=(7, 0, sequence))), NOW_MS)
         leader.append_control(voters_record((NodeId(1), NodeId(4))), NOW_MS)
         sent = leader.read_for_replica(Offset(0), 1 << 20)
-        follower.append_as_follower(memoryview(b"".join(sent)), NOW_MS)
+        follower.append_as_follower(memoryview(b"".join(sent)))
         assert batches_of(follower) == batches_of(leader)
         assert (follower.voters, follower.voters_offset) == ((NodeId(1), NodeId(4)), 6)
         follower.lead(LeaderEpoch(2))
@@ -175,7 +175,7 @@ def test_hostile_bytes_are_refused_as_a_whole_or_were_whole_batches(tmp_path: Pa
             take(partition, stamped(make_batch(values(3)), 0))
             before = partition.log_end_offset, batches_of(partition), partition.voters, len(partition.producers)
             try:
-                partition.append_as_follower(memoryview(bytes(sent)), NOW_MS)
+                partition.append_as_follower(memoryview(bytes(sent)))
             except CorruptBatchRefused:
                 after = partition.log_end_offset, batches_of(partition), partition.voters, len(partition.producers)
                 assert after == before
@@ -655,7 +655,7 @@ async def test_flipped_bit_that_any_reader_finds_is_told_where_other_nodes_have_
     path.write_bytes(data)
     async with replica(directory) as partition:
         told: list[Partition] = []
-        partition.on_failed = told.append
+        hear(partition, failed=told.append)
         if partition.failure is None:
             with pytest.raises(PartitionDamaged):
                 partition.read_for_replica(Offset(0), 1000)
@@ -734,7 +734,7 @@ async def test_state_of_the_app_that_is_damaged_is_not_left_out_of_a_snapshot(tm
         path = directory / f"{3:020d}.state"
         path.write_bytes(path.read_bytes()[:-1] + b"?")
         told: list[Partition] = []
-        partition.on_failed = told.append
+        hear(partition, failed=told.append)
         with pytest.raises(PartitionDamaged):
             partition.snapshot()
         assert told == [partition]

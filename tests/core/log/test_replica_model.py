@@ -222,7 +222,7 @@ class Replica:
         partition = self.partition
         if not partition.is_leader:
             batches = self.from_leader()
-            partition.append_as_follower(memoryview(b"".join(batch.data for batch in batches)), NOW_MS)
+            partition.append_as_follower(memoryview(b"".join(batch.data for batch in batches)))
             self.batches += batches
             self.end = batches[-1].end
             return
@@ -270,7 +270,7 @@ class Replica:
                     return
                 stamp(memoryview(data), Offset(self.end), LeaderEpoch(self.last_epoch - 1))
         with pytest.raises(CorruptBatchRefused):
-            self.partition.append_as_follower(memoryview(data), NOW_MS)
+            self.partition.append_as_follower(memoryview(data))
 
     @staticmethod
     def is_covered(at: int, batches: Sequence[Batch]) -> bool:

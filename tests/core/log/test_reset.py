@@ -56,11 +56,11 @@ def replicated(partition: Partition, count: int, epoch: int = 1) -> None:
     if epoch > partition.last_epoch >= 0:
         begin = leader_change(VOTERS[1], VOTERS).to_batch(NOW_MS)
         stamp(begin, partition.log_end_offset, LeaderEpoch(epoch))
-        partition.append_as_follower(memoryview(begin), NOW_MS)
+        partition.append_as_follower(memoryview(begin))
     for number in range(count):
         batch = bytearray(make_batch(values(1, 100), producer=(1, 0, number)))
         stamp(batch, partition.log_end_offset, LeaderEpoch(epoch))
-        partition.append_as_follower(memoryview(batch), NOW_MS)
+        partition.append_as_follower(memoryview(batch))
 
 
 def facts(partition: Partition) -> dict[str, Any]:
@@ -207,7 +207,7 @@ async def test_a_follower_goes_on_from_its_leaders_snapshot_as_if_it_had_read_al
     assert (follower.log_end_offset, follower.last_epoch, follower.voters) == (25, 1, OTHERS)
     while follower.log_end_offset < leader.log_end_offset:
         for data in leader.read_for_replica(follower.log_end_offset, 300):
-            follower.append_as_follower(memoryview(data), NOW_MS)
+            follower.append_as_follower(memoryview(data))
     follower.set_high_watermark(Offset(28))
     for producer in range(4):
         known, expected = (one.producers.get(ProducerId(producer)) for one in (follower, leader))
