@@ -155,7 +155,7 @@ async def test_deleted_partition_is_gone_and_its_name_free(tmp_path: Path) -> No
             manager.delete("events", 0)
         again = made(manager, "events", 0)
         assert await commit(again, make_batch(values(1))) == 0
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["events-0", "lock", "meta.json"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["clock", "events-0", "lock", "meta.json"]
 
 
 async def test_start_removes_what_was_being_deleted(tmp_path: Path) -> None:
@@ -241,7 +241,7 @@ async def test_partition_whose_making_a_crash_cut_short_is_not_there(tmp_path: P
         assert not manager.partitions
         assert not manager.unopened
         made(manager, "events", 0)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["events-0", "lock", "meta.json"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["clock", "events-0", "lock", "meta.json"]
 
 
 async def test_partition_that_lost_the_word_whose_it_is_is_not_opened_and_nothing_is_deleted(tmp_path: Path) -> None:
@@ -392,7 +392,7 @@ async def test_deleted_partition_takes_what_was_set_aside_with_it_whatever_its_n
             assert len(set_aside(tmp_path)) == 2
             manager.delete(name, 0)
             assert not set_aside(tmp_path)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["lock", "meta.json"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["clock", "lock", "meta.json"]
 
 
 async def test_upkeep_applies_retention_and_compaction(tmp_path: Path) -> None:

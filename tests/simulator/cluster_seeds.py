@@ -559,7 +559,7 @@ class _Run:
         if leader is None or leader.node is None:
             await asyncio.sleep(0.1)
             return None
-        end = leader.node.replicas.partitions[place].high_watermark
+        end = leader.node.replicas.partitions[place].client_span[1]
         events: list[tuple[int, str, int]] = []
         offset = 0
         while offset < end:

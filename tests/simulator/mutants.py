@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from tidegate_core.log.sync_job import SyncJob
-from tidegate_core.producers import ProducerStates
+from tidegate_core.log.flusher import SyncJob
+from tidegate_core.log.producers import ProducerStates
 from tidegate_core.raft.messages import VoteRequest, VoteResponse
 from tidegate_core.raft.replica import Replica, Role, majority_offset
 from tidegate_wire.identifiers import Offset

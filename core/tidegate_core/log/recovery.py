@@ -391,7 +391,7 @@ def _make_segment(scan: _Scan, path: Path, index: SparseIndex, end: LogPosition,
     )
 
 
-def _last_append_ms(scan: _Scan, path: Path, end_offset: Offset) -> int:
+def _last_append_ms(scan: _Scan, path: Path, end_offset: int) -> int:
     """When a segment took its last batch; now, if the checkpoint is older than that: in doubt records stay longer."""
     times = scan.checkpoint.segment_times
     if times is None:

@@ -15,8 +15,8 @@ from typing import Final
 import structlog
 
 from tidegate_core.errors import PartitionDamaged, PartitionError
-from tidegate_core.log.app_state import load_app_state, write_app_state
 from tidegate_core.log.identity import METADATA_TOPIC
+from tidegate_core.log.snapshots import load_app_state, write_app_state
 from tidegate_core.log_manager import LogManager
 from tidegate_core.metadata.image import Changes, MetadataImage, NodeInfo, is_about_node
 from tidegate_core.metadata.snapshot import decode_snapshot, encode_snapshot

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 
+from tests.core.log.support import hear
 from tidegate_core.data_dir import DataDir
 from tidegate_core.log.identity import METADATA_TOPIC, METADATA_TOPIC_ID
 from tidegate_core.log_manager import LogManager
@@ -37,7 +38,7 @@ class Majority:
 
     def elect(self, epoch: int) -> None:
         """This node leads, and everything in its log is committed once it is synced."""
-        self.partition.on_synced = self._synced
+        hear(self.partition, synced=self._synced)
         self.partition.lead(LeaderEpoch(epoch))
         self.is_settled = True
         self.commit()

@@ -10,10 +10,9 @@ import pytest
 
 from tests.core.metadata.support import ONE, THREE, TWO, Majority, metadata_of
 from tidegate_core.errors import PartitionDamaged
-from tidegate_core.log.app_state import load_app_state
 from tidegate_core.log.control import leader_change
 from tidegate_core.log.identity import METADATA_TOPIC
-from tidegate_core.log.partition_snapshot import PartitionSnapshot
+from tidegate_core.log.snapshots import PartitionSnapshot, load_app_state
 from tidegate_core.metadata.image import Changes, MetadataRecord, Topic, topic_deleted
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import RecordBatchBuilder
