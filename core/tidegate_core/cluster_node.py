@@ -30,8 +30,7 @@ from tidegate_core.partition import Partition
 from tidegate_core.protocol.error_codes import refusal_of
 from tidegate_core.raft.messages import VoteState
 from tidegate_core.raft.replica import Timing
-from tidegate_core.replication.caretaker import Caretaker
-from tidegate_core.replication.handover import leave_politely
+from tidegate_core.replication.caretaker import Caretaker, leave_politely
 from tidegate_core.replication.messages import (
     METADATA_KEY,
     Done,
@@ -46,11 +45,11 @@ from tidegate_core.replication.messages import (
     Register,
 )
 from tidegate_core.replication.peers import PeerNetwork
+from tidegate_core.replication.quorum import VoterChanges
 from tidegate_core.replication.reconciler import Reconciler
 from tidegate_core.replication.replicas import ReplicaManager, ReplicationRules
-from tidegate_core.replication.room import Room
 from tidegate_core.replication.vote_store import VoteStore
-from tidegate_core.replication.voter_changes import VoterChanges
+from tidegate_core.replication.watch import Room
 from tidegate_core.scrubber import Scrubber
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address

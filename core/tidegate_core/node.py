@@ -20,8 +20,8 @@ from tidegate_core.protocol.between_nodes import THIS_NODE
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.replication.caretaker import Caretaker
 from tidegate_core.replication.leaders import LeaderDirectory
+from tidegate_core.replication.quorum import VoterChanges
 from tidegate_core.replication.replicas import ReplicaManager
-from tidegate_core.replication.voter_changes import VoterChanges
 from tidegate_core.request_stats import RequestStats
 from tidegate_core.scrubber import ScrubStats
 from tidegate_core.settings import CoreSettings

@@ -17,8 +17,7 @@ from hypothesis import strategies as st
 
 from tidegate_core.errors import DiskFull, PartitionClosed, StorageFailed
 from tidegate_core.raft.messages import ReplicaKey, VoteState
-from tidegate_core.replication.vote_journal import SLOT_BYTES, SLOTS_MIN, VoteJournal
-from tidegate_core.replication.vote_store import VoteStore
+from tidegate_core.replication.vote_store import SLOT_BYTES, SLOTS_MIN, VoteJournal, VoteStore
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 States = dict[ReplicaKey, VoteState]

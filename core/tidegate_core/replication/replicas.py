@@ -22,13 +22,10 @@ from tidegate_core.log_manager import LogManager
 from tidegate_core.partition import Partition
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteState
 from tidegate_core.raft.replica import Replica, Role, Timing
-from tidegate_core.replication.announcer import Announcer
-from tidegate_core.replication.deadlines import Deadlines
 from tidegate_core.replication.elections import Elections
 from tidegate_core.replication.fetcher import LeaderFetcher
-from tidegate_core.replication.followers import Followers
-from tidegate_core.replication.hosted import HostedReplica
-from tidegate_core.replication.leaders import LeaderDirectory
+from tidegate_core.replication.hosted import Deadlines, HostedReplica
+from tidegate_core.replication.leaders import Announcer, LeaderDirectory
 from tidegate_core.replication.messages import (
     METADATA_KEY,
     BeginEpochs,
@@ -44,12 +41,9 @@ from tidegate_core.replication.messages import (
     Votes,
 )
 from tidegate_core.replication.peers import PeerNetwork
-from tidegate_core.replication.room import Room
-from tidegate_core.replication.sessions import FollowerSessions
-from tidegate_core.replication.snapshots import Snapshots
-from tidegate_core.replication.throttle import Throttle
+from tidegate_core.replication.sessions import FollowerSessions, Snapshots, Throttle
 from tidegate_core.replication.vote_store import VoteStore
-from tidegate_core.replication.watch import Watch
+from tidegate_core.replication.watch import Followers, Room, Watch
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
@@ -206,7 +200,7 @@ class ReplicaManager:
             _log.warning("damaged_votes_not_settled", error=str(error))
 
     async def close(self) -> None:
-        """Stop at once; `replication.handover` is how to leave politely before."""
+        """Stop at once; `replication.caretaker` is how to leave politely before."""
         self._deadlines.close()
         await self._watch.close()
         if self._damage is not None:

@@ -23,10 +23,14 @@ from tidegate_core.replication.messages import (
     FollowerPosition,
     ReplicaFetch,
     ReplicaFetched,
+    SnapshotFetch,
+    SnapshotFetched,
 )
-from tidegate_core.replication.throttle import Throttle
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
+
+BURST_S: Final = 0.1
+"""What may be sent at once after a pause, in seconds of the rate."""
 
 WAIT_MS_MAX: Final = 1000
 """The longest a follower may let its request wait."""
@@ -41,7 +45,35 @@ PARTITION_BYTES_MAX: Final = 4 * 1024 * 1024
 IN_STEP_BYTES: Final = 16 * 1024 * 1024
 """A follower that lacks more than this recovers: that is throttled, what keeps step is not."""
 
+SNAPSHOTS_MAX: Final = 4
+"""Held at once while followers fetch their pieces; a follower whose snapshot had to go begins again."""
+
+_NOTHING: Final = b""
+
 _log = structlog.get_logger()
+
+
+class Throttle:
+    """A token bucket that all recovering followers share, so that recovery leaves room for what is new."""
+
+    def __init__(self, bytes_per_s: int) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._burst_bytes = max(int(bytes_per_s * BURST_S), 1)
+        self._room = float(self._burst_bytes)
+        self._at_ms = 0
+        self.pause_s = BURST_S / 2
+        """After how long it is worth asking again."""
+
+    def allowed(self, now_ms: int) -> int:
+        """Bytes that may be sent now; not positive if nothing may."""
+        elapsed_ms = max(now_ms - self._at_ms, 0)
+        self._at_ms = now_ms
+        self._room = min(self._room + elapsed_ms * self._bytes_per_s / 1000, self._burst_bytes)
+        return int(self._room)
+
+    def take(self, size_bytes: int) -> None:
+        """Sent; one batch may exceed what was allowed, which is then paid back."""
+        self._room -= size_bytes
 
 
 class _Followed:
@@ -366,3 +398,34 @@ class FollowerSessions:
             session.followed.pop(hosted.key, None)
             session.news.pop(hosted.key, None)
         hosted.sessions.clear()
+
+
+class Snapshots:
+    """Serves snapshots, in pieces, to followers that are behind their leader's log."""
+
+    def __init__(self, hosted: Mapping[ReplicaKey, HostedReplica]) -> None:
+        self._hosted = hosted
+        self._taken: dict[ReplicaKey, tuple[Offset, bytes]] = {}
+
+    def piece(self, request: SnapshotFetch) -> SnapshotFetched:
+        """Answer a follower."""
+        hosted = self._hosted.get(request.key)
+        if hosted is None or not hosted.replica.is_leader or hosted.replica.epoch != request.epoch:
+            return SnapshotFetched(ErrorCode.not_leader_or_follower, 0, _NOTHING)
+        offset, data = self._taken.get(request.key, (Offset(-1), _NOTHING))
+        if request.position == 0 or offset != request.offset:
+            if hosted.partition.log_start_offset != request.offset or request.position != 0:
+                return SnapshotFetched(ErrorCode.snapshot_not_found, 0, _NOTHING)
+            try:
+                data = hosted.partition.snapshot()
+            except (OSError, PartitionError) as error:
+                _log.warning("snapshot_not_made", topic=hosted.partition.topic, error=str(error))
+                return SnapshotFetched(ErrorCode.kafka_storage_error, 0, _NOTHING)
+            self._taken.pop(request.key, None)
+            self._taken[request.key] = request.offset, data
+            if len(self._taken) > SNAPSHOTS_MAX:
+                del self._taken[next(iter(self._taken))]
+        piece = data[request.position : request.position + request.bytes_max]
+        if request.position + len(piece) >= len(data):
+            self._taken.pop(request.key, None)
+        return SnapshotFetched(ErrorCode.none, len(data), piece)

@@ -1,4 +1,4 @@
-"""Which nodes are heard: asked once for all partitions, not for each.
+"""Which nodes are heard, in step, and fit to lead: asked once for all partitions, not for each.
 
 A leader is heard by whoever follows it as long as it answers fetches; a follower by its leader as long as it fetches.
 """
@@ -6,7 +6,9 @@ A leader is heard by whoever follows it as long as it answers fetches; a followe
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -16,7 +18,9 @@ from tidegate_core.raft.replica import Timing
 from tidegate_core.replication.elections import Elections
 from tidegate_core.replication.fetcher import LeaderFetcher
 from tidegate_core.replication.hosted import HostedReplica
+from tidegate_core.replication.leaders import Announcer
 from tidegate_core.replication.messages import METADATA_KEY
+from tidegate_core.replication.sessions import FollowerSessions
 from tidegate_wire.identifiers import NodeId
 
 SWEEP_S: Final = 0.1
@@ -28,10 +32,15 @@ SWEEP_MS_MAX: Final = 200
 HEARD_FACTOR: Final = 1.5
 """A leader thinks a follower gone after this many election timeouts; others have elected a new leader by then."""
 
-
 CUT_OFF_FACTOR: Final = 3.0
 """A node that hears no controller for this many election timeouts is cut off. An election of another controller takes
 one, and a part of the next where votes are split; a node that turns clients away during those helps nobody."""
+
+IN_STEP_MS: Final = 10_000
+"""A follower that had everything at least this recently is in step (Kafka's replica.lag.time.max.ms is 30 s)."""
+
+LOOK_S: Final = 0.25
+"""Between two looks at the file system."""
 
 _log = structlog.get_logger()
 
@@ -133,3 +142,81 @@ class Watch:
             missing = [voter for voter, known in progress.items() if known.end_offset < 0]
             if missing:
                 self._elections.begin_epoch(hosted, missing)
+
+
+class Followers:
+    """What a leader knows of those that follow it: who is heard, who has everything, who could lead instead."""
+
+    def __init__(
+        self, sessions: FollowerSessions, watch: Watch, announcer: Announcer, now_ms: Callable[[], int]
+    ) -> None:
+        self._sessions = sessions
+        self._watch = watch
+        self._announcer = announcer
+        self._now_ms = now_ms
+
+    def is_heard(self, node: NodeId) -> bool:
+        """Whether a follower's node fetched lately."""
+        return self._watch.is_heard(node)
+
+    def is_there(self, node: NodeId) -> bool:
+        """Whether a follower's node fetched lately, and its process is not known to be gone since."""
+        return self.is_heard(node) and not self._announcer.is_down(node)
+
+    def is_in_step(self, hosted: HostedReplica, node: NodeId) -> bool:
+        """Whether a follower has, or just had, everything."""
+        progress = hosted.replica.progress.get(node)
+        fetched_ms = self._sessions.last_fetch_ms.get(node)
+        now_ms = self._now_ms()
+        if progress is None or fetched_ms is None or now_ms - fetched_ms > IN_STEP_MS:
+            return False
+        has_just_had_all = progress.last_caught_up_ms >= 0 and now_ms - progress.last_caught_up_ms < IN_STEP_MS
+        return has_just_had_all or self.has_everything(hosted, node)
+
+    def has_everything(self, hosted: HostedReplica, node: NodeId) -> bool:
+        """Whether a follower has all of the log on its disk."""
+        progress = hosted.replica.progress.get(node)
+        return progress is not None and progress.end_offset >= hosted.partition.log_end_offset
+
+    def can_lead(self, hosted: HostedReplica, node: NodeId) -> bool:
+        """Whether a follower is heard, in step, and has room on its disk for more."""
+        return self.is_heard(node) and self.is_in_step(hosted, node) and node not in self._sessions.short
+
+
+class Room:
+    """Of the file system of `directory`. Short below `free_bytes_min`, and until there is twice as much: a node whose
+    disk is just as full as allowed does not take and give leadership in turns. `now_s` is any clock that goes on."""
+
+    def __init__(self, directory: Path, free_bytes_min: int, now_s: Callable[[], float]) -> None:
+        self._directory = directory
+        self._free_bytes_min = free_bytes_min
+        self._now_s = now_s
+        self._looked_s = float("-inf")
+        self._is_short = False
+
+    @property
+    def is_short(self) -> bool:
+        """Whether less is free than there should be; at most `LOOK_S` old."""
+        now_s = self._now_s()
+        if now_s - self._looked_s >= LOOK_S:
+            self._looked_s = now_s
+            self._look()
+        return self._is_short
+
+    def _look(self) -> None:
+        try:
+            free_bytes = shutil.disk_usage(self._directory).free
+        except OSError:
+            return  # whoever writes there finds out
+        was_short = self._is_short
+        self._is_short = free_bytes < self._free_bytes_min * (2 if was_short else 1)
+        if self._is_short and not was_short:
+            _log.warning(
+                "disk_nearly_full",
+                directory=str(self._directory),
+                free_bytes=free_bytes,
+                free_bytes_min=self._free_bytes_min,
+                hint="this node leads nothing that a node with more room could lead; free some space",
+            )
+        elif was_short and not self._is_short:
+            _log.info("disk_has_room_again", directory=str(self._directory), free_bytes=free_bytes)

@@ -23,8 +23,8 @@ from tidegate_core.replication.messages import Lane, Leadership, Leaderships, Pe
 from tidegate_core.replication.peers import PeerUnreachable
 from tidegate_core.replication.reconciler import Reconciler
 from tidegate_core.replication.replicas import ReplicaManager, ReplicationRules
-from tidegate_core.replication.room import Room
 from tidegate_core.replication.vote_store import VoteStore
+from tidegate_core.replication.watch import Room
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 

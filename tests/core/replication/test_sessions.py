@@ -10,8 +10,7 @@ from tidegate_core.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_core.replication.hosted import HostedReplica
 from tidegate_core.replication.messages import ReplicaFetch
-from tidegate_core.replication.sessions import FollowerSessions
-from tidegate_core.replication.throttle import Throttle
+from tidegate_core.replication.sessions import FollowerSessions, Throttle
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 

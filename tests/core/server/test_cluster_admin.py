@@ -16,7 +16,7 @@ from tests.core.server.harness import ClusterNodes, RawClient, batch_of, running
 from tidegate_core.cluster_node import VOTES_NAME
 from tidegate_core.log.identity import METADATA_TOPIC_ID
 from tidegate_core.protocol.versions import Api
-from tidegate_core.replication.vote_journal import VoteJournal
+from tidegate_core.replication.vote_store import VoteJournal
 from tidegate_wire.kafka.messages import ErrorCode
 
 METADATA = "__cluster_metadata"
