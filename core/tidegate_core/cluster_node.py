@@ -48,6 +48,7 @@ from tidegate_core.replication.peers import PeerNetwork
 from tidegate_core.replication.quorum import VoterChanges
 from tidegate_core.replication.reconciler import Reconciler
 from tidegate_core.replication.replicas import ReplicaManager, ReplicationRules
+from tidegate_core.replication.seal import Seal
 from tidegate_core.replication.vote_store import VoteStore
 from tidegate_core.replication.watch import Room
 from tidegate_core.scrubber import Scrubber
@@ -107,6 +108,7 @@ class ClusterNode:
                 network,
                 rules=_rules(settings),
                 room=Room(data_dir.path, settings.disk_free_bytes_min, asyncio.get_running_loop().time),
+                seal=Seal(data_dir.path),
                 random=random,
                 wall_clock_ms=clock_ms,
                 address=peer,

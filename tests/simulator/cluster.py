@@ -31,6 +31,7 @@ from tidegate_core import service
 from tidegate_core.handlers.peer import PeerServer
 from tidegate_core.node import Node
 from tidegate_core.raft.messages import ReplicaKey
+from tidegate_core.replication import seal
 from tidegate_core.replication.peers import PeerName
 from tidegate_core.replication.replicas import ReplicaManager
 from tidegate_core.settings import CoreSettings
@@ -207,6 +208,7 @@ class Cluster:
                 ("announce_ready", self._ready),
             ):
                 stack.enter_context(patch.object(service, name, substitute))
+            stack.enter_context(patch.object(seal, "changed_ns", lambda path: path.stat() and _node().disk.copies))
             stack.enter_context(_logging_to(self._log))
             try:
                 yield

@@ -34,7 +34,14 @@ STEPS_MAX: Final = 2_000_000
 
 CHECKED_EVERY_S: Final = 1.0
 CUTS: Final = (Loss.EVERYTHING, Loss.TAIL, Loss.SECTORS)
-OUTCOMES: Final = ("partition_moved", "log_damaged", "replica_fetched_anew", "node_cut_off")
+OUTCOMES: Final = (
+    "partition_moved",
+    "log_damaged",
+    "replica_fetched_anew",
+    "node_cut_off",
+    "disk_from_the_past",
+    "disk_stuck",
+)
 """What nodes say that tells of a fault's end."""
 
 LINEARIZABLE: Final = "metadata is linearizable"
@@ -192,6 +199,10 @@ class _Run:
         await self._converge()
         self.cluster.observer.check_all()
         await self._check_histories()
+        if self.cluster.said["committed_records_diverged"]:
+            raise Violation(ACKNOWLEDGED_STAYS, "a node says that its leader lacks committed records")
+        if self.cluster.said["disk_from_the_past"] and not self.plan.damages_disks and not self.plan.fails_disks:
+            raise Violation(CONVERGES, "a node doubts a disk that kept everything")
 
     async def _has_topic(self) -> bool:
         code = await self.clients.make_topic(TOPIC, self.plan.partitions, self.replicas)
@@ -234,13 +245,15 @@ class _Run:
             self._isolate_leader,
             self._heal_links,
             self._jump_clock,
+            self._hang_leader,
+            self._stick_a_disk,
         ]
         if self.plan.fails_disks:
             actions += [self._fail_a_sync] * 2
         if self.plan.fills_disks:
             actions += [self._fill_a_disk] * 2
         if self.plan.damages_disks:
-            actions += [self._damage_a_disk] * 3
+            actions += [self._damage_a_disk] * 3 + [self._put_back_a_disk] * 2
         if self.plan.changes_voters:
             actions += [self._change_voters] * 6
         if self.plan.moves_partitions:
@@ -324,6 +337,40 @@ class _Run:
 
     async def _jump_clock(self) -> None:
         self._any_node().clock_skew_ms += self.chance.choice((-1, 1)) * self.chance.choice((50, 5_000, 86_400_000))
+
+    async def _hang_leader(self) -> None:
+        """As a whole machine does, so that no watchdog helps."""
+        life = self._leader().life
+        with self.loop.hanging(life):
+            await asyncio.sleep(self.chance.choice((0.3, 1.2, 4.0)))
+
+    async def _stick_a_disk(self) -> None:
+        self._leader().life.stuck_until_s = self.loop.time() + self.chance.choice((0.5, 4.0, 6.0))
+
+    async def _put_back_a_disk(self) -> None:
+        """A node confirms records while a second is away, and forgets them; the second returns as the rest go."""
+        nodes = list(self.cluster.nodes.values())
+        if any(node.lost_disk or node.flipped_in for node in nodes):
+            return
+        await self._heal()
+        if not await self._is_whole_within(20):
+            return
+        node, away, *rest = self.chance.sample(nodes, len(nodes))
+        backup = node.disk.backup()
+        if "seal" not in backup.entries:
+            return
+        away.kill(Loss.NOTHING)
+        await asyncio.sleep(self.chance.uniform(0.5, 2))
+        for gone in (node, *rest[: self.chance.choice((0, 1, 1))]):
+            gone.kill(Loss.NOTHING)
+        await asyncio.sleep(0.1)
+        self.cluster.trace(f"{node.name}: its files are put back from a backup")
+        node.lost_disk = True
+        node.disk.restore(backup)
+        await node.start()
+        await away.start()
+        await asyncio.sleep(2.5)
+        self.loop.create_task(self._watch_repair(node))
 
     async def _fail_a_sync(self) -> None:
         node = self._any_node()

@@ -89,6 +89,8 @@ class NodeDisk:
         self._safe = _Safe()
         self.root = base / "0"
         self.is_full = False
+        self.copies = 0
+        """How often its files were put back from a backup: stands for their ctime, which a new life keeps."""
         self.operations = 0
         """Syncs and renames so far."""
         self.fails_at: int | None = None
@@ -174,6 +176,17 @@ class NodeDisk:
         assert self.image is not None, "only a dead node's"
         self.image = Directory({}, {})
         self.faults["disk replaced"] += 1
+
+    def backup(self) -> Directory:
+        """All files as they are now."""
+        return self.image or self._image(str(self.root), self.root.stat().st_ino, Loss.NOTHING)
+
+    def restore(self, backup: Directory) -> None:
+        """The files are replaced by older ones."""
+        assert self.image is not None, "only a dead node's"
+        self.image = backup
+        self.copies += 1
+        self.faults["disk from the past"] += 1
 
     def _begin(self, image: Directory) -> None:
         self.root.mkdir(parents=True)

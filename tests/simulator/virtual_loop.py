@@ -50,6 +50,8 @@ class Life:
         self.name = name
         self.is_dead = False
         """Nothing that it does counts any more; what is left of it is being cleared away."""
+        self.stuck_until_s = 0.0
+        """None of its threads' jobs, which are what waits for the disk, is done before."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
 
     def __str__(self) -> str:
@@ -180,7 +182,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         done: asyncio.Future[T] = self.create_future()
-        starts_s = self._now_s + self.random.expovariate(1) * 0.001
+        owner = current_life()
+        starts_s = max(self._now_s, owner.stuck_until_s if owner else 0.0) + self.random.expovariate(1) * 0.001
         if isinstance(executor, VirtualExecutor):
             starts_s = executor.next_start_s(starts_s)
 
@@ -199,6 +202,24 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
         self.call_at(starts_s, run)
         return done
+
+    @contextmanager
+    def hanging(self, life: Life) -> Iterator[None]:
+        """None of its code runs meanwhile, as after SIGSTOP; then all that became due does, in order."""
+        held: list[asyncio.Handle] = []
+        real = asyncio.Handle._run
+
+        def run(handle: asyncio.Handle) -> None:
+            if handle._context.get(_LIFE) is life and not life.is_dead:
+                held.append(handle)
+            else:
+                real(handle)
+
+        try:
+            with patch.object(asyncio.Handle, "_run", run):
+                yield
+        finally:
+            self._ready.extendleft(reversed(held))
 
     def kill(self, life: Life) -> None:
         """End its tasks. What they do about it happens nowhere: its files and connections are not its own any more."""

@@ -195,7 +195,7 @@ class Load:
             )
             for index in range(self.partitions)
         }
-        return _read_log(self._clients, self.topic, ends, timeout_s)
+        return read_log(self._clients, self.topic, ends, timeout_s)
 
     # The threads.
 
@@ -300,7 +300,7 @@ class Load:
                 time.sleep(_OBSERVE_S)
 
 
-def _read_log(clients: Settings, topic: str, ends: Mapping[int, int], timeout_s: float) -> Log:
+def read_log(clients: Settings, topic: str, ends: Mapping[int, int], timeout_s: float) -> Log:
     """What the partitions have, from their start to at least the offset that `ends` names and to their end then.
 
     Stops after `timeout_s` with what there is: a log that ends too early is for the checker to find.

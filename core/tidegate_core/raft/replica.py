@@ -79,6 +79,8 @@ class Progress:
     """When it last had everything that the leader had at its fetch before."""
     leader_end_at_fetch: Offset = Offset(-1)  # noqa: RUF009
     """-1 until it has fetched: a first fetch alone shows nothing of how fast it is."""
+    confirmed_offset: Offset = Offset(-1)  # noqa: RUF009
+    """The most that it had as a voter, in any session: a disk that keeps its word never has less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,7 @@ class Replica:
         "_granted",
         "_is_partial",
         "_log",
+        "_misses_leader",
         "_random",
         "_requests",
         "_stood_ms",
@@ -161,6 +164,8 @@ class Replica:
         self._granted: dict[NodeId, bool] = {}
         """Who granted a vote, and whether without condition."""
         self._requests: list[Request] = []
+        self._misses_leader = False
+        """Its leader is gone, and it waits for its turn to stand."""
         self._stood_ms = 0
         """When it began to stand, if it does."""
 
@@ -255,6 +260,7 @@ class Replica:
         lost = self.leader
         self._detach()
         if self._may_stand:
+            self._misses_leader = True
             self.deadline_ms = now_ms + self._turn(lost)
 
     def check_quorum(self, is_heard: Callable[[NodeId], bool], now_ms: int) -> None:
@@ -285,7 +291,7 @@ class Replica:
         self._requests.clear()
 
     def forget_log(self) -> None:
-        """The log was set aside as damaged, or found missing: records that were acknowledged may be gone."""
+        """The log was damaged, missing or from the past: records that were acknowledged may be gone."""
         if self.may_vote:
             self.may_vote = False
             self.unsaved = self.vote_state()
@@ -399,6 +405,8 @@ class Replica:
             self._observe(LeaderEpoch(request.epoch - 1), None, now_ms)
             is_led = self.role is Role.LEADER or (self.role is Role.FOLLOWER and hears_leader)
             is_granted = request.epoch > self.epoch and not is_led and self._is_up_to_date(request)
+            if self._misses_leader and not self._is_up_to_date(request):
+                self.deadline_ms = now_ms  # whose turn it is can't win
         else:
             if request.epoch > self.epoch:
                 self._observe(request.epoch, None, now_ms)
@@ -464,6 +472,7 @@ class Replica:
         self.role = Role.UNATTACHED
         self.leader = None
         self.deadline_ms = None
+        self._misses_leader = False
         self._granted = {}
         self._requests = [request for request in self._requests if request.message.epoch > self.epoch]
 
@@ -489,6 +498,8 @@ class Replica:
         if offset >= self._log.log_end_offset or 0 <= progress.leader_end_at_fetch <= offset:
             progress.last_caught_up_ms = now_ms
         progress.leader_end_at_fetch = self._log.log_end_offset
+        is_voter = follower in self._log.voters
+        progress.confirmed_offset = max(progress.confirmed_offset, offset) if is_voter else Offset(-1)
         if progress.end_offset != offset:
             progress.end_offset = offset
             self._move_high_watermark()
@@ -496,8 +507,18 @@ class Replica:
 
     def on_session(self, follower: NodeId) -> None:
         """A follower's node fetches anew, perhaps from another disk: it has what it says from now on."""
-        if follower in self.progress:
-            self.progress[follower] = Progress(last_fetch_ms=self.progress[follower].last_fetch_ms)
+        known = self.progress.get(follower)
+        if known is not None:
+            self.progress[follower] = Progress(
+                last_fetch_ms=known.last_fetch_ms, confirmed_offset=known.confirmed_offset
+            )
+
+    def has_forgotten(self, follower: NodeId, offset: Offset) -> bool:
+        """Whether a voter whose log ends at `offset` lacks committed records that it had confirmed to this leader."""
+        progress = self.progress.get(follower)
+        if progress is None or follower not in self._log.voters:
+            return False
+        return offset < min(progress.confirmed_offset, self.high_watermark)
 
     def _diverging(self, offset: Offset, last_epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset] | None:
         if last_epoch == NO_EPOCH:

@@ -14,6 +14,7 @@ from uuid import UUID
 
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteRequest, VoteResponse
 from tidegate_core.replication.messages import (
+    FEATURE_LEVEL,
     BeginEpochs,
     Done,
     ElectPreferred,
@@ -567,24 +568,18 @@ def _write_leaderships(writer: FieldWriter, message: Leaderships) -> None:
         _write_nodes(writer, item.in_step)
 
     writer.each(message.leaderships, write)
-    writer.int8(message.begins)
+    writer.int8(message.feature_level if message.begins else 0)  # nodes of level 1 read a flag here
     writer.text(None if message.address is None else str(message.address))
 
 
 def _read_leaderships(reader: FieldReader) -> Leaderships:
-    return Leaderships(
-        reader.each(
-            lambda: Leadership(
-                reader.key(),
-                LeaderEpoch(reader.int32()),
-                NodeId(reader.int32()),
-                _read_nodes(reader),
-                _read_nodes(reader),
-            )
-        ),
-        reader.flag(),
-        _read_address(reader),
+    leaderships = reader.each(
+        lambda: Leadership(
+            reader.key(), LeaderEpoch(reader.int32()), NodeId(reader.int32()), _read_nodes(reader), _read_nodes(reader)
+        )
     )
+    level = reader.int8()
+    return Leaderships(leaderships, level != 0, _read_address(reader), level or FEATURE_LEVEL)
 
 
 def _read_address(reader: FieldReader) -> Address | None:

@@ -68,8 +68,11 @@ class FetchOwner(Protocol):
     def wall_clock_ms(self) -> int:
         """Unix time."""
 
-    def diverged_below_high_watermark(self, hosted: HostedReplica, offset: Offset) -> None:
-        """The leader's log leaves this one before what is committed here: one of them is damaged."""
+    def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
+        """Whether the log may be cut at `offset`, where the leader's leaves it."""
+
+    def found_behind(self, hosted: HostedReplica) -> None:
+        """The leader says that a replica has less than it had confirmed."""
 
 
 @dataclass(slots=True)
@@ -181,7 +184,8 @@ class LeaderFetcher:
 
     async def _failed(self, error: PeerError, failures: int) -> None:
         self._begin_session()
-        if isinstance(error, PeerUnreachable) and error.is_down and failures > 1:
+        if isinstance(error, PeerUnreachable) and error.is_down:
+            # At once: clients saw the same, and ask who leads. If the leader is there after all, the pre-vote says so.
             self.lost()
         await asyncio.sleep(self._random.uniform(0.005, 0.02) * min(failures, 10))
 
@@ -283,11 +287,7 @@ class LeaderFetcher:
         replica, partition = hosted.replica, hosted.partition
         now_ms = self._owner.now_ms()
         if item.error is not ErrorCode.none:
-            replica.on_fetch_error(self.leader, item.error, item.epoch, item.leader, now_ms)
-            if item.error is ErrorCode.unknown_topic_or_partition:
-                replica.leader_lost(now_ms)
-            elif hosted.key in self.following:
-                self._changed[hosted.key] = None
+            self._take_error(hosted, item, now_ms)
             return False
         if item.epoch != replica.epoch:
             if item.leader is not None:
@@ -317,10 +317,18 @@ class LeaderFetcher:
                 self._changed[item.key] = None
         return has_records
 
+    def _take_error(self, hosted: HostedReplica, item: FetchedReplica, now_ms: int) -> None:
+        if item.error is ErrorCode.offset_out_of_range:
+            self._owner.found_behind(hosted)
+        hosted.replica.on_fetch_error(self.leader, item.error, item.epoch, item.leader, now_ms)
+        if item.error is ErrorCode.unknown_topic_or_partition:
+            hosted.replica.leader_lost(now_ms)
+        elif hosted.key in self.following:
+            self._changed[hosted.key] = None
+
     def _truncate(self, hosted: HostedReplica, offset: Offset) -> None:
         partition = hosted.partition
-        if offset < partition.high_watermark:
-            self._owner.diverged_below_high_watermark(hosted, offset)
+        if not self._owner.may_truncate(hosted, offset):
             return
         _log.info(
             "log_truncated", topic=partition.topic, partition=partition.index, to=offset, end=partition.log_end_offset

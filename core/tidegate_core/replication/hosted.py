@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from tidegate_core.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey, VoteState
 from tidegate_core.raft.replica import Replica
+from tidegate_core.replication.seal import NOTHING_COMMITTED, Committed
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 if TYPE_CHECKING:
@@ -45,6 +46,15 @@ class HostedReplica:
     """The log is damaged: it is fetched anew as soon as a leader is known."""
     stands_in: bool = False
     """The log was set aside as damaged, and its copy is not complete yet."""
+    sealed: Committed = NOTHING_COMMITTED
+    """What was known before this start; the high watermark begins anew with each."""
+
+    @property
+    def committed(self) -> Committed:
+        """What is known to be committed, and is on this disk."""
+        partition = self.partition
+        offset = min(max(partition.high_watermark, self.sealed.offset), partition.synced_offset)
+        return Committed(max(self.replica.epoch, self.sealed.epoch), offset)
 
 
 class Deadlines:

@@ -22,6 +22,12 @@ PEER_API: Final = 32_000
 METADATA_KEY: Final = ReplicaKey(UUID(int=1), 0)
 """The partition of `__cluster_metadata`, whose topic id is fixed, as in Kafka."""
 
+HIDES_CONTROL_RECORDS: Final = 2
+"""From this feature level on, a node leaves control records out of the offsets that clients see."""
+
+FEATURE_LEVEL: Final = 2
+"""Of this version; the first one has 1. What a level brings is used once all nodes that it concerns have it."""
+
 
 class Lane(IntEnum):
     """A connection to a node is used for one kind of request, so that none waits behind another kind."""
@@ -122,6 +128,8 @@ class Leaderships:
     """The sender says all that it leads, in this message and those that follow."""
     address: Address | None = None
     """Where the sender is reached: a node that has no metadata yet knows it from nobody else."""
+    feature_level: int = FEATURE_LEVEL
+    """Of the sender; told only with `begins`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +171,10 @@ class ReplicaFetch:
 
 @dataclass(frozen=True, slots=True)
 class FetchedReplica:
-    """News of one partition. With an error, `epoch` and `leader` say whom to follow, if that is known."""
+    """News of one partition. With an error, `epoch` and `leader` say whom to follow, if that is known.
+
+    `offset_out_of_range`: the follower has less than it confirmed before, and is to say its position once more.
+    """
 
     key: ReplicaKey
     error: ErrorCode

@@ -7,6 +7,7 @@ place that carries the state over into the log, the fetchers, the sessions and t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from random import Random
@@ -27,6 +28,8 @@ from tidegate_core.replication.fetcher import LeaderFetcher
 from tidegate_core.replication.hosted import Deadlines, HostedReplica
 from tidegate_core.replication.leaders import Announcer, LeaderDirectory
 from tidegate_core.replication.messages import (
+    FEATURE_LEVEL,
+    HIDES_CONTROL_RECORDS,
     METADATA_KEY,
     BeginEpochs,
     Done,
@@ -41,6 +44,7 @@ from tidegate_core.replication.messages import (
     Votes,
 )
 from tidegate_core.replication.peers import PeerNetwork
+from tidegate_core.replication.seal import NOTHING_COMMITTED, Committed, Seal, keep_diverged
 from tidegate_core.replication.sessions import FollowerSessions, Snapshots, Throttle
 from tidegate_core.replication.vote_store import VoteStore
 from tidegate_core.replication.watch import Followers, Room, Watch
@@ -48,8 +52,11 @@ from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
-DAMAGE_POLL_S: Final = 0.1
-"""Between two looks at whether all that damaged votes put in doubt is saved; once in the life of a disk."""
+DOUBT_POLL_S: Final = 0.1
+"""Between two looks at whether all doubts of the start are saved; once in the life of a disk."""
+
+SEAL_INTERVAL_S: Final = 10.0
+"""Between two seals while records are committed: each takes four syncs."""
 
 _log = structlog.get_logger()
 
@@ -77,6 +84,7 @@ class ReplicaManager:
         *,
         rules: ReplicationRules,
         room: Room,
+        seal: Seal,
         random: Random,
         wall_clock_ms: Callable[[], int],
         address: Address | None = None,
@@ -85,6 +93,10 @@ class ReplicaManager:
         self.leaders = LeaderDirectory()
         self.elections_won = 0
         """By this node, of all partitions, since the start."""
+        self.times_from_the_past = 0
+        """How often this node's disk was found to be a copy, or to lack what it had confirmed, since the start."""
+        self.records_diverged = 0
+        """Committed here, missing at a later leader, and put into files of their own, since the start."""
         self.on_settled: list[Callable[[Partition], None]] = []
         """Called when this node leads a partition and knows what is committed."""
         self.on_unsettled: list[Callable[[Partition], None]] = []
@@ -96,6 +108,7 @@ class ReplicaManager:
         self._network = network
         self._rules = rules
         self._room = room
+        self._seal = seal
         self._random = random
         self._wall_clock_ms = wall_clock_ms
         self._loop = asyncio.get_running_loop()
@@ -134,7 +147,10 @@ class ReplicaManager:
             timing=rules.timing,
         )
         self.followers = Followers(self.sessions, self._watch, self._announcer, self.now_ms)
-        self._damage: asyncio.Task[None] | None = None
+        self._sealing: asyncio.Task[None] | None = None
+        self._is_seal_due = asyncio.Event()
+        self._is_closed = False
+        self._feature_levels = seal.feature_levels | {node_id: FEATURE_LEVEL}
         self._snapshots = Snapshots(self._hosted)
 
     # --- what others ask
@@ -165,8 +181,8 @@ class ReplicaManager:
 
     @property
     def is_short(self) -> bool:
-        """Whether this node's disk has no room to lead."""
-        return self._room.is_short
+        """Whether this node's disk has no room to lead, or is stuck."""
+        return self._watch.is_disk_stuck or self._room.is_short
 
     def now_ms(self) -> int:
         """The loop's clock."""
@@ -180,36 +196,34 @@ class ReplicaManager:
 
     def start(self, *, lost: Collection[Partition] = ()) -> None:
         """Host what is on the disk, and begin to look after it; of `lost` the records were there once, and are not."""
-        for partition in list(self._logs.partitions.values()):
-            is_lost = self._votes.is_damaged or partition in lost
+        partitions = list(self._logs.partitions.values())
+        if self._seal.is_broken:
+            self._report_past("the data directory is a copy")
+        for partition in partitions:
+            sealed = self._seal.committed.get(partition.key, NOTHING_COMMITTED)
+            is_lost = self._votes.is_damaged or self._seal.is_broken or partition in lost
+            is_shorter = partition.log_end_offset < sealed.offset
+            if is_shorter and not (is_lost or partition.is_damaged or partition.identity.stands_in):
+                self._report_past(f"{partition.topic}-{partition.index} had {sealed.offset} records, and has fewer")
+                is_lost = True
             hosted = self.host(partition, is_new=not is_lost and partition.key == METADATA_KEY, is_lost=is_lost)
             hosted.stands_in = partition.identity.stands_in
+            hosted.sealed = NOTHING_COMMITTED if is_shorter else sealed
         self._watch.start()
-        if self._votes.is_damaged:
-            self._damage = asyncio.create_task(self._settle_damage(), name="damaged votes")
-
-    async def _settle_damage(self) -> None:
-        """Once every replica's doubt is on the disk, the next start need not doubt them all again."""
-        while True:
-            if all(one.replica.may_vote or one.replica.unsaved is None for one in self._hosted.values()):
-                break
-            await asyncio.sleep(DAMAGE_POLL_S)
-        try:
-            await self._votes.settle_damage()
-        except StorageError as error:
-            _log.warning("damaged_votes_not_settled", error=str(error))
+        self._sealing = asyncio.create_task(self._keep_sealed(), name="seal")
 
     async def close(self) -> None:
         """Stop at once; `replication.caretaker` is how to leave politely before."""
         self._deadlines.close()
         await self._watch.close()
-        if self._damage is not None:
-            self._damage.cancel()
-            await asyncio.gather(self._damage, return_exceptions=True)
         await self._announcer.close()
         await self._elections.close()
         for fetcher in self._fetchers.values():
             await fetcher.close()
+        self._is_closed = True
+        self._is_seal_due.set()
+        if self._sealing is not None:
+            await self._sealing
 
     def forget_topics(self, topic_ids: Collection[UUID]) -> None:
         """These topics are deleted, and this node has no replica of them any more."""
@@ -348,6 +362,11 @@ class ReplicaManager:
             partition.append_control(leader_change(self.node_id, partition.voters), self._wall_clock_ms())
         partition.is_epoch_begun = True
 
+    def _may_hide(self, hosted: HostedReplica, voters: Iterable[NodeId]) -> bool:
+        """Whether a control record may be left out of the clients' offsets: all who could lead would count alike."""
+        levels = (self._feature_levels.get(voter, 0) for voter in {*voters, *hosted.partition.voters})
+        return hosted.key != METADATA_KEY and min(levels) >= HIDES_CONTROL_RECORDS
+
     def _fetcher(self, leader: NodeId) -> LeaderFetcher:
         fetcher = self._fetchers.get(leader)
         if fetcher is None:
@@ -405,6 +424,9 @@ class ReplicaManager:
     def _on_leaderships(self, sender: NodeId, message: Leaderships) -> PeerResponse:
         if message.begins:
             self._told_by.add(sender)
+            if self._feature_levels.get(sender) != message.feature_level:
+                self._feature_levels[sender] = message.feature_level
+                self._is_seal_due.set()
         elif sender not in self._told_by:
             return Refused(ErrorCode.fetch_session_id_not_found, f"node {self.node_id} has not heard all of it")
         now_ms = self.now_ms()
@@ -513,26 +535,94 @@ class ReplicaManager:
         hosted.replica.on_begin_epoch(BeginEpoch(leadership.leader, leadership.epoch), self.now_ms())
         self.settle(hosted)
 
-    def diverged_below_high_watermark(self, hosted: HostedReplica, offset: Offset) -> None:
-        """The leader's log is not what is committed here: one of the two disks lost something."""
-        partition = hosted.partition
-        _log.error(
-            "committed_records_differ",
-            topic=partition.topic,
-            partition=partition.index,
-            leader=hosted.replica.leader,
-            diverges_at=offset,
-            high_watermark=partition.high_watermark,
-        )
-        self._mark_failed(hosted)
-        self.settle(hosted)
-
     def _votes_failed(self, error: StorageError) -> None:
         _log.error("votes_not_saved", error=str(error), hint="this node stops taking part; replace its disk")
         for hosted in list(self._hosted.values()):
             if not hosted.partition.had_one_voter_only:
                 self._mark_failed(hosted)
                 self.settle(hosted)
+
+    # --- a disk from the past
+
+    async def _keep_sealed(self) -> None:
+        """Once every replica's doubt is on the disk, the next start need not doubt them all again."""
+        while not all(map(self._is_doubt_saved, self._hosted.values())):
+            if self._is_closed:
+                return
+            await asyncio.sleep(DOUBT_POLL_S)
+        try:
+            if self._votes.is_damaged:
+                await self._votes.settle_damage()
+        except StorageError as error:
+            _log.warning("damaged_votes_not_settled", error=str(error))
+        await self._renew_seal(even_unchanged=True)
+        while not self._is_closed or self._is_seal_due.is_set():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SEAL_INTERVAL_S):
+                    await self._is_seal_due.wait()
+            self._is_seal_due.clear()
+            await self._renew_seal()
+
+    def _is_doubt_saved(self, hosted: HostedReplica) -> bool:
+        saved = self._votes.get(hosted.key)
+        return hosted.replica.may_vote or (saved is not None and not saved.may_vote)
+
+    async def _renew_seal(self, *, even_unchanged: bool = False) -> None:
+        seal, levels = self._seal, dict(self._feature_levels)
+        committed = {key: one.committed for key, one in self._hosted.items() if not self._is_alone(one.partition)}
+        is_changed = (committed, levels) != (seal.committed, seal.feature_levels)
+        if seal.is_broken or (committed and (even_unchanged or is_changed)):
+            try:
+                await asyncio.to_thread(seal.renew, committed, levels)
+            except OSError as error:
+                _log.warning("seal_not_written", error=str(error))
+
+    def _report_past(self, evidence: str) -> None:
+        self.times_from_the_past += 1
+        _log.warning(
+            "disk_from_the_past",
+            evidence=evidence,
+            hint="until it has caught up, this node helps to elect a leader only if all replicas agree: start them all",
+        )
+
+    def found_behind(self, hosted: HostedReplica) -> None:
+        """The leader says that a replica has less than it had confirmed: so may the others, whose leaders are gone."""
+        if not hosted.replica.may_vote:
+            return
+        partition = hosted.partition
+        self._report_past(f"it had confirmed more of {partition.topic}-{partition.index} to its leader than it has")
+        for one in list(self._hosted.values()):
+            if one.replica.role not in (Role.LEADER, Role.HALTED):
+                one.replica.forget_log()
+                one.replica.on_synced()  # it may have caught up already
+                self.settle(one)
+
+    def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
+        """Whether a log may be cut where its leader's leaves it. Before what is committed, other disks lost something.
+
+        Raises:
+            PartitionError: what would be cut has to be kept, and can't be.
+        """
+        partition, sealed = hosted.partition, hosted.sealed
+        where = {"topic": partition.topic, "partition": partition.index, "leader": hosted.replica.leader}
+        if offset < partition.high_watermark:
+            _log.error("committed_records_differ", **where, diverges_at=offset, high_watermark=partition.high_watermark)
+            self._mark_failed(hosted)
+            self.settle(hosted)
+            return False
+        if offset < sealed.offset and hosted.replica.epoch >= sealed.epoch:
+            path = keep_diverged(partition, offset)
+            hosted.sealed = Committed(sealed.epoch, offset)
+            self.records_diverged += sealed.offset - offset
+            _log.error(
+                "committed_records_diverged",
+                **where,
+                diverges_at=offset,
+                records=sealed.offset - offset,
+                kept_in=str(path),
+                hint="another node's disk was put back; docs/cluster.md says how to produce these records again",
+            )
+        return True
 
     # --- time
 

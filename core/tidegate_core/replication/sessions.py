@@ -224,6 +224,7 @@ class FollowerSessions:
             return FetchedReplica(key, unknown, LeaderEpoch(-1), None, NO_OFFSET, NO_OFFSET)
         replica, partition = hosted.replica, hosted.partition
         followed = session.followed.get(key)
+        is_new = followed is None
         if followed is None or followed.hosted is not hosted:
             if followed is not None:
                 followed.hosted.sessions.remove(session)
@@ -232,8 +233,11 @@ class FollowerSessions:
         is_first = followed.is_first or followed.epoch != position.epoch
         followed.epoch, followed.offset = position.epoch, position.offset
         followed.last_epoch, followed.log_start_offset = position.last_epoch, position.log_start_offset
-        if replica.is_leader and position.epoch == replica.epoch and self._is_too_old(hosted, position, is_first):
-            return self._answer(followed, snapshot_offset=partition.log_start_offset)
+        if replica.is_leader and position.epoch == replica.epoch:
+            if is_new and replica.has_forgotten(session.follower, position.offset):
+                return self._answer(followed, error=ErrorCode.offset_out_of_range)
+            if self._is_too_old(hosted, position, is_first):
+                return self._answer(followed, snapshot_offset=partition.log_start_offset)
         verdict = replica.on_fetch(session.follower, position.epoch, position.offset, position.last_epoch, now_ms)
         self._settle(hosted)
         if verdict.error is not ErrorCode.none:

@@ -6,6 +6,7 @@ A leader is heard by whoever follows it as long as it answers fetches; a followe
 from __future__ import annotations
 
 import asyncio
+import itertools
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -21,7 +22,7 @@ from tidegate_core.replication.hosted import HostedReplica
 from tidegate_core.replication.leaders import Announcer
 from tidegate_core.replication.messages import METADATA_KEY
 from tidegate_core.replication.sessions import FollowerSessions
-from tidegate_wire.identifiers import NodeId
+from tidegate_wire.identifiers import NodeId, Offset
 
 SWEEP_S: Final = 0.1
 """Between two looks at which nodes are heard: a tenth of the time after which one is not."""
@@ -29,8 +30,15 @@ SWEEP_S: Final = 0.1
 SWEEP_MS_MAX: Final = 200
 """What one look counts at most as time without a controller: a process that stood still has not listened either."""
 
+DISK_SWEEPS: Final = 5
+"""One look in so many is at the disk too."""
+
 HEARD_FACTOR: Final = 1.5
 """A leader thinks a follower gone after this many election timeouts; others have elected a new leader by then."""
+
+STUCK_FACTOR: Final = 2.0
+"""A disk that finishes no sync of a log for this many election timeouts is stuck. Producers do not wait for that:
+the followers' disks are a majority."""
 
 CUT_OFF_FACTOR: Final = 3.0
 """A node that hears no controller for this many election timeouts is cut off. An election of another controller takes
@@ -70,6 +78,9 @@ class Watch:
         self._timing = timing
         self._task: asyncio.Task[None] | None = None
         self._without_controller_ms = 0
+        self._unsynced_ms: dict[tuple[ReplicaKey, Offset], int] = {}
+        """For how long a log has been waiting to be synced beyond an offset."""
+        self.is_disk_stuck = False
 
     def start(self) -> None:
         """Look from time to time."""
@@ -101,15 +112,33 @@ class Watch:
 
     async def _run(self) -> None:
         looked_ms = self._now_ms()
-        while True:
+        for number in itertools.count():
             await asyncio.sleep(SWEEP_S)
+            if self._now_ms() - looked_ms > SWEEP_MS_MAX:
+                await asyncio.sleep(SWEEP_S)  # it was this node that did not listen: first read what came meanwhile
             now_ms = self._now_ms()
             for fetcher in list(self._fetchers.values()):
                 if fetcher.following and now_ms - fetcher.last_answer_ms > self._timing.election_timeout_ms:
                     fetcher.lost()
             self._check_quorums(now_ms)
             self._check_controller(min(now_ms - looked_ms, SWEEP_MS_MAX))
+            if number % DISK_SWEEPS == 0:
+                self._check_disk(int(DISK_SWEEPS * SWEEP_S * 1000))
             looked_ms = now_ms
+
+    def _check_disk(self, passed_ms: int) -> None:
+        waiting = [
+            (key, partition.synced_offset)
+            for key, hosted in self._hosted.items()
+            if (partition := hosted.partition).synced_offset < partition.log_end_offset and partition.failure is None
+        ]
+        self._unsynced_ms = {place: self._unsynced_ms.get(place, -passed_ms) + passed_ms for place in waiting}
+        was_stuck, longest_ms = self.is_disk_stuck, max(self._unsynced_ms.values(), default=0)
+        self.is_disk_stuck = longest_ms >= self._timing.election_timeout_ms * STUCK_FACTOR
+        if self.is_disk_stuck and not was_stuck:
+            _log.warning("disk_stuck", waited_ms=longest_ms, hint="other nodes lead meanwhile; see the kernel's log")
+        elif was_stuck and not self.is_disk_stuck:
+            _log.info("disk_stuck_no_more")
 
     def _check_controller(self, passed_ms: int) -> None:
         metadata = self._hosted.get(METADATA_KEY)

@@ -23,6 +23,7 @@ from tidegate_core.replication.messages import Lane, Leadership, Leaderships, Pe
 from tidegate_core.replication.peers import PeerUnreachable
 from tidegate_core.replication.reconciler import Reconciler
 from tidegate_core.replication.replicas import ReplicaManager, ReplicationRules
+from tidegate_core.replication.seal import Seal
 from tidegate_core.replication.vote_store import VoteStore
 from tidegate_core.replication.watch import Room
 from tidegate_wire.address import Address
@@ -61,6 +62,7 @@ class One:
                 timing=Timing(), fetch_wait_ms=250, request_timeout_ms=1000, recovery_bytes_per_s=2**20
             ),
             room=Room(path, 0, lambda: 0.0),
+            seal=Seal(path),
             random=Random(1),
             wall_clock_ms=lambda: 1_700_000_000_000,
         )
