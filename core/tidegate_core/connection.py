@@ -110,6 +110,7 @@ class Connection(asyncio.BufferedProtocol):
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if peer else ""
         self._principal = self._server.principal_of(transport)
+        self._server.watchdog.hold(self, transport.get_extra_info("socket"))
         self._server.meet(self)
         self._transport.set_write_buffer_limits(high=WRITE_BYTES_HIGH)
         self._worker = self._loop.create_task(self._work(), name=f"kafka {self._host}")

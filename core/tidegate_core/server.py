@@ -14,6 +14,7 @@ from tidegate_core.handlers.peer import PeerServer
 from tidegate_core.memory import HalfRead, InFlight
 from tidegate_core.node import Node
 from tidegate_core.settings import CoreSettings
+from tidegate_core.watchdog import Watchdog
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.tls import TlsIdentity, peer_name
@@ -50,6 +51,7 @@ class KafkaServer:
         self.dispatcher: asyncio.Future[Dispatcher] = asyncio.get_running_loop().create_future()
         self.peers = peers
         self.settings = settings
+        self.watchdog = Watchdog(settings.election_timeout_ms / 1000)
         self.half_read = HalfRead(settings.memory_bytes_max // 4)
         self.requests = InFlight(settings.memory_bytes_max // 4)
         self.answers = InFlight(settings.memory_bytes_max // 2)
@@ -96,6 +98,8 @@ class KafkaServer:
             )
         except OSError as error:
             raise ConfigError(f"can't listen on {address}: {error.strerror}", hint="choose another --listen") from error
+        for listening in self._server.sockets:
+            self.watchdog.hold(listening, listening)
         host, port = self._server.sockets[0].getsockname()[:2]
         return Address(host, port)
 
@@ -111,6 +115,8 @@ class KafkaServer:
         """Answer clients from now on."""
         self.node = node
         self.dispatcher.set_result(Dispatcher(node))
+        if self.settings.watchdog:
+            self.watchdog.start(lambda: len(node.image.nodes) > 1)
 
     async def start(self) -> None:
         """Accept connections."""
@@ -120,6 +126,7 @@ class KafkaServer:
 
     async def close(self) -> None:
         """Stop listening, close all connections, and wait for what they were doing."""
+        await self.watchdog.close()
         if self._sweeper is not None:
             self._sweeper.cancel()
             await asyncio.gather(self._sweeper, return_exceptions=True)
@@ -165,6 +172,7 @@ class KafkaServer:
 
     def dismiss(self, connection: Connection) -> None:
         """A connection is gone."""
+        self.watchdog.release(connection)
         self._strangers.pop(connection, None)
         self._clients.discard(connection)
         self._nodes.discard(connection)

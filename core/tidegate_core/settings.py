@@ -134,6 +134,11 @@ class CoreSettings(BaseModel):
         description="How long a follower's fetch waits when there is nothing new: at most a third of the election "
         "timeout.",
     )
+    watchdog: bool = Field(
+        default=True,
+        description="In a cluster, a second process closes this node's connections while it hangs, so that clients "
+        "turn to the others at once.",
+    )
     recovery_bytes_per_s: int = Field(
         default=64 * MIB,
         ge=MIB,

@@ -76,7 +76,7 @@ class ClusterNodes:
         directory = self._directory / str(node_id)
         directory.mkdir(exist_ok=True)
         voters = tuple(f"{voter}@{address}" for voter, address in self.addresses.items())
-        chosen = {"node_id": node_id, "listen": str(self.addresses[node_id]), "voters": voters}
+        chosen = {"node_id": node_id, "listen": str(self.addresses[node_id]), "voters": voters, "watchdog": False}
         stack = AsyncExitStack()
         await stack.enter_async_context(running_core(directory, **chosen | self._settings | settings))
         self.running[node_id] = stack
