@@ -19,6 +19,7 @@ from confluent_kafka.cimpl import NewTopic
 from tests.support.kafka_requests import ClusterView, view_caught_up, view_cluster
 from tests.support.ports import free_ports
 from tests.support.processes import READY_TIMEOUT_S, TidegatePart, accepts_connections, wait_until
+from tidegate.local import topology
 from tidegate_wire.address import Address
 from tidegate_wire.kafka.messages import MessageError
 
@@ -65,7 +66,9 @@ class Cluster:
             )
             for node_id, port in zip(self.node_ids, ports, strict=True)
         }
-        self.voters = ",".join(f"{node_id}@{plan.address}" for node_id, plan in self.plans.items())
+        told = topology.voters({node_id: plan.address for node_id, plan in self.plans.items()})
+        self.voters = told[-1]
+        self._voter_options = told if size > 1 else []
         self._parts: dict[int, TidegatePart] = {}
         self._frozen: set[int] = set()
 
@@ -103,8 +106,7 @@ class Cluster:
         """Start a node without waiting for it."""
         assert node_id not in self.running(), f"node {node_id} runs"
         plan = self.plans[node_id]
-        arguments = ["core", "--node-id", str(node_id), "--listen", str(plan.address)]
-        arguments += ["--data-dir", str(plan.data_dir), *self._voter_options(), *plan.options]
+        arguments = topology.core_node(node_id, plan.address, plan.data_dir, *self._voter_options, *plan.options)
         name = f"node-{node_id}"
         self._parts[node_id] = TidegatePart(arguments, self.directory, name=name, env=plan.env, wrapper=plan.wrapper)
         return self._parts[node_id]
@@ -113,9 +115,6 @@ class Cluster:
         """Return when a node that was launched takes connections; it may have nobody yet to serve them with."""
         port = self.plans[node_id].address.port
         wait_until(lambda: accepts_connections(port), READY_TIMEOUT_S, f"node {node_id} listens")
-
-    def _voter_options(self) -> list[str]:
-        return ["--voters", self.voters] if len(self.node_ids) > 1 else []
 
     def part(self, node_id: int) -> TidegatePart:
         return self._parts[node_id]
