@@ -12,7 +12,6 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from tidegate_core.groups.group import Group, GroupRules, GroupState
@@ -54,6 +53,7 @@ class CoordinatorLimits:
     session_timeout_ms_min: int
     session_timeout_ms_max: int
     offsets_retention_ms: int
+    """A group without members is kept at least so long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,17 +333,33 @@ class Coordinator:
             and (key := OffsetKey(group_id, topic, partition)) not in in_flight
         ]
 
-    def offsets_expired(self, group_id: str, partitions: Iterable[TopicPartition]) -> list[Change]:
-        """Take back those committed offsets whose time is over (KIP-211): what to write.
+    def surplus_groups(self) -> list[str]:
+        """The groups to forget so that half of `groups_max` is free for new ones: those unused for longest.
 
-        An offset is kept while its group has members that subscribe to its topic, and for the retention time after the
-        group became empty; in a group that never had members, for the retention time after its commit.
+        Time alone takes no group's place, unlike in Kafka (KIP-211): its next member would begin somewhere else and
+        miss events that are still there. So a clock that jumps takes none either.
         """
-        group = self.groups[group_id]
-        oldest_ms = self._oldest_ms()
-        if group.state is GroupState.EMPTY and group.protocol_type is not None and group.state_since_ms > oldest_ms:
+        surplus = len(self.groups) - self._limits.groups_max // 2
+        if surplus <= 0:
             return []
-        return self.offsets_gone(group_id, partitions, partial(_is_expired, group, oldest_ms))
+        return heapq.nsmallest(surplus, filter(self._is_abandoned, self.offsets), key=self._last_used_ms)
+
+    def offsets_expired(self, group_id: str, partitions: Iterable[TopicPartition]) -> list[Change]:
+        """Take back committed offsets of a surplus group, unless it has come back meanwhile: what to write."""
+        return self.offsets_gone(group_id, partitions, lambda *_: True) if self._is_abandoned(group_id) else []
+
+    def _is_abandoned(self, group_id: str) -> bool:
+        return (
+            group_id in self.offsets
+            and self.groups[group_id].is_idle
+            and self._last_used_ms(group_id) <= self._oldest_ms()
+        )
+
+    def _last_used_ms(self, group_id: str) -> int:
+        """When it committed last, or its last member left."""
+        group = self.groups[group_id]
+        committed_ms = max(committed.commit_time_ms for committed in self.offsets[group_id].values())
+        return committed_ms if group.protocol_type is None else max(committed_ms, group.state_since_ms)
 
     def groups_expired(self, group_ids: Iterable[str]) -> list[Change]:
         """Remove those groups that have held nothing for the retention time: what to write."""
@@ -370,12 +386,3 @@ class Coordinator:
         if due_ms is None or deadline_ms < due_ms:
             self._due_ms[group.group_id] = deadline_ms
             heapq.heappush(self._due, (deadline_ms, group.group_id))
-
-
-def _is_expired(group: Group, oldest_ms: int, topic: str, committed: CommittedOffset) -> bool:
-    if committed.commit_time_ms > oldest_ms:
-        return False
-    if group.state is GroupState.EMPTY:
-        return True
-    is_readable = group.state is GroupState.STABLE and group.protocol_type == "consumer"
-    return is_readable and not group.subscribes_to(topic)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from tidegate_core.groups.member import Member, Members
+from tidegate_core.groups.member import Member, Members, subscribed_topics
 from tidegate_core.groups.messages import (
     NO_MEMBER,
     Effect,
@@ -35,7 +35,6 @@ from tidegate_core.groups.messages import (
     SyncRequest,
     SyncResult,
 )
-from tidegate_core.groups.subscription import subscribed_topics
 from tidegate_wire.kafka.messages import ErrorCode
 
 NEW_MEMBER_TIMEOUT_MS: Final = 300_000

@@ -1,13 +1,18 @@
-"""The members of one group: who they are, by which names, and which protocol they agree on."""
+"""The members of one group: who they are, by which names, what they read, and which protocol they agree on."""
 
 from __future__ import annotations
 
+import struct
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 
 from tidegate_core.groups.messages import JoinedMember, JoinRequest, Protocols, StoredMember
-from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_core.protocol.primitives import read_string
+from tidegate_wire.kafka.messages import ErrorCode, MessageError
+
+_SUBSCRIPTION_HEAD = struct.Struct(">hi")  # version, number of topics
 
 
 @dataclass(slots=True, kw_only=True)
@@ -169,3 +174,22 @@ class Members:
             )
             for member in self
         )
+
+
+@lru_cache(maxsize=1024)  # the same bytes come with every join of a member
+def subscribed_topics(metadata: bytes) -> frozenset[str]:
+    """The topics a member reads; none where the metadata is not a subscription.
+
+    Every version begins with its number and the topics; what follows is passed over.
+    """
+    view = memoryview(metadata)
+    try:
+        _, count = _SUBSCRIPTION_HEAD.unpack_from(view)
+        offset = _SUBSCRIPTION_HEAD.size
+        topics = []
+        for _ in range(count):
+            topic, offset = read_string(view, offset)
+            topics.append(topic)
+    except (struct.error, MessageError, UnicodeDecodeError):
+        return frozenset()
+    return frozenset(topics)

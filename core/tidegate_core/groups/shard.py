@@ -17,7 +17,6 @@ from typing import Final
 
 import structlog
 
-from tidegate_core.groups import loader
 from tidegate_core.groups.coordinator import Change, Coordinator, TopicPartition
 from tidegate_core.groups.group import Group
 from tidegate_core.groups.messages import (
@@ -33,6 +32,7 @@ from tidegate_core.groups.messages import (
 from tidegate_core.groups.records import CommittedOffset, encode_group, encode_group_key
 from tidegate_core.partition import Partition
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
+from tidegate_core.replay import replay
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
@@ -45,6 +45,10 @@ WRITE_RECORDS_MAX: Final = 1000
 SWEPT_AT_ONCE: Final = 500
 """Offsets, or groups, looked through between two turns. Well below `WRITE_RECORDS_MAX`: what is found is written at
 once, before anything else can be."""
+
+LOADED_AT_ONCE: Final = 500
+"""Records, or groups, between two turns of everything else on the loop: a few milliseconds. Counted, not timed, so that
+a run in simulated time repeats."""
 
 LogRecord = tuple[bytes, bytes | None]
 """Key and value; None takes back what the key names."""
@@ -89,7 +93,17 @@ class GroupShard:
             GroupRecordError, BatchError: a record can't be read.
             PartitionError: the log can't, or this node leads it no more.
         """
-        count = await loader.load(self.partition, self.coordinator, self.now_ms)
+        await self.partition.committed(self.partition.log_end_offset)
+        count = 0
+        for record in replay(self.partition):
+            assert record.key is not None  # a compacted topic takes no others
+            self.coordinator.replay(record.key, record.value)
+            count += 1
+            if count % LOADED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        for steps, _ in enumerate(self.coordinator.end_replay(self.now_ms), start=1):
+            if steps % LOADED_AT_ONCE == 0:
+                await asyncio.sleep(0)
         assert self.state is ShardState.LOADING
         self.state = ShardState.ACTIVE
         self._set_timer()
@@ -276,13 +290,19 @@ class GroupShard:
     # Sweeping.
 
     async def expire(self) -> None:
-        """Write down that offsets and groups whose time is over are gone.
+        """Write down that groups are gone which hold nothing, or whose room is needed.
 
         Raises:
             KafkaError: that can't be written now.
         """
         coordinator = self.coordinator
-        count = await self._sweep(coordinator.offsets_expired)
+        surplus = coordinator.surplus_groups()
+        count = await self._sweep(surplus, coordinator.offsets_expired)
+        for group_id in surplus:
+            if group_id not in coordinator.offsets:
+                _log.warning(
+                    "group_forgotten", group=group_id, hint="room was needed: delete unused groups, or raise groups_max"
+                )
         group_ids = list(coordinator.groups)
         for start in range(0, len(group_ids), SWEPT_AT_ONCE):
             changes = coordinator.groups_expired(group_ids[start : start + SWEPT_AT_ONCE])
@@ -300,7 +320,10 @@ class GroupShard:
         """
         await self._all_written()
         coordinator = self.coordinator
-        await self._sweep(lambda group_id, partitions: coordinator.offsets_gone(group_id, partitions, is_gone))
+        await self._sweep(
+            list(coordinator.offsets),
+            lambda group_id, partitions: coordinator.offsets_gone(group_id, partitions, is_gone),
+        )
 
     async def _all_written(self) -> None:
         """Everything that was written before is committed, or failed."""
@@ -316,11 +339,11 @@ class GroupShard:
         self._writes.append((last_end_offset, on_committed))
         await done
 
-    async def _sweep(self, find: Callable[[str, list[TopicPartition]], list[Change]]) -> int:
+    async def _sweep(self, group_ids: list[str], find: Callable[[str, list[TopicPartition]], list[Change]]) -> int:
         offsets = self.coordinator.offsets
         count = looked_at = 0
         changes: list[Change] = []
-        for group_id in list(offsets):
+        for group_id in group_ids:
             partitions = list(offsets.get(group_id, ()))
             for start in range(0, len(partitions), SWEPT_AT_ONCE):
                 some = partitions[start : start + SWEPT_AT_ONCE]

@@ -268,20 +268,22 @@ def test_a_group_whose_first_join_is_refused_is_not_kept() -> None:
     assert subject.groups == {}
 
 
-# Expiry (KIP-211).
+# Expiry.
 
 
 def apply_expired(subject: Coordinator) -> list[Change]:
-    offsets = [change for group_id in subject.offsets for change in subject.offsets_expired(group_id, PARTITIONS)]
+    offsets = [
+        change for group_id in subject.surplus_groups() for change in subject.offsets_expired(group_id, PARTITIONS)
+    ]
     apply(subject, offsets)
     groups = subject.groups_expired([*subject.groups, "nobody"])
     apply(subject, groups)
     return [*offsets, *groups]
 
 
-def test_offsets_of_a_group_without_members_expire_after_their_commit() -> None:
+def test_offsets_of_a_group_without_members_expire_after_their_commit_where_room_is_needed() -> None:
     clock = Clock()
-    subject = coordinator(clock)
+    subject = coordinator(clock, groups_max=1)
     commit(subject, "g", "t", offset(commit_time_ms=NOW_MS))
     clock.now_ms = NOW_MS + 7 * DAY_MS - 1
     assert apply_expired(subject) == []
@@ -290,9 +292,9 @@ def test_offsets_of_a_group_without_members_expire_after_their_commit() -> None:
     assert (subject.groups, subject.offsets) == ({}, {})
 
 
-def test_offsets_of_a_consumer_group_are_kept_until_it_was_empty_for_the_retention_time() -> None:
+def test_offsets_of_a_consumer_group_are_kept_until_it_was_empty_for_the_retention_time_where_room_is_needed() -> None:
     clock = Clock()
-    subject = coordinator(clock)
+    subject = coordinator(clock, groups_max=1)
     member = join(subject)
     apply(subject, [OffsetChange(OffsetKey("g", "t", 0), offset(commit_time_ms=NOW_MS))])
     clock.now_ms += 30 * DAY_MS
@@ -306,14 +308,24 @@ def test_offsets_of_a_consumer_group_are_kept_until_it_was_empty_for_the_retenti
     assert subject.groups == {}
 
 
-def test_offsets_of_topics_that_a_living_group_no_longer_reads_expire() -> None:
+def test_time_alone_takes_no_groups_place() -> None:
     clock = Clock()
     subject = coordinator(clock)
-    commit(subject, "g", "t", offset())
+    commit(subject, "weekly", "t", offset())
     commit(subject, "g", "u", offset())
     join(subject, protocols=(("range", subscription("t")),))
-    clock.now_ms += 7 * DAY_MS
-    assert apply_expired(subject) == [OffsetChange(OffsetKey("g", "u", 0), None)]
+    clock.now_ms += 70 * 365 * DAY_MS
+    assert apply_expired(subject) == []
+
+
+def test_a_crowded_coordinator_forgets_those_unused_for_longest_and_no_more_than_it_must() -> None:
+    clock = Clock()
+    subject = coordinator(clock, groups_max=10)
+    for day in (3, 0, 6, 1, 5, 2, 4):
+        commit(subject, f"day-{day}", "t", offset(commit_time_ms=NOW_MS + day * DAY_MS))
+    clock.now_ms += 30 * DAY_MS
+    apply_expired(subject)
+    assert sorted(subject.groups) == sorted(subject.offsets) == [f"day-{day}" for day in range(2, 7)]
 
 
 # From the log.

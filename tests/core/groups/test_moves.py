@@ -12,11 +12,10 @@ import pytest
 from tests.core.groups.driver import join_request
 from tests.core.groups.replicas import DAY_MS, NOW_MS, TOPIC_T, Cluster, cluster_of, turns, until
 from tests.core.log.support import opened
-from tidegate_core.groups import loader
 from tidegate_core.groups.group import GroupState
 from tidegate_core.groups.messages import LeavingMember
 from tidegate_core.groups.records import CommittedOffset, OffsetKey, encode_offset, encode_offset_key
-from tidegate_core.groups.shard import GroupShard, ShardState
+from tidegate_core.groups.shard import LOADED_AT_ONCE, GroupShard, ShardState
 from tidegate_core.log.identity import id_of_old_topic
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.kafka.messages import ErrorCode
@@ -256,7 +255,7 @@ async def test_other_things_have_their_turn_while_records_are_read(tmp_path: Pat
             await asyncio.sleep(0)
         assert counts[-1] == 20_000
         steps = [after - before for before, after in itertools.pairwise(counts)]
-        assert max(steps) <= loader.STEPS_AT_ONCE
+        assert max(steps) <= LOADED_AT_ONCE
 
 
 async def test_a_load_that_leadership_left_behind_ends_and_the_next_one_begins_anew(tmp_path: Path) -> None:
@@ -378,7 +377,7 @@ async def test_a_commit_on_its_way_is_looked_at_too_when_its_topic_is_deleted(tm
 
 
 async def test_only_the_node_that_keeps_a_group_lets_it_expire(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path) as cluster:
+    async with cluster_of(tmp_path, groups_max=1) as cluster:
         old, new = cluster.replicas
         assert await old.commit_offset(3) is ErrorCode.none
         shard = old.shard
@@ -394,7 +393,7 @@ async def test_only_the_node_that_keeps_a_group_lets_it_expire(tmp_path: Path) -
 
 
 async def test_a_sweep_over_many_groups_is_written_in_pieces(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path, nodes=1) as cluster:
+    async with cluster_of(tmp_path, nodes=1, groups_max=1) as cluster:
         (only,) = cluster.replicas
         only.append(*offset_records(2000))
         await cluster.elect(only)

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.core.groups.driver import subscription
+from tidegate_core.groups.member import subscribed_topics
 from tidegate_core.groups.messages import StoredGroup, StoredMember
 from tidegate_core.groups.offsets_topic import partition_of
 from tidegate_core.groups.records import (
@@ -20,7 +21,6 @@ from tidegate_core.groups.records import (
     encode_offset,
     encode_offset_key,
 )
-from tidegate_core.groups.subscription import subscribed_topics
 
 NAMES = st.text(st.characters(codec="utf-8"), max_size=30)
 INT32 = st.integers(-(2**31), 2**31 - 1)
