@@ -11,14 +11,16 @@ if TYPE_CHECKING:
     from tidegate.consumer import Consumer
     from tidegate.event import Event, StreamPartition
     from tidegate.kafka_settings import ConsumerLimits
+    from tidegate.table import Table
 
-__all__ = ["Consumer", "ConsumerLimits", "Event", "StreamPartition"]
+__all__ = ["Consumer", "ConsumerLimits", "Event", "StreamPartition", "Table"]
 
 _MODULES = {
     "Consumer": "tidegate.consumer",
     "ConsumerLimits": "tidegate.kafka_settings",
     "Event": "tidegate.event",
     "StreamPartition": "tidegate.event",
+    "Table": "tidegate.table",
 }
 
 

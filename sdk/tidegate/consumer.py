@@ -7,9 +7,12 @@ handed to the application, and when it counts as handled. `progress` keeps the b
 from __future__ import annotations
 
 import asyncio
+import logging
+import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -25,6 +28,8 @@ from tidegate_wire.tls import TlsIdentity
 
 T = TypeVar("T")
 
+_log = logging.getLogger("tidegate.consumer")
+
 _POLL_TIMEOUT_S: Final = 0.1
 """How long the thread waits for an event before it looks whether anything else is to be done, a commit say."""
 
@@ -33,6 +38,9 @@ _POLL_INTERVAL_S: Final = 1.0
 
 _AUTO_COMMIT_INTERVAL_S: Final = 1.0
 """After a crash, the events of about the last second come again."""
+
+_MAX_POLL_INTERVAL_MS: Final = 300_000
+"""librdkafka's default: a member that does not poll for so long is put out of its group."""
 
 
 class Consumer:
@@ -55,11 +63,14 @@ class Consumer:
         group: The consumer group, or None to read without one.
         start: Where to begin a partition: `"earliest"`, `"latest"`, a time (an aware datetime), or
             `{partition: offset}` (partitions that are not named begin at their first event). In a group this is for
-            partitions that the group has never committed; the place is then written down at once, so that "latest"
-            skips nothing later.
+            streams that the group has never read; the place is then written down at once, so that "latest" skips
+            nothing later. Partitions and streams that appear later begin at their first event.
         auto_commit: Commit by itself, about every second and at the end. An event counts as handled once the loop
             asked for the next one.
         until_end: Stop after the events that were there when the consumer started; only without a group.
+        wait_for_streams: A stream that is not there yet counts as empty, and is read when its first event comes.
+        handler_timeout_s: In a group: after so long over one event the consumer stops holding on to its partitions.
+            None: it keeps them however long it takes, and names the event in the log every `max.poll.interval.ms`.
         timeout_s: How long the core may take to answer at the start, and to a commit. Later the consumer waits for a
             core that is gone as long as it takes.
         limits: What is held in memory at most.
@@ -82,6 +93,8 @@ class Consumer:
         start: Start = "earliest",
         auto_commit: bool = False,
         until_end: bool = False,
+        wait_for_streams: bool = False,
+        handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
         limits: ConsumerLimits | None = None,
         tls: TlsIdentity | None = None,
@@ -99,7 +112,11 @@ class Consumer:
             client_options=client_options or {},
         )
         _check(self._options, auto_commit=auto_commit)
+        if handler_timeout_s is not None and not (group and handler_timeout_s > 0):
+            raise ConfigError("handler_timeout_s: more than 0, and only with a group")
         self._auto_commit = auto_commit
+        self._wait_for_streams = wait_for_streams
+        self._handler_timeout_s = handler_timeout_s
         self._progress = Progress()
         self._reader: KafkaReader | None = None
         self._thread: ThreadPoolExecutor | None = None
@@ -117,7 +134,7 @@ class Consumer:
 
     async def __aenter__(self) -> Self:
         assert self._thread is None, "a consumer is opened once"
-        self._reader = KafkaReader(self._options)
+        self._reader = KafkaReader(self._options, wait_for_streams=self._wait_for_streams)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="tidegate-consumer")
         self._committed_s = time.monotonic()
         try:
@@ -125,6 +142,12 @@ class Consumer:
         except BaseException:
             await self._close()
             raise
+        self._polled_s = time.monotonic()
+        if self._options.group is not None:
+            arguments = self._reader, self._thread
+            threading.Thread(
+                target=self._watch_handler, args=arguments, name="tidegate-consumer-watch", daemon=True
+            ).start()
         return self
 
     async def __aexit__(
@@ -138,6 +161,7 @@ class Consumer:
             return
         thread, reader = self._thread, self._reader
         self._thread = None
+        reader.stop.set()
         self._record(self._handled)
         positions = self._progress.uncommitted() if self._auto_commit else {}
 
@@ -255,6 +279,41 @@ class Consumer:
         self._yielded = self._handled = self._recorded = 0
         self._finished = reading.finished
         self._polled_s = time.monotonic()
+
+    # --- while the application is busy
+
+    def _watch_handler(self, reader: KafkaReader, thread: ThreadPoolExecutor) -> None:
+        """Keep a slow application in its group, and say what it is at. A thread: a handler may block the event loop.
+
+        It steps in only when the group is about to lose patience. Until then a rebalance waits for the event in hand,
+        which is therefore not handled twice.
+        """
+        patience_s = float(self._options.client_options.get("max.poll.interval.ms", _MAX_POLL_INTERVAL_MS)) / 1000
+        named_s = 0.0
+        while not reader.stop.wait(patience_s / 4):
+            now_s = time.monotonic()
+            busy_s = now_s - self._polled_s
+            holds_on = self._handler_timeout_s is None or busy_s < self._handler_timeout_s
+            if min(busy_s, now_s - named_s) >= patience_s and not self._awaited:
+                named_s = now_s
+                outcome = "its partitions wait" if holds_on else "beyond handler_timeout_s, its partitions go to others"
+                _log.warning(
+                    "group %r: no event was asked for in %.0f s, since %s; %s",
+                    self._options.group,
+                    busy_s,
+                    self._in_hand(),
+                    outcome,
+                )
+            if holds_on and busy_s >= patience_s / 4:
+                with suppress(RuntimeError):  # closed this moment
+                    thread.submit(lambda: None if reader.stop.is_set() else reader.stay_in_group()).result()
+
+    def _in_hand(self) -> str:
+        events = self._batch[self._handled : self._yielded]
+        if not events:
+            return "the last wait for one"
+        first, more = events[0], f" and {len(events) - 1} more" if len(events) > 1 else ""
+        return f"{first.stream}[{first.partition}] offset {first.offset} of device {first.device!r}{more}"
 
     # --- committing
 

@@ -3,14 +3,27 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, overload
 
 from tidegate.errors import PayloadError
-from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
+from tidegate_wire.uplink.event import (
+    HEADER_CONTENT_TYPE,
+    HEADER_EDGE,
+    HEADER_RECEIVED,
+    HEADER_SEQUENCE,
+    HEADER_TOPIC,
+    property_name,
+)
 
+if TYPE_CHECKING:
+    from confluent_kafka import Message
+
+Header = tuple[str, bytes | None]
+
+_OWN_HEADERS: Final = frozenset({HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE})
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -39,8 +52,10 @@ class Event:
     """When it happened, in ms since the Unix epoch (the record's timestamp)."""
     payload: bytes
     """What the device published, untouched; empty for a record without a value."""
-    headers: Sequence[tuple[str, bytes | None]] = ()
-    """All headers of the record: Tidegate's own, then the MQTT 5 user properties as they came."""
+    headers: Sequence[Header] = ()
+    """All headers of the record: Tidegate's own, then the MQTT 5 user properties."""
+    deleted: bool = False
+    """The record has no value, not even an empty one: a tombstone, which deletes its key."""
 
     @property
     def edge(self) -> str:
@@ -51,6 +66,23 @@ class Event:
     def topic(self) -> str:
         """The MQTT topic it was published to."""
         return self._own_header(HEADER_TOPIC).decode(errors="backslashreplace")
+
+    @property
+    def content_type(self) -> str | None:
+        """What the device said that the payload is (MQTT 5), `application/json` say."""
+        return self._own_header(HEADER_CONTENT_TYPE).decode(errors="backslashreplace") or None
+
+    @property
+    def user_properties(self) -> list[tuple[str, str]]:
+        """The device's MQTT 5 user properties in their order, under the names it gave them, `topic` included."""
+        ours = set(_OWN_HEADERS)
+        properties = []
+        for name, value in self.headers:
+            if name in ours:
+                ours.remove(name)  # a second one is the device's: older edges did not rename it
+            else:
+                properties.append((property_name(name), (value or b"").decode(errors="backslashreplace")))
+        return properties
 
     @property
     def sequence(self) -> int | None:
@@ -111,3 +143,76 @@ class Event:
 
 def _number(text: bytes) -> int | None:
     return int(text) if text.isdigit() and len(text) <= len(str(2**63)) else None
+
+
+# From librdkafka's messages, at a quarter of what the plain way costs.
+
+
+class LazyHeaders(Sequence[Header]):
+    """A message's headers, read from librdkafka's memory when someone looks: that takes longer than all the rest."""
+
+    __slots__ = ("_headers", "_message")
+
+    def __init__(self, message: Message) -> None:
+        self._message: Message | None = message
+        self._headers: tuple[Header, ...] = ()
+
+    def _read(self) -> tuple[Header, ...]:
+        if self._message is not None:
+            self._headers = tuple(self._message.headers() or ())  # type: ignore[arg-type] # the stub describes what producers give
+            self._message = None
+        return self._headers
+
+    @overload
+    def __getitem__(self, index: int) -> Header: ...
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[Header]: ...
+    def __getitem__(self, index: int | slice) -> Header | Sequence[Header]:
+        return self._read()[index]
+
+    def __len__(self) -> int:
+        return len(self._read())
+
+    def __iter__(self) -> Iterator[Header]:
+        return iter(self._read())
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Sequence) and self._read() == tuple(other)
+
+    def __hash__(self) -> int:
+        return hash(self._read())
+
+    def __repr__(self) -> str:
+        return repr(self._read())
+
+
+@dataclass(slots=True)
+class _Draft:
+    """An event that is still being written: the same slots as `Event`, which is frozen and therefore slow to fill."""
+
+    stream: str
+    partition: int
+    offset: int
+    device: str
+    event_time_ms: int
+    payload: bytes
+    headers: Sequence[Header]
+    deleted: bool
+
+
+def to_event(message: Message[Any, Any], stream: str, partition: int, offset: int) -> Event:
+    """The event that a message carries; its place is already known to the caller."""
+    key, value = message.key(), message.value()
+    draft: Any = _Draft(
+        stream,
+        partition,
+        offset,
+        key.decode(errors="backslashreplace") if key else "",
+        message.timestamp()[1],
+        value or b"",
+        LazyHeaders(message),
+        value is None,
+    )
+    draft.__class__ = Event
+    event: Event = draft
+    return event

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from tidegate.errors import (
     CommitRefusedError,
@@ -17,6 +17,7 @@ from tidegate.errors import (
     UnknownStreamError,
     UnreachableError,
 )
+from tidegate.event import StreamPartition
 
 # librdkafka's own codes begin with an underscore; there are no other names for them.
 _UNREACHABLE: Final = frozenset(
@@ -89,6 +90,30 @@ def may_pass(error: KafkaError) -> bool:
     A node that was not told of it yet does not know a new stream; whether one is gone is asked for on its own.
     """
     return is_passing(error) or error.code() in _UNKNOWN_STREAM
+
+
+@contextmanager
+def unless_it_may_pass() -> Iterator[None]:
+    """Leave the block quietly at an error that may pass: for what is tried again later."""
+    try:
+        yield
+    except KafkaException as exception:
+        if not may_pass(exception.args[0]):
+            raise
+
+
+def offsets_of(answers: Iterable[TopicPartition]) -> dict[StreamPartition, int]:
+    """The offsets in an answer of the client.
+
+    Raises:
+        KafkaException: a partition has an error in its place.
+    """
+    offsets = {}
+    for answer in answers:
+        if answer.error is not None:
+            raise KafkaException(answer.error)
+        offsets[StreamPartition(answer.topic, answer.partition)] = answer.offset
+    return offsets
 
 
 @contextmanager

@@ -10,8 +10,10 @@ from __future__ import annotations
 import difflib
 import logging
 import sys
+import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
@@ -19,11 +21,10 @@ from typing import Final
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka import Consumer as KafkaConsumer
 
-from tidegate import kafka_errors, kafka_settings
-from tidegate.errors import StreamTruncatedError, UnknownStreamError, UnreachableError
-from tidegate.event import Event, StreamPartition
-from tidegate.kafka_events import to_event
-from tidegate.kafka_settings import ReaderOptions, Start
+from tidegate import kafka_errors, kafka_settings, time_search
+from tidegate.errors import StreamTruncatedError, TidegateError, UnknownStreamError, UnreachableError
+from tidegate.event import Event, StreamPartition, to_event
+from tidegate.kafka_settings import ReaderOptions
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -35,6 +36,8 @@ _STREAMS_NAMED_MAX: Final = 10
 
 _PARTITIONS_CHECK_INTERVAL_S: Final = 30.0
 """Nobody tells us of a stream that was deleted, nor, without a group, of partitions that were added."""
+
+_AWAITED_STREAMS_CHECK_INTERVAL_S: Final = 0.5
 
 _ONE_LEADER_S: Final = 2.0
 """How long one leader is asked for offsets: librdkafka stays with the one it knew when it began, dead or not."""
@@ -59,19 +62,28 @@ class KafkaReader:
 
     expired_events: int = 0
 
-    def __init__(self, options: ReaderOptions) -> None:
+    def __init__(self, options: ReaderOptions, *, wait_for_streams: bool) -> None:
+        self.stop = threading.Event()
+        """Set by any thread: the consumer is closing, begin nothing long."""
         self._options = options
+        self._awaited_streams = set(options.streams if wait_for_streams else ())  # those that were never seen
+        self._first_partitions: list[StreamPartition] = []  # those that were there at the start: `start` is for them
+        self._starts: dict[StreamPartition, int] = {}  # where `start` was found to be
+        self._unwritten: dict[StreamPartition, int] = {}  # where the group begins, until the core has stored it
+        self._missed: TidegateError | None = None  # raised while nobody was waiting for an event
         self._positions: dict[StreamPartition, int] = {}  # of our partitions, the next offset; negative: not known yet
         self._ends: dict[StreamPartition, int] | None = None
         self._displaced: set[StreamPartition] = set()  # librdkafka has stopped reading them, for want of an offset
-        self._revoked: list[StreamPartition] = []
+        self._revoked: list[StreamPartition] = []  # since the last `Reading`
         self._revoke_commits: Mapping[StreamPartition, int] = {}
         self._failure: KafkaError | None = None
         self._core_down = True  # until it answered once; that it never did is an error, not a warning
         self._partitions_checked_s = 0.0
-        configuration = kafka_settings.defaults() | dict(options.client_options) | kafka_settings.required(options)
+        self._configuration = (
+            kafka_settings.defaults() | dict(options.client_options) | kafka_settings.required(options)
+        )
         with kafka_errors.translated(options.core):
-            self._client = KafkaConsumer(configuration | {"error_cb": self._on_error}, logger=_LibrdkafkaLog())
+            self._client = KafkaConsumer(self._configuration | {"error_cb": self._on_error}, logger=_LibrdkafkaLog())
 
     # --- opening and closing
 
@@ -83,17 +95,21 @@ class KafkaReader:
             UnknownStreamError: it has no such stream.
             RefusedError: it does not let us read.
         """
-        partitions = self._find_partitions(self._options.timeout_s)
+        partitions = self._first_partitions = self._find_partitions(self._options.timeout_s)
         self._core_down = False
-        if self._options.group is not None:
-            self._client.subscribe(
-                list(self._options.streams),
-                on_assign=self._on_assign,
-                on_revoke=self._on_revoke,
-                on_lost=self._on_lost,
+        if self._awaited_streams and not self._options.until_end:
+            _log.warning(
+                "waiting for %s: %s has no such stream yet",
+                ", ".join(sorted(self._awaited_streams)),
+                self._options.core,
             )
-            return
         with kafka_errors.translated(self._options.core):
+            if self._options.group is not None:
+                if self._options.start == "latest":  # which means now, not when the group has let us in
+                    with kafka_errors.unless_it_may_pass():
+                        self._resolve(partitions)
+                self._subscribe()
+                return
             if self._options.until_end:
                 self._ends = {partition: self._watermarks(partition)[1] for partition in partitions}
             # Last, because the core answers a connection's questions in turn, and a Fetch may wait for half a second.
@@ -112,11 +128,15 @@ class KafkaReader:
         found: list[StreamPartition] = []
         for stream in self._options.streams:
             topic = topics.get(stream)
-            if topic is None or topic.error is not None:
-                raise UnknownStreamError(
+            if topic is not None and topic.error is None:
+                self._awaited_streams.discard(stream)
+                found += [StreamPartition(stream, partition) for partition in sorted(topic.partitions)]
+            elif stream not in self._awaited_streams:
+                error = UnknownStreamError(
                     f"{self._options.core} has no stream {stream!r}", hint=_streams_hint(stream, topics)
                 )
-            found += [StreamPartition(stream, partition) for partition in sorted(topic.partitions)]
+                error.add_note("To start before a stream's first event: Consumer(..., wait_for_streams=True)")
+                raise error
         self._partitions_checked_s = time.monotonic()
         return found
 
@@ -141,9 +161,11 @@ class KafkaReader:
             RefusedError: the core does not let us read.
             IntegrityError: a record batch is damaged, or the stream is shorter than what was read of it.
         """
+        missed, self._missed = self._missed, None
+        if missed is not None:
+            raise missed
         self._look_at_partitions()
         self._revoke_commits = revoke_commits
-        self._revoked = []
         with kafka_errors.translated(self._options.core):
             if self._ends is not None and not self._unfinished():
                 return Reading(finished=True)
@@ -155,9 +177,22 @@ class KafkaReader:
                 raise KafkaException(self._failure)
             events = self._to_events(messages)
             self._resume_displaced()
+            self._write_down_beginnings()
         self._revoke_commits = {}  # leaving the group must not commit them again, over newer ones
         finished = self._ends is not None and not self._unfinished()
-        return Reading(events=events, revoked=self._revoked, finished=finished)
+        revoked, self._revoked = self._revoked, []
+        return Reading(events=events, revoked=revoked, finished=finished)
+
+    def stay_in_group(self) -> None:
+        """Answer the group while the application is busy; whatever comes of it is for the next `read`."""
+        try:
+            reading = self.read(1, 0.0, {})
+        except TidegateError as error:
+            self._missed = error
+            return
+        self._revoked = reading.revoked
+        for event in reading.events:
+            self._reposition(StreamPartition(event.stream, event.partition), event.offset)
 
     def _to_events(self, messages: Sequence[Message]) -> list[Event]:
         """The hot path: messages come in runs of one partition, and what is the same for a run is done once."""
@@ -189,7 +224,7 @@ class KafkaReader:
         return events
 
     def _given_back(self, messages: Sequence[Message]) -> set[StreamPartition]:
-        """Partitions taken away and given back within one call: which of their messages came after is not known."""
+        """Partitions taken away and given back for one `Reading`: which of their messages came after is not known."""
         if not self._revoked:
             return set()
         seen = {StreamPartition(message.topic() or "", message.partition() or 0) for message in messages}
@@ -201,15 +236,20 @@ class KafkaReader:
 
     def _look_at_partitions(self) -> None:
         """Whether the streams are still there, which librdkafka keeps to itself; without a group, also what is new."""
-        if time.monotonic() - self._partitions_checked_s < _PARTITIONS_CHECK_INTERVAL_S:
+        awaited = len(self._awaited_streams)
+        interval_s = _AWAITED_STREAMS_CHECK_INTERVAL_S if awaited else _PARTITIONS_CHECK_INTERVAL_S
+        if time.monotonic() - self._partitions_checked_s < interval_s:
             return
         self._partitions_checked_s = time.monotonic()
         try:
             partitions = self._find_partitions(_PARTITIONS_CHECK_TIMEOUT_S)
             added = [partition for partition in partitions if partition not in self._positions]
-            if added and self._options.group is None and self._ends is None:
-                with kafka_errors.translated(self._options.core):
-                    self._take(self._resolve(added, "earliest"))  # they are new, so nothing in them was seen
+            with kafka_errors.translated(self._options.core):
+                if self._options.group is not None:
+                    if len(self._awaited_streams) < awaited:
+                        self._subscribe()
+                elif added and self._ends is None:
+                    self._take(dict.fromkeys(added, OFFSET_BEGINNING))  # they are new, so nothing in them was seen
         except UnreachableError:
             return  # the connection is librdkafka's to mend; the next look is as good
 
@@ -228,7 +268,7 @@ class KafkaReader:
         elif self._is_about_no_group(error):
             pass
         elif code == KafkaError._MAX_POLL_EXCEEDED:
-            _log.warning("left the group: the application took longer than max.poll.interval.ms over one event")
+            _log.warning("left the group: this consumer did not take part for longer than max.poll.interval.ms")
         elif kafka_errors.is_passing(error):
             _log.debug("passing error of %s[%d]: %s", *partition, error)
             if topic is None:  # of the group: librdkafka asks for its offsets once, and not again if it is refused
@@ -238,23 +278,16 @@ class KafkaReader:
 
     def _resume_displaced(self) -> None:
         """Go on with partitions that have no place to read from, unless the core is gone; then at the next call."""
-        for partition in self._displaced & self._positions.keys():
-            try:
+        with kafka_errors.unless_it_may_pass():
+            for partition in self._displaced & self._positions.keys():
                 self._resume(partition)
-            except KafkaException as error:
-                if not kafka_errors.may_pass(error.args[0]):
-                    raise
-                return
-            self._displaced.discard(partition)
+                self._displaced.discard(partition)
 
     def _resume(self, partition: StreamPartition) -> None:
         """The group has no offset, or it is outside the log: retention overtook us, or the log lost its end."""
         position = self._positions[partition]
         if position < 0:
-            committed = self._committed([partition]) if position == OFFSET_STORED else {}
-            fresh = {} if committed else self._resolve([partition])
-            self._reposition(partition, (committed or fresh)[partition])
-            self._write_down_beginnings(fresh)
+            self._reposition(partition, self._places([partition])[partition] if position == OFFSET_STORED else position)
             return
         low, high = self._watermarks(partition)
         if position > high:
@@ -287,51 +320,60 @@ class KafkaReader:
 
     # --- the group
 
+    def _subscribe(self) -> None:
+        streams = [stream for stream in self._options.streams if stream not in self._awaited_streams]
+        if streams:
+            self._client.subscribe(streams, on_assign=self._on_assign, on_revoke=self._on_revoke, on_lost=self._on_lost)
+
     def _on_assign(self, _client: KafkaConsumer, assigned: list[TopicPartition]) -> None:
         partitions = [StreamPartition(item.topic, item.partition) for item in assigned]
-        try:
-            committed = self._committed(partitions)
-            new = [partition for partition in partitions if partition not in committed]
-            fresh = self._resolve(new, in_callback=True)
-        except KafkaException as error:
-            if not kafka_errors.may_pass(error.args[0]):
-                raise
-            # librdkafka asks again; where it is refused, or the group has no offset, it says so, and `_resume` does it.
-            self._take(dict.fromkeys(partitions, OFFSET_STORED))
-            return
-        self._take(committed | fresh)
-        self._write_down_beginnings(fresh)
+        # Then librdkafka asks; where it is refused, or the group has no offset, it says so, and `_resume` does it.
+        places = dict.fromkeys(partitions, OFFSET_STORED)
+        with kafka_errors.unless_it_may_pass():
+            places = self._places(partitions)
+        self._take(places)
+
+    def _places(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
+        """Where the group goes on. In a stream that it has read, a partition without an offset was added since."""
+        known = sorted({*self._first_partitions, *partitions})
+        places = self._committed(known)
+        new_streams = {partition.stream for partition in partitions} - {partition.stream for partition in places}
+        if new_streams and self._options.start != "earliest":
+            self._unwritten |= self._resolve([partition for partition in known if partition.stream in new_streams])
+            _log.warning(
+                "the group %r has no place in %s (it is new, or was forgotten): it passes over all before start=%s",
+                self._options.group,
+                ", ".join(sorted(new_streams)),
+                self._options.start,
+            )
+        places = self._unwritten | places
+        return {partition: places.get(partition, OFFSET_BEGINNING) for partition in partitions}
 
     def _committed(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
         """The group's offsets, of those partitions that have one."""
         asked = [TopicPartition(*partition) for partition in partitions]
         answered = self._client.committed(asked, timeout=self._options.timeout_s) if asked else []
-        for item in answered:
-            if item.error is not None:
-                raise KafkaException(item.error)
-        return {StreamPartition(item.topic, item.partition): item.offset for item in answered if item.offset >= 0}
+        return {partition: offset for partition, offset in kafka_errors.offsets_of(answered).items() if offset >= 0}
 
-    def _write_down_beginnings(self, fresh: Mapping[StreamPartition, int]) -> None:
-        """So that whoever takes over before our first commit begins at the same place, and skips nothing.
-
-        Not for the earliest event: whoever takes over begins there as well.
-        """
-        positions = {partition: position for partition, position in fresh.items() if position >= 0}
-        if positions:
-            self._commit_or_warn(positions, "where the group begins is not written down yet")
+    def _write_down_beginnings(self) -> None:
+        """Of all partitions of a stream in one commit, other members' too: one that has none then is a new one."""
+        if not self._unwritten:
+            return
+        try:
+            committed = self._committed(list(self._unwritten))  # another member may have been quicker
+            self._store({place: offset for place, offset in self._unwritten.items() if place not in committed})
+        except KafkaException as error:
+            _log.debug("where the group begins is not written down yet: %s", error)
+        else:
+            self._unwritten = {}
 
     def _on_revoke(self, _client: KafkaConsumer, revoked: list[TopicPartition]) -> None:
         partitions = [StreamPartition(item.topic, item.partition) for item in revoked]
-        positions = {p: self._revoke_commits[p] for p in partitions if p in self._revoke_commits}
-        if positions:
-            self._commit_or_warn(positions, "the last events of revoked partitions come again")
-        self._give_up(partitions)
-
-    def _commit_or_warn(self, positions: Mapping[StreamPartition, int], consequence: str) -> None:
         try:
-            self._client.commit(offsets=_topic_partitions(positions), asynchronous=False)
+            self._store(self._still_ours({p: self._revoke_commits[p] for p in partitions if p in self._revoke_commits}))
         except KafkaException as error:
-            _log.warning("a commit failed, %s: %s", consequence, error)
+            _log.warning("a commit failed, the last events of revoked partitions come again: %s", error)
+        self._give_up(partitions)
 
     def _on_lost(self, _client: KafkaConsumer, lost: list[TopicPartition]) -> None:
         """Someone else may have had them for a while already: nothing may be committed."""
@@ -362,13 +404,18 @@ class KafkaReader:
             CommitRefusedError: the group has moved on without us.
             UnreachableError: the core did not answer in time.
         """
-        ours = {partition: offset for partition, offset in positions.items() if partition in self._positions}
-        if ours:
-            with kafka_errors.translated(self._options.core):
-                for item in self._client.commit(offsets=_topic_partitions(ours), asynchronous=False) or ():
-                    if item.error is not None:
-                        raise KafkaException(item.error)
+        ours = self._still_ours(positions)
+        with kafka_errors.translated(self._options.core):
+            self._store(ours)
         return ours
+
+    def _still_ours(self, positions: Mapping[StreamPartition, int]) -> dict[StreamPartition, int]:
+        """Without partitions that another member has, or has had meanwhile."""
+        return {p: offset for p, offset in positions.items() if p in self._positions and p not in self._revoked}
+
+    def _store(self, positions: Mapping[StreamPartition, int]) -> None:
+        if positions:
+            kafka_errors.offsets_of(self._client.commit(offsets=_topic_partitions(positions), asynchronous=False) or ())
 
     def ends(self) -> dict[StreamPartition, tuple[int, int]]:
         """For each of our partitions: the offset after what was handed over, and the end offset now.
@@ -390,23 +437,25 @@ class KafkaReader:
         _, end = self._client.get_watermark_offsets(TopicPartition(*partition), cached=True)
         return end if end >= 0 else self._watermarks(partition)[1]  # nothing fetched yet
 
-    def _resolve(
-        self, partitions: Sequence[StreamPartition], start: Start | None = None, *, in_callback: bool = False
-    ) -> dict[StreamPartition, int]:
-        ask = self._ask_watermarks if in_callback else self._watermarks
-        start = self._options.start if start is None else start
-        if isinstance(start, datetime):
-            wanted = [TopicPartition(*partition, int(start.timestamp() * 1000)) for partition in partitions]
-            found = self._client.offsets_for_times(wanted, timeout=self._options.timeout_s) if wanted else []
-            return {
-                partition: item.offset if item.offset >= 0 else ask(partition)[1]
-                for partition, item in zip(partitions, found, strict=True)
-            }
-        if isinstance(start, Mapping):
-            return {p: start[p.partition] if p.partition in start else ask(p)[0] for p in partitions}
+    def _resolve(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
+        """Where `start` is in each; looked for once."""
+        start, starts = self._options.start, self._starts
         if start == "earliest":
             return dict.fromkeys(partitions, OFFSET_BEGINNING)  # librdkafka asks, and finds the leader by itself
-        return {partition: ask(partition)[1] for partition in partitions}
+        ask = self._watermarks if self._options.group is None else self._ask_watermarks  # a group's asks again anyway
+        wanted = [p for p in partitions if p not in starts and p in self._first_partitions]
+        if isinstance(start, Mapping):
+            starts |= {p: start[p.partition] for p in wanted if p.partition in start}
+        elif not isinstance(start, datetime):
+            starts |= {p: ask(p)[1] for p in wanted}
+        elif wanted:
+            settings = self._configuration | time_search.SEARCH_SETTINGS
+            with closing(KafkaConsumer(settings, logger=_LibrdkafkaLog())) as client:
+                since_ms = int(start.timestamp() * 1000)
+                starts |= time_search.offsets_since(
+                    client, wanted, since_ms, timeout_s=self._options.timeout_s, stop=self.stop
+                )
+        return {p: starts[p] if p in starts else ask(p)[0] for p in partitions}
 
     def _watermarks(self, partition: StreamPartition) -> tuple[int, int]:
         """First offset and end offset, asked of the core now; not for librdkafka's callbacks."""
@@ -432,12 +481,8 @@ class _LibrdkafkaLog:
         _log.debug(message, *arguments)
 
 
-def _topic_partition(partition: StreamPartition, offset: int) -> TopicPartition:
-    return TopicPartition(partition.stream, partition.partition, offset)
-
-
 def _topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPartition]:
-    return [_topic_partition(partition, offset) for partition, offset in positions.items()]
+    return [TopicPartition(*partition, offset) for partition, offset in positions.items()]
 
 
 def _streams_hint(wanted: str, streams: Iterable[str]) -> str:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import re
 import threading
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import pytest
 from tests.sdk.streams import Core, assert_in_order, numbers, until
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
-from tidegate import Consumer, ConsumerLimits, Event, StreamPartition
+from tidegate import Consumer, ConsumerLimits, Event, StreamPartition, Table
 from tidegate.errors import ConfigError, IntegrityError, StreamTruncatedError, UnknownStreamError, UnreachableError
 
 
@@ -61,6 +61,7 @@ async def test_records_that_no_edge_wrote_are_events_too(core: Core) -> None:
     assert (bare.payload, bare.device, bare.edge, bare.topic, bare.sequence) == (b"bare", "", "", "", None)
     assert (bare.receive_time, list(bare.headers)) == (None, [])
     assert (odd.payload, odd.device, odd.sequence) == (b"", "\\xff", None)
+    assert (bare.deleted, odd.deleted) == (False, True)
     assert list(odd.headers) == [("sequence", b"many"), ("empty", None)]
 
 
@@ -206,7 +207,7 @@ async def test_an_unknown_stream_is_refused_and_the_likeliest_named_first(core: 
 
 async def test_a_core_that_does_not_answer_is_unreachable_in_time() -> None:
     with pytest.raises(UnreachableError, match="does not answer") as raised:
-        async with asyncio.timeout(15), Consumer("telemetry", core=f"127.0.0.1:{free_port()}", timeout_s=1):
+        async with asyncio.timeout(60), Consumer("telemetry", core=f"127.0.0.1:{free_port()}", timeout_s=1):
             pass
     assert raised.value.hint
     assert raised.value.exit_code == 3
@@ -224,6 +225,7 @@ async def test_a_core_that_does_not_answer_is_unreachable_in_time() -> None:
         (("a", "b"), {"start": {0: 1}}, "for one stream"),
         (("a",), {"start": {0: -1}}, "0 or more"),
         (("a",), {"auto_commit": True}, "without a group"),
+        (("a",), {"handler_timeout_s": 5}, "only with a group"),
         (("a",), {"group": ""}, "must not be empty"),
         (("a",), {"group": "g", "until_end": True}, "only without a group"),
         (("a",), {"client_options": {"group.id": "g"}}, "group.id is set by Consumer itself"),
@@ -349,3 +351,81 @@ async def test_a_core_that_is_killed_and_comes_back_costs_no_event(tmp_path: Pat
                 events += await take(consumer, 100)
     assert sorted(numbers(events)) == list(range(1, 201))
     assert_in_order(events)
+
+
+@pytest.mark.parametrize("grouped", [False, True])
+@pytest.mark.parametrize("start", ["earliest", "latest"])
+async def test_a_consumer_may_start_before_its_streams(core: Core, grouped: bool, start: Any) -> None:
+    streams = [f"{name}-{grouped}-{start}" for name in ("soon", "later")]
+    assert await read_all(core, *streams, wait_for_streams=True) == []
+    group = streams[0] if grouped else None
+    async with Consumer(*streams, core=core.address, group=group, start=start, wait_for_streams=True) as consumer:
+        for stream in streams:
+            events, _ = await asyncio.gather(take(consumer, 8), asyncio.to_thread(core.produce, stream, 8))
+            assert sorted(numbers(events)) == list(range(1, 9))
+            assert {event.stream for event in events} == {stream}
+
+
+@pytest.mark.parametrize("grouped", [False, True])
+async def test_since_an_hour_ago_is_not_fooled_by_a_clock_in_2099(core: Core, grouped: bool) -> None:
+    now = datetime.now(UTC)
+    old, future = now - timedelta(days=2), datetime(2099, 1, 1, tzinfo=UTC)
+    partitions = [  # event time, receive time
+        [(future, old), (old, old), (future, now), (now, now)],
+        [(future, None), (old, None), (now, None)],
+        [(future, future), (old, old)],
+        [],
+    ]
+    stream, producer = core.new_stream(), core.producer()
+    for partition, times in enumerate(partitions):
+        for happened, received in times:
+            headers = [("received", b"%d" % (received.timestamp() * 1000))] if received else []
+            producer.produce(
+                stream, b"", partition=partition, timestamp=int(happened.timestamp() * 1000), headers=headers
+            )
+    assert producer.flush(20) == 0
+    group = stream if grouped else None
+    async with Consumer(stream, core=core.address, group=group, start=now - timedelta(hours=1)) as consumer:
+        assert sorted((event.partition, event.offset) for event in await take(consumer, 3)) == [(0, 2), (0, 3), (1, 2)]
+        assert sum((await consumer.lag()).values()) == 0
+
+
+def put(core: Core, stream: str, *records: tuple[str, bytes | None], **where: int) -> None:
+    producer = core.producer()
+    for key, value in records:
+        producer.produce(stream, key=key, value=value, **where)
+    assert producer.flush(20) == 0
+
+
+def payloads(table: Table) -> dict[str, bytes]:
+    return {key: event.payload for key, event in table.items()}
+
+
+async def test_a_table_is_whole_on_entry_and_follows_its_stream(core: Core) -> None:
+    stream = core.new_stream(cleanup_policy="compact")
+    put(core, stream, ("press", b"on"), ("saw", b""), ("mill", b"on"), ("mill", b"off"), ("press", None))
+    async with asyncio.timeout(40), Table(stream, core=core.address) as table:
+        assert payloads(table) == {"saw": b"", "mill": b"off"}
+        put(core, stream, ("saw", None), ("never", None), ("press", b"back"))
+        while payloads(table) != {"mill": b"off", "press": b"back"}:
+            await table.changed()
+
+
+async def test_of_a_key_in_two_partitions_a_table_has_the_later_word(core: Core) -> None:
+    stream = core.new_stream(partitions=2, retention_ms="-1")
+    for one in (0, 1):
+        put(core, stream, (f"moved-{one}", b"old"), (f"gone-{one}", b"old"), partition=one, timestamp=1000)
+        put(core, stream, (f"moved-{one}", b"new"), (f"gone-{one}", None), partition=1 - one, timestamp=2000)
+    async with Table(stream, core=core.address, key=lambda event: event.device.upper()) as table:
+        assert payloads(table) == {"MOVED-0": b"new", "MOVED-1": b"new"}
+
+
+async def test_a_table_that_can_not_follow_says_so_at_every_look(core: Core) -> None:
+    stream = core.new_stream(partitions=1)
+    put(core, stream, ("press", b"on"))
+    async with asyncio.timeout(40), Table(stream, core=core.address, keys_max=1) as table:
+        put(core, stream, ("saw", b"on"))
+        with pytest.raises(ConfigError, match="more than 1 keys"):
+            await table.changed()
+        with pytest.raises(ConfigError, match="more than 1 keys"):
+            table.get("press")

@@ -15,7 +15,7 @@ from confluent_kafka import KafkaError, KafkaException
 from tests.sdk.refusing_core import RefusingCore
 from tests.sdk.streams import Core, assert_in_order, numbers, until
 from tests.support.ports import free_ports
-from tests.support.processes import TidegatePart
+from tests.support.processes import TidegatePart, wait_until
 from tidegate import Consumer, ConsumerLimits, Event
 from tidegate.errors import CommitRefusedError
 from tidegate.event import StreamPartition
@@ -299,3 +299,69 @@ async def test_a_slow_application_takes_part_in_its_group_between_two_events(
             assert buffered < 900
             taken = other.events[0].partition
             assert taken not in {(await anext(slow)).partition for _ in range(50)}
+
+
+@pytest.mark.parametrize("start", ["latest", datetime(2040, 1, 1, tzinfo=UTC)])
+async def test_partitions_added_while_a_group_was_away_begin_at_their_first_event(
+    core: Core, stream: str, start: Any
+) -> None:
+    async with member(core, stream) as consumer:
+        await take(consumer, 20)
+        await consumer.commit()
+    core.add_partitions(stream, 3)
+    core.produce(stream, 9, partitions=3, first=21)
+    async with member(core, stream, start=start) as consumer:
+        assert sorted(numbers(await take(consumer, 9))) == list(range(21, 30))
+
+
+async def test_members_that_begin_together_at_latest_get_all_that_comes_and_nothing_older(
+    core: Core, caplog: pytest.LogCaptureFixture
+) -> None:
+    stream = core.new_stream()
+    core.produce(stream, 20)
+    async with (
+        reading(member(core, stream, start="latest")) as one,
+        reading(member(core, stream, start="latest")) as two,
+    ):
+        core.produce(stream, 20, first=21)
+        await until(
+            lambda: bool(one.events and two.events) and set(numbers(one.events + two.events)) >= set(range(21, 41))
+        )
+    assert min(numbers(one.events + two.events)) == 21
+    assert f"has no place in {stream}" in caplog.text
+
+
+IMPATIENT = {"max.poll.interval.ms": 4000, "session.timeout.ms": 4000, "heartbeat.interval.ms": 200}
+
+
+async def test_a_handler_that_blocks_beyond_the_groups_patience_stays_a_member_and_is_named(
+    core: Core, stream: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with member(core, stream, client_options=IMPATIENT, limits=ConsumerLimits(batch_events_max=2)) as consumer:
+        _, slow = await take(consumer, 2)
+        wait_until(
+            lambda: caplog.text.count(f"{stream}[0] offset 1 of device 'd-0'") >= 2, TIMEOUT_S, "it is named twice"
+        )
+        await consumer.commit(slow)
+        assert numbers(await take(consumer, 18)) == list(range(3, 21))
+
+
+async def test_a_busy_member_lets_others_in_and_gets_nothing_more_of_what_they_took(core: Core) -> None:
+    stream = core.new_stream(partitions=2)
+    core.produce(stream, 40, partitions=2)
+    async with member(core, stream, client_options=IMPATIENT) as busy:
+        await take(busy, 1)
+        async with reading(member(core, stream, client_options=IMPATIENT)) as other:
+            await until(lambda: len(other.events) == 20)
+            events = await take(busy, 19)
+    assert {event.partition for event in events} == {1 - other.events[0].partition}
+    assert_in_order(events)
+
+
+async def test_beyond_its_timeout_a_stuck_handler_loses_its_partitions(core: Core, stream: str) -> None:
+    async with member(core, stream, client_options=IMPATIENT, handler_timeout_s=0.1) as stuck:
+        (event,) = await take(stuck, 1)
+        async with member(core, stream, client_options=IMPATIENT) as other:
+            assert numbers(await take(other, 1)) == [1]
+            with pytest.raises(CommitRefusedError):
+                await stuck.commit(event)

@@ -83,3 +83,15 @@ def test_times_before_1970_are_times() -> None:
 def test_an_event_does_not_change() -> None:
     with pytest.raises(FrozenInstanceError):
         make().offset = 3  # type: ignore[misc] # that is the point
+
+
+@pytest.mark.parametrize("header", ["topic", "user.topic"], ids=["older edge", "newer edge"])
+def test_a_user_property_with_one_of_our_names_stays_readable(header: str) -> None:
+    event = make(headers=(*OWN_HEADERS, (header, b"DB10"), ("unit", b"C"), ("user.name", b"ada")))
+    assert (event.topic, event.content_type) == ("plant/7/temp", None)
+    assert event.user_properties == [("topic", "DB10"), ("unit", "C"), ("user.name", "ada")]
+
+
+def test_the_content_type_is_that_of_the_publish() -> None:
+    event = make(headers=(*OWN_HEADERS, ("content-type", b"application/cbor"), ("user.content-type", b"x")))
+    assert (event.content_type, event.user_properties) == ("application/cbor", [("content-type", "x")])

@@ -1,0 +1,114 @@
+"""`Table`: the last event of each key of a stream, as a mapping that keeps itself up to date."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final, Self
+
+from tidegate.consumer import Consumer
+from tidegate.errors import ConfigError
+from tidegate.event import Event
+
+_DEVICE: Final = attrgetter("device")
+_NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end"})
+
+
+class Table(Mapping[str, Event]):
+    """The last event by key. Entering returns once the stream is read to its end; then a task follows it.
+
+    ```python
+    async with Table("states", core="127.0.0.1:9092") as machines:
+        while True:
+            print({name: event.json() for name, event in machines.items()})
+            await machines.changed()
+    ```
+
+    A tombstone takes its key out. Of two events with one key in different partitions (a device that was moved to
+    another edge) the one that was received later counts. Once following has failed every look at the table raises why:
+    it does not pass old values off as the last ones.
+
+    Args:
+        stream: The stream's name; it need not be compacted.
+        key: What an event is filed under: its device, unless you say `lambda event: event.topic` or the like.
+        keys_max: How many keys are held in memory at most.
+        **options: `core` and what else `Consumer` takes, but no group and no place to start or end.
+
+    Raises:
+        ConfigError: the arguments do not fit together, or the stream has more than `keys_max` keys.
+        TidegateError: whatever `Consumer` raises.
+    """
+
+    def __init__(
+        self, stream: str, *, key: Callable[[Event], str] = _DEVICE, keys_max: int = 1_000_000, **options: Any
+    ) -> None:
+        if refused := sorted(_NOT_FOR_TABLES & options.keys()):
+            raise ConfigError(f"{refused[0]}: a table reads all of its stream, by itself")
+        self._consumer = partial(Consumer, stream, **options)
+        self._key = key
+        self._keys_max = keys_max
+        self._last: dict[str, Event] = {}
+        self._changed = asyncio.Event()
+        self._following: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        async with self._consumer(until_end=True) as consumer:
+            async for event in consumer:
+                self._file(event)  # tombstones too: an older value may still come from another partition
+            start = {place.partition: offset for place, offset in consumer.positions.items()}
+        self._last = {key: event for key, event in self._last.items() if not event.deleted}
+        self._following = asyncio.create_task(self._follow(start), name="tidegate-table")
+        self._following.add_done_callback(lambda _: self._changed.set())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._following is not None
+        self._following.cancel()
+        await asyncio.gather(self._following, return_exceptions=True)
+
+    async def changed(self) -> None:
+        """Return when events have come since the last call, or since the table was entered."""
+        self._current()
+        if self._following is None or self._following.done():
+            raise RuntimeError("the table is not open: use `async with Table(...) as table`")
+        await self._changed.wait()
+        self._changed.clear()
+        self._current()
+
+    async def _follow(self, start: Mapping[int, int]) -> None:
+        async with self._consumer(start=start) as consumer:
+            async for event in consumer:
+                key = self._file(event)
+                if self._last[key].deleted:
+                    del self._last[key]
+                self._changed.set()
+
+    def _file(self, event: Event) -> str:
+        key = self._key(event)
+        known = self._last.get(key)
+        if known is None and len(self._last) >= self._keys_max:
+            raise ConfigError(f"{event.stream} has more than {self._keys_max:,} keys", hint="raise keys_max")
+        if known is None or known.partition == event.partition or _received_ms(event) >= _received_ms(known):
+            self._last[key] = event
+        return key
+
+    def _current(self) -> dict[str, Event]:
+        if self._following is not None and self._following.done() and not self._following.cancelled():
+            self._following.result()
+        return self._last
+
+    def __getitem__(self, key: str) -> Event:
+        return self._current()[key]
+
+    def __iter__(self) -> Iterator[str]:
+        """Over the keys of this moment that are still there when their turn comes: the loop's body may await."""
+        return (key for key in list(self._current()) if key in self._last)
+
+    def __len__(self) -> int:
+        return len(self._current())
+
+
+def _received_ms(event: Event) -> int:
+    return event.receive_time_ms or event.event_time_ms

@@ -1,0 +1,85 @@
+"""Where "since then" begins in a partition whose devices can't all be trusted with the time.
+
+A Kafka cluster answers with the first record whose timestamp is not before the time asked for. One event stamped 2099
+is that record for every question, however long ago it came. So its answer is only where the search begins: events are
+read from there until one is found whose time can be believed.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from confluent_kafka import Consumer as KafkaConsumer
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+
+from tidegate import kafka_errors
+from tidegate.event import Event, StreamPartition, to_event
+
+CLOCKS_DIFFER_MS_MAX: Final = 300_000
+"""A time that lies further ahead of this machine's clock has not come yet."""
+
+SEARCH_SETTINGS: Final = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 10}
+"""What the client that searches needs, over the consumer's own settings."""
+
+_POLL_TIMEOUT_S: Final = 0.1
+
+
+def is_since(event: Event, since_ms: int, now_ms: int) -> bool:
+    """Whether an event is not older than `since_ms`; where its own time has not come yet, by when the edge got it."""
+    latest_ms = now_ms + CLOCKS_DIFFER_MS_MAX
+    if event.event_time_ms <= latest_ms or since_ms > latest_ms:  # who asks for the future believes in it
+        return event.event_time_ms >= since_ms
+    received_ms = event.receive_time_ms
+    return received_ms is not None and since_ms <= received_ms <= latest_ms
+
+
+def offsets_since(
+    client: KafkaConsumer,
+    partitions: Sequence[StreamPartition],
+    since_ms: int,
+    *,
+    timeout_s: float,
+    stop: threading.Event,
+) -> dict[StreamPartition, int]:
+    """For each partition the offset of its first event since then, or its end; `client` reads nothing else.
+
+    Raises:
+        KafkaException: the core refused, or was silent for `timeout_s`; or `stop` was set.
+    """
+    ends = _list_offsets(client, partitions, -1, timeout_s)  # first: what comes meanwhile lies behind them
+    named = _list_offsets(client, partitions, max(since_ms, 0), timeout_s)
+    searching = {partition for partition in partitions if 0 <= named[partition] < ends[partition]}
+    client.incremental_assign([TopicPartition(*partition, named[partition]) for partition in searching])
+    found = dict(ends)
+    now_ms, heard_s = time.time_ns() // 1_000_000, time.monotonic()
+    while searching:
+        if stop.is_set() or time.monotonic() - heard_s > timeout_s:
+            raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
+        message = client.poll(_POLL_TIMEOUT_S)
+        if message is None:
+            continue
+        error, offset = message.error(), message.offset() or 0
+        partition = StreamPartition(message.topic() or "", message.partition() or 0)
+        if partition not in searching or (error is not None and kafka_errors.is_passing(error)):
+            continue
+        if error is not None and error.code() != KafkaError._PARTITION_EOF:
+            raise KafkaException(error)
+        heard_s = time.monotonic()
+        if error is None and offset < ends[partition]:
+            if not is_since(to_event(message, *partition, offset), since_ms, now_ms):
+                continue
+            found[partition] = offset
+        searching.remove(partition)
+        client.incremental_unassign([TopicPartition(*partition)])
+    return found
+
+
+def _list_offsets(
+    client: KafkaConsumer, partitions: Sequence[StreamPartition], time_ms: int, timeout_s: float
+) -> dict[StreamPartition, int]:
+    """ListOffsets: the time -1 asks for the end; a negative offset says that no record is that late."""
+    asked = [TopicPartition(*partition, time_ms) for partition in partitions]
+    return kafka_errors.offsets_of(client.offsets_for_times(asked, timeout=timeout_s))
