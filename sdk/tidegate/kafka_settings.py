@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal
 
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.tls import TlsIdentity
 
 Start = Literal["earliest", "latest"] | datetime | Mapping[int, int]
@@ -53,6 +55,7 @@ class ReaderOptions:
     timeout_s: float
     limits: ConsumerLimits
     tls: TlsIdentity | None
+    login: Login | None = None
     client_options: Mapping[str, str | int | float | bool]
 
 
@@ -81,7 +84,7 @@ def required(options: ReaderOptions) -> dict[str, Any]:
         "message.max.bytes": min(limits.fetch_bytes_max, 1_000_000),  # librdkafka wants it below fetch.max.bytes
         "socket.timeout.ms": max(int(options.timeout_s * 1000), 1000),
         "topic.metadata.refresh.interval.ms": _METADATA_MAX_AGE_MS,
-    } | tls_settings(options.tls)
+    } | (login_settings(options.login.or_identity(options.tls)) if options.login else tls_settings(options.tls))
 
 
 def tls_settings(identity: TlsIdentity | None) -> dict[str, Any]:
@@ -94,3 +97,35 @@ def tls_settings(identity: TlsIdentity | None) -> dict[str, Any]:
         "ssl.key.location": str(identity.key),
         "ssl.ca.location": str(identity.authorities),
     }
+
+
+def login_settings(login: Login) -> dict[str, Any]:
+    """A login in librdkafka's words, secrets included; nothing for plain text without a name.
+
+    Raises:
+        ConfigError: a file can't be used, or there is no password.
+    """
+    if login.protocol == "PLAINTEXT":
+        return {}
+    settings = {"security.protocol": login.protocol, "sasl.mechanism": login.mechanism}
+    system_authorities = ssl.get_default_verify_paths().cafile or "probe"
+    if login.is_tls:
+        believed, shown = login.believed, login.shown
+        settings |= {"ssl.ca.pem": believed.certificates()} if believed else {"ssl.ca.location": system_authorities}
+        settings["ssl.endpoint.identification.algorithm"] = "" if login.checks_hostname else "none"
+        if shown is not None:
+            settings |= {"ssl.certificate.pem": shown.certificates(), "ssl.key.pem": shown.key()}
+            settings["ssl.key.password"] = shown.key_password
+    if login.token_url:
+        settings |= {
+            "sasl.oauthbearer.method": "oidc",
+            "sasl.oauthbearer.token.endpoint.url": login.token_url,
+            "sasl.oauthbearer.client.id": login.username,
+            "sasl.oauthbearer.client.secret": login.secret(),
+            "sasl.oauthbearer.scope": login.scope,
+            "sasl.oauthbearer.extensions": ",".join(f"{name}={value}" for name, value in login.extensions),
+            "https.ca.location": system_authorities,
+        }
+    elif login.mechanism:
+        settings |= {"sasl.username": login.username, "sasl.password": login.secret()}
+    return {name: value for name, value in settings.items() if value}

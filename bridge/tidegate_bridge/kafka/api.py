@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import Any, Final
 
 from kio.schema.create_topics.v5 import request as create_topics
-from kio.schema.create_topics.v5.response import CreateTopicsResponse
 from kio.schema.fetch.v11 import request as fetch
 from kio.schema.fetch.v11.response import FetchResponse
 from kio.schema.init_producer_id.v1 import request as init_producer_id
@@ -26,7 +25,7 @@ from kio.static.primitive import i8, i16, i32, i32Timedelta, i64
 from tidegate_bridge.kafka import produce
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId, Offset, ProducerEpoch, ProducerId
-from tidegate_wire.kafka.connection import VersionRange
+from tidegate_wire.kafka.conversation import VersionRange
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 EARLIEST: Final = -2
@@ -107,9 +106,6 @@ def metadata_request(topics: Iterable[str]) -> metadata.MetadataRequest:
     )
 
 
-METADATA_RESPONSE: Final = MetadataResponse
-
-
 def read_metadata(response: MetadataResponse) -> ClusterMetadata:
     """The response in plain values."""
     topics: dict[str, TopicMetadata] = {}
@@ -154,15 +150,9 @@ def create_topics_request(specs: Mapping[str, TopicSpec], timeout_ms: int) -> cr
     )
 
 
-CREATE_TOPICS_RESPONSE: Final = CreateTopicsResponse
-
-
 def init_producer_id_request() -> init_producer_id.InitProducerIdRequest:
     """Asks for a producer id that nobody ever had: without a transactional id the core never gives one twice."""
     return init_producer_id.InitProducerIdRequest(transactional_id=None, transaction_timeout=_milliseconds(60_000))
-
-
-INIT_PRODUCER_ID_RESPONSE: Final = InitProducerIdResponse
 
 
 def read_producer_id(response: InitProducerIdResponse) -> tuple[ErrorCode, ProducerId, ProducerEpoch]:
@@ -178,9 +168,6 @@ def earliest_offset_request(topic: str, partition: int) -> list_offsets.ListOffs
         isolation_level=i8(0),
         topics=(list_offsets.ListOffsetsTopic(name=TopicName(topic), partitions=(asked,)),),
     )
-
-
-LIST_OFFSETS_RESPONSE: Final = ListOffsetsResponse
 
 
 def read_offset(response: ListOffsetsResponse) -> tuple[ErrorCode, Offset]:
@@ -199,9 +186,6 @@ def fetch_request(topic: str, partition: int, offset: Offset, bytes_max: int) ->
         topics=(fetch.FetchTopic(topic=TopicName(topic), partitions=(asked,)),),
         forgotten_topics_data=(),
     )
-
-
-FETCH_RESPONSE: Final = FetchResponse
 
 
 def read_fetched(response: FetchResponse) -> Fetched:

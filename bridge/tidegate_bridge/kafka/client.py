@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import structlog
@@ -14,10 +16,14 @@ from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.cluster import ClusterView
 from tidegate_bridge.kafka.connection import ProducerConnection
+from tidegate_bridge.kafka.limits import ClusterLimits
 from tidegate_wire.address import Address
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
-from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.connection import ClientOptions, ConnectionPool
+from tidegate_wire.kafka.conversation import LoginRefused
+from tidegate_wire.kafka.login import Login
+from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.tls import TlsIdentity
 
 CLIENT_ID: Final = "tidegate-bridge"
@@ -27,6 +33,8 @@ FETCH_BYTES_MAX: Final = 1024 * 1024
 """Of a compacted topic read at start: a round trip for some ten thousand small records."""
 TOPIC_CREATION_TIMEOUT_MS: Final = 10_000
 """From CreateTopics until each partition has a leader; a healthy cluster takes well under a second."""
+OVERDUE_S: Final = 1.0
+"""After so long without an answer, others are asked whether a leader still leads: a frozen machine says nothing."""
 
 RECONNECT: Final = Backoff(first_ms=50, longest_ms=5_000)
 TOPIC_POLL: Final = Backoff(first_ms=20, longest_ms=500)
@@ -35,21 +43,8 @@ _log = structlog.get_logger()
 R = TypeVar("R")
 
 
-class _Node:
-    """One address: its connection, or how often connecting failed."""
-
-    __slots__ = ("address", "connecting", "connection", "failures", "retry_at")
-
-    def __init__(self, address: Address) -> None:
-        self.address = address
-        self.connection: ProducerConnection | None = None
-        self.connecting: asyncio.Task[ProducerConnection] | None = None
-        self.failures = 0
-        self.retry_at = 0.0
-
-
 class KafkaClient:
-    """Talks to a core through any of its nodes, in TLS with an `identity`; all methods belong to one event loop."""
+    """Talks to a core through any of its nodes, as `login` says; all methods belong to one event loop."""
 
     def __init__(
         self,
@@ -58,13 +53,22 @@ class KafkaClient:
         request_timeout_ms: int,
         chance: Chance,
         identity: TlsIdentity | None = None,
+        login: Login | None = None,
+        batch_bytes_max: int = 1_000_000,
     ) -> None:
         self._bootstrap = tuple(bootstrap)
-        self._identity = identity
+        self._options = ClientOptions(
+            client_id=CLIENT_ID,
+            login=login or Login(identity=identity),
+            connect_timeout_ms=CONNECT_TIMEOUT_MS,
+            request_timeout_ms=request_timeout_ms,
+        )
+        self.limits = ClusterLimits(batch_bytes_max)
         self._request_timeout_ms = request_timeout_ms
         self._chance = chance
         self._view = ClusterView()
-        self._nodes: dict[Address, _Node] = {}
+        self._pool = ConnectionPool(self._connect, lambda failures: RECONNECT.delay_ms(failures, chance) / 1000)
+        self._watch: asyncio.Task[None] | None = None
         self._wanted_topics: set[str] = set()
         self._next_refresh: asyncio.Task[api.ClusterMetadata] | None = None
         self._refreshes: set[asyncio.Task[api.ClusterMetadata]] = set()
@@ -73,20 +77,17 @@ class KafkaClient:
     async def close(self) -> None:
         """Close every connection; requests without an answer fail."""
         tasks: list[asyncio.Task[Any]] = [*self._refreshes]
-        for node in self._nodes.values():
-            if node.connecting is not None:
-                tasks.append(node.connecting)
-            if node.connection is not None:
-                node.connection.close()
+        if self._watch is not None:
+            tasks.append(self._watch)
         for task in tasks:
             task.cancel()
+        await self._pool.close()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await asyncio.sleep(0)  # the transports' connection_lost
 
     @property
     def connections(self) -> int:
         """Nodes to which there is a connection."""
-        return sum(node.connection is not None and not node.connection.closed for node in self._nodes.values())
+        return len(self._pool.open_ones())
 
     @property
     def cluster_id(self) -> str:
@@ -100,10 +101,8 @@ class KafkaClient:
     def ready_leader(self, topic: str, partition: int) -> ProducerConnection | None:
         """An open connection with room to write to the partition's leader, if there is one now."""
         address = self._view.leader(topic, partition)
-        node = None if address is None else self._nodes.get(address)
-        if node is None or node.connection is None or node.connection.closed or not node.connection.writable:
-            return None
-        return node.connection
+        connection = None if address is None else self._pool.ready(address)
+        return connection if connection is not None and connection.writable else None
 
     async def leader(self, topic: str, partition: int) -> ProducerConnection:
         """A connection to the partition's leader with room to write, looked up and opened as needed.
@@ -121,7 +120,7 @@ class KafkaClient:
                     raise refused(f"topic {topic}", metadata.error_code)
                 raise CoreUnreachable(f"partition {partition} of {topic} has no leader")
         try:
-            connection = await self._connection(address)
+            connection = await self._pool.get(address)
         except CoreUnreachable:
             self._view.forget_leader(topic, partition)
             raise
@@ -154,7 +153,7 @@ class KafkaClient:
         async with self._refreshing:
             topics, self._wanted_topics = self._wanted_topics, set()
             self._next_refresh = None
-            response = await self._call_any(api.metadata_request(topics), api.METADATA_RESPONSE)
+            response = await self._call_any(api.metadata_request(topics))
             metadata = api.read_metadata(response)
             self._view.update(metadata)
             return metadata
@@ -176,7 +175,9 @@ class KafkaClient:
         }
         not_made: dict[str, int | CoreRefused] = {}
         if missing:
-            not_made.update(await self._create_topics(missing))
+            for name, refusal in (await self._create_topics(missing)).items():
+                self.limits.not_created(name, missing[name], refusal)
+                not_made[name] = refusal
             created = missing.keys() - not_made.keys()
             topics = topics | await self._wait_for_leaders(created)
         found: dict[str, int | CoreRefused] = {}
@@ -186,7 +187,15 @@ class KafkaClient:
                 found[name] = len(topic.leaders)
             else:
                 found[name] = refused(f"topic {name}", topic.error_code)
+        await self._look_at_limits([name for name, partitions in found.items() if isinstance(partitions, int)])
         return found | not_made
+
+    async def _look_at_limits(self, topics: Sequence[str]) -> None:
+        await self.limits.look_at_topics(self._call_any, topics)
+        for address in self._candidates():
+            if (node := self._view.node_at(address)) is not None:
+                await self.limits.look_at_node(partial(self._call, address), node)
+                return
 
     async def _create_topics(self, specs: Mapping[str, api.TopicSpec]) -> dict[str, CoreRefused]:
         not_made = await self._ask_for_topics(specs)
@@ -205,9 +214,9 @@ class KafkaClient:
         request = api.create_topics_request(specs, self._request_timeout_ms)
         controller = self._view.controller_address()
         if controller is None:
-            response = await self._call_any(request, api.CREATE_TOPICS_RESPONSE)
+            response = await self._call_any(request)
         else:
-            response = await (await self._connection(controller)).call(request, api.CREATE_TOPICS_RESPONSE)
+            response = await self._call(controller, request)
         not_made: dict[str, CoreRefused] = {}
         for topic in response.topics:
             if topic.error_code is ErrorCode.none:
@@ -244,7 +253,7 @@ class KafkaClient:
             CoreUnreachable: no answer, or no producer ids to be had right now.
             CoreRefused: the core does not give one.
         """
-        response = await self._call_any(api.init_producer_id_request(), api.INIT_PRODUCER_ID_RESPONSE)
+        response = await self._call_any(api.init_producer_id_request())
         code, producer_id, producer_epoch = api.read_producer_id(response)
         _raise_for(code, "a producer id")
         return producer_id, producer_epoch
@@ -260,7 +269,6 @@ class KafkaClient:
             topic,
             partition,
             api.earliest_offset_request(topic, partition),
-            api.LIST_OFFSETS_RESPONSE,
             api.read_offset,
         )
 
@@ -278,7 +286,7 @@ class KafkaClient:
             return code, fetched
 
         request = api.fetch_request(topic, partition, offset, FETCH_BYTES_MAX)
-        return await self._ask_leader(topic, partition, request, api.FETCH_RESPONSE, read)
+        return await self._ask_leader(topic, partition, request, read)
 
     async def produce(self, topic: str, partition: int, batch: bytes) -> Offset:
         """Write one batch of the bridge's own, without a second try.
@@ -298,12 +306,10 @@ class KafkaClient:
         _raise_for(result.error_code, f"partition {partition} of {topic}", result.message)
         return Offset(result.base_offset)
 
-    async def _ask_leader(
-        self, topic: str, partition: int, request: Any, response_type: type[Any], read: Callable[[Any], tuple[Any, R]]
-    ) -> R:
+    async def _ask_leader(self, topic: str, partition: int, request: Any, read: Callable[[Any], tuple[Any, R]]) -> R:
         connection = await self.leader(topic, partition)
         try:
-            code, answer = read(await connection.call(request, response_type))
+            code, answer = read(await connection.call(request))
         except CoreUnreachable:
             self.forget_leader(topic, partition)
             raise
@@ -312,59 +318,61 @@ class KafkaClient:
         _raise_for(code, f"partition {partition} of {topic}")
         return answer
 
-    async def _call_any(self, request: Any, response_type: type[R]) -> R:
+    async def _call_any(self, request: Any) -> Any:
         last_error: TidegateError | None = None
         for address in self._candidates():
             try:
-                connection = await self._connection(address)
-                return await connection.call(request, response_type)
+                return await self._call(address, request)
             except TidegateError as error:
                 last_error = error
         assert last_error is not None, "at least one bootstrap address"
         raise last_error
 
-    def _candidates(self) -> list[Address]:
-        """Every known address: those with a connection first, then those whose next try is due first."""
+    async def _call(self, address: Address, request: Any) -> Any:
+        return await (await self._pool.get(address)).call(request)
 
-        def order(address: Address) -> tuple[bool, float, float]:
-            node = self._nodes.get(address)
-            connected = node is not None and node.connection is not None and not node.connection.closed
-            return not connected, 0.0 if node is None else node.retry_at, self._chance()
+    def _candidates(self) -> list[Address]:
+        """Every known address: those with a connection first, then those whose next try is due, the overdue last."""
+
+        def order(address: Address) -> tuple[bool, bool, float, float]:
+            connection, failure = self._pool.ready(address), self._pool.failures.get(address)
+            is_overdue = connection is not None and connection.waited_s > OVERDUE_S
+            return is_overdue, connection is None, 0.0 if failure is None else failure.retry_at, self._chance()
 
         return sorted({*self._view.addresses(), *self._bootstrap}, key=order)
 
-    async def _connection(self, address: Address) -> ProducerConnection:
-        node = self._nodes.setdefault(address, _Node(address))
-        if node.connection is not None and not node.connection.closed:
-            return node.connection
-        if node.connecting is None:
-            node.connecting = asyncio.create_task(self._connect(node))
-            node.connecting.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(node.connecting)
-
-    async def _connect(self, node: _Node) -> ProducerConnection:
-        loop = asyncio.get_running_loop()
+    async def _connect(self, address: Address) -> ProducerConnection:
+        before = self._pool.failures.get(address)
         try:
-            await asyncio.sleep(max(0.0, node.retry_at - loop.time()))
-            node.connection = await ProducerConnection.open(
-                node.address,
-                client_id=CLIENT_ID,
-                connect_timeout_ms=CONNECT_TIMEOUT_MS,
-                request_timeout_ms=self._request_timeout_ms,
-                identity=self._identity,
-            )
+            connection = await ProducerConnection.open(address, self._options)
         except TidegateError as error:
-            node.failures += 1
-            node.retry_at = loop.time() + RECONNECT.delay_ms(node.failures, self._chance) / 1000
-            if node.failures == 1:
-                _log.warning("core_unreachable", address=str(node.address), reason=str(error))
+            if before is None or str(before.error) != str(error):
+                event = "core_login_refused" if isinstance(error, LoginRefused) else "core_unreachable"
+                _log.warning(event, address=str(address), reason=str(error))
             raise
-        else:
-            _log.info("core_connected", address=str(node.address), after_failures=node.failures)
-            node.failures = 0
-            return node.connection
-        finally:
-            node.connecting = None
+        _log.info("core_connected", address=str(address), after_failures=0 if before is None else before.in_a_row)
+        self._watch = self._watch or asyncio.create_task(self._watch_leaders())
+        return connection
+
+    async def _watch_leaders(self) -> None:
+        while True:
+            await asyncio.sleep(OVERDUE_S / 2)
+            for connection in self._pool.open_ones():
+                if connection.partitions and connection.waited_s > OVERDUE_S:
+                    with contextlib.suppress(TidegateError, TimeoutError, MessageError):
+                        async with asyncio.timeout(OVERDUE_S):
+                            await self._leave_if_replaced(connection)
+
+    async def _leave_if_replaced(self, silent: ProducerConnection) -> None:
+        """Closing it lets the lanes send their batches again, to the new leaders."""
+        other = self._candidates()[0]
+        if other == silent.address:
+            return
+        request = api.metadata_request({topic for topic, _ in silent.partitions})
+        self._view.update(api.read_metadata(await self._call(other, request)))
+        leaders = {self._view.leader(topic, partition) for topic, partition in silent.partitions}
+        if leaders - {None, silent.address} and silent.waited_s > OVERDUE_S:
+            silent.close(CoreUnreachable(f"the core at {silent.address} does not answer, and another node leads"))
 
 
 def _raise_for(code: ErrorCode, what: str, message: str = "") -> None:

@@ -33,6 +33,10 @@ class ClusterView:
         """Where the known nodes listen."""
         return list(self._nodes.values())
 
+    def node_at(self, address: Address) -> NodeId | None:
+        """Who listens there; None for an address that only leads to the cluster."""
+        return next((node for node, known in self._nodes.items() if known == address), None)
+
     def partition_count(self, topic: str) -> int | None:
         """How many partitions `topic` has; None if it is not known."""
         leaders = self._leaders.get(topic)

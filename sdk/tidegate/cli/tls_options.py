@@ -1,13 +1,20 @@
-"""The options of commands that read from a core in TLS."""
+"""The options that say how a command gets into the core: TLS, and a login."""
 
 from __future__ import annotations
 
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from tidegate.cli.failures import failures_reported
+
 if TYPE_CHECKING:
+    from tidegate_wire.kafka.login import Login
     from tidegate_wire.tls import TlsIdentity
 
 Certificate = Annotated[
@@ -46,3 +53,87 @@ def tls_identity(certificate: Path | None, key: Path | None, authorities: Path |
     if identity is not None:
         identity.client_context()
     return identity
+
+
+def _core_from_properties(context: typer.Context, path: str | None) -> str | None:
+    """The file's `bootstrap.servers` stands in for --core."""
+    if path is not None and not context.resilient_parsing:
+        from tidegate_wire.kafka.login import bootstrap_servers  # noqa: PLC0415 # as above
+
+        with failures_reported(debug=False):
+            if servers := bootstrap_servers(Path(path)):
+                context.default_map = {"core": ",".join(servers)}
+    return path
+
+
+def _option(name: str, metavar: str, words: str, **more: Any) -> tuple[str, Any]:
+    option = typer.Option(help=words, metavar=metavar, envvar=f"TIDEGATE_{name.upper()}", show_default=False, **more)
+    return name, Annotated[str | None, option]
+
+
+_OPTIONS: Final = (
+    ("tls_certificate", Certificate),
+    ("tls_key", Key),
+    ("tls_authorities", Authorities),
+    _option(
+        "client_properties",
+        "PATH",
+        "A Kafka client's properties file, with the login and the addresses.",
+        callback=_core_from_properties,
+        is_eager=True,
+    ),
+    _option("security_protocol", "NAME", "PLAINTEXT, SSL, SASL_PLAINTEXT, or (with a user's name) SASL_SSL."),
+    _option("sasl_mechanism", "NAME", "PLAIN, SCRAM-SHA-256, OAUTHBEARER, or (by default) SCRAM-SHA-512."),
+    _option("sasl_username", "NAME", "Who logs in; for OAUTHBEARER the client id."),
+    _option("sasl_password_file", "PATH", "Holds the password or client secret; else TIDEGATE_SASL_PASSWORD does."),
+    _option("oauth_token_url", "URL", "Where tokens for OAUTHBEARER are given."),
+    _option("oauth_scope", "TEXT", "The scope that tokens are asked for."),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LoginOptions:
+    """What a command was told of TLS and the login."""
+
+    given: Mapping[str, str]
+    """By the names that a bridge's settings have; none is a secret."""
+
+    def resolve(self) -> Login:
+        """The login.
+
+        Raises:
+            ConfigError: the options do not fit together, or a file can't be used.
+        """
+        from tidegate_wire.kafka.login import Login  # noqa: PLC0415 # as above
+
+        given = self.given
+        certificate, key, authorities = (Path(given[name]) if name in given else None for name, _ in _OPTIONS[:3])
+        if all(name.startswith("tls_") for name in given):
+            return Login(identity=tls_identity(certificate, key, authorities))
+        identity = tls_identity(certificate, key, authorities) if certificate or key else None
+        if identity is not None and "client_properties" in given:
+            authorities = None  # they are those of the shell's own cluster, and the file is about another one
+        return Login.from_settings({**given, "core_authorities": authorities}, identity)
+
+    def words(self) -> list[str]:
+        """As they are given to another command."""
+        return [word for name, value in self.given.items() for word in (f"--{name.replace('_', '-')}", value)]
+
+
+def with_login(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command all these options in the place of its keyword parameter `login: LoginOptions`."""
+
+    @functools.wraps(command)
+    def run(**arguments: Any) -> None:
+        given = {name: str(value) for name, _ in _OPTIONS if (value := arguments.pop(name, None)) is not None}
+        command(**arguments, login=LoginOptions(given))
+
+    parameters: list[inspect.Parameter] = []
+    for one in inspect.signature(command, eval_str=True).parameters.values():
+        if one.name == "login":
+            parameters += [one.replace(name=name, annotation=kind, default=None) for name, kind in _OPTIONS]
+        else:
+            parameters.append(one)
+    vars(run)["__signature__"] = inspect.Signature(parameters)
+    run.__annotations__ = {one.name: one.annotation for one in parameters}
+    return run

@@ -10,7 +10,6 @@ from typing import Any, Final, Self, TypeVar
 from tidegate.errors import TidegateError
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
-from tidegate.kafka_admin.nodes import Nodes
 from tidegate.kafka_admin.values import (
     Allowed,
     ClusterInfo,
@@ -22,8 +21,18 @@ from tidegate.kafka_admin.values import (
     QuorumInfo,
 )
 from tidegate_wire.address import Address
+from tidegate_wire.kafka.connection import ClientOptions, ConnectionPool, KafkaConnection
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.tls import TlsIdentity
+
+CLIENT_ID: Final = "tidegate-admin"
+
+CONNECT_TIMEOUT_MS: Final = 3_000
+"""TCP repeats a lost SYN after one second; an operator waits no longer than for the third."""
+
+RETRY_INTERVAL_S: Final = 0.5
+"""After a failure, whoever asks is told of it at once for this long, instead of each running into it anew."""
 
 REQUEST_TIMEOUT_MS: Final = 3_000
 """An operator's questions are answered from memory; a node that takes longer is as good as gone."""
@@ -58,17 +67,31 @@ class KafkaAdmin:
     Args:
         core: Addresses of some nodes, `HOST:PORT[,HOST:PORT...]`; the others are found through them.
         request_timeout_ms: How long a node may take to answer.
-        tls: Who you are, for a core in TLS; None: plain text.
+        login: How to get in; every method may raise `LoginRefused`. None: plain text, or as `tls` says.
+        tls: Short for `login=Login(identity=tls)`.
 
     Raises:
         AddressError: `core` is no list of addresses.
     """
 
     def __init__(
-        self, core: str, *, request_timeout_ms: int = REQUEST_TIMEOUT_MS, tls: TlsIdentity | None = None
+        self,
+        core: str,
+        *,
+        request_timeout_ms: int = REQUEST_TIMEOUT_MS,
+        login: Login | None = None,
+        tls: TlsIdentity | None = None,
     ) -> None:
         self._bootstrap = Address.parse_list(core)
-        self._nodes = Nodes(request_timeout_ms=request_timeout_ms, tls=tls)
+        options = ClientOptions(
+            client_id=CLIENT_ID,
+            login=login or Login(identity=tls),
+            connect_timeout_ms=CONNECT_TIMEOUT_MS,
+            request_timeout_ms=request_timeout_ms,
+        )
+        self._pool: ConnectionPool[Address, KafkaConnection] = ConnectionPool(
+            lambda address: KafkaConnection.open(address, options), lambda _: RETRY_INTERVAL_S
+        )
         self.request_timeout_ms = request_timeout_ms
         self.cluster: ClusterInfo | None = None
         """The newest answer to `describe_cluster`."""
@@ -79,7 +102,7 @@ class KafkaAdmin:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._nodes.close()
+        await self._pool.close()
 
     # --- the cluster
 
@@ -92,7 +115,7 @@ class KafkaAdmin:
         cluster = requests.read_metadata(await self.call_any(requests.metadata_request(None)))
         self.cluster = cluster
         if cluster.nodes:
-            await self._nodes.close_others((*self._bootstrap, *cluster.nodes.values()))
+            self._pool.drop(self._pool.known() - {*self._bootstrap, *cluster.nodes.values()})
         return cluster
 
     async def known_cluster(self) -> ClusterInfo:
@@ -121,7 +144,7 @@ class KafkaAdmin:
         request = requests.metadata_request(())
         address = await self._address(node)
         began = loop.time()
-        await self._nodes.call(address, request)
+        await self._call(address, request)
         return (loop.time() - began) * 1000
 
     async def describe_quorum(self) -> QuorumInfo:
@@ -142,8 +165,8 @@ class KafkaAdmin:
             ApiMissing: it does not tell.
         """
         address = await self._address(node)
-        version = 4 if await self._nodes.speaks(address, _LOG_DIRS, 4) else 1
-        return requests.read_log_dirs(await self._nodes.call(address, requests.log_dirs_request(version)))
+        version = 4 if await self._speaks(address, _LOG_DIRS, 4) else 1
+        return requests.read_log_dirs(await self._call(address, requests.log_dirs_request(version)))
 
     async def describe_settings(self, node: int, *names: str) -> dict[str, str]:
         """Settings of a node by Kafka's names; those that it does not have are left out.
@@ -211,7 +234,7 @@ class KafkaAdmin:
         return [group for groups in _some(answers) for group in groups]
 
     async def _list_groups(self, node: int) -> list[GroupListing]:
-        version = 4 if await self._nodes.speaks(await self._address(node), _LIST_GROUPS, 4) else 3
+        version = 4 if await self._speaks(await self._address(node), _LIST_GROUPS, 4) else 3
         return requests.read_groups(await self.call_node(node, requests.groups_request(version)), node)
 
     async def describe_groups(self, coordinators: Mapping[str, int]) -> dict[str, GroupInfo]:
@@ -281,7 +304,7 @@ class KafkaAdmin:
             CoreUnreachable: it does not answer, or is not known.
             ApiMissing: it does not have the API.
         """
-        return await self._nodes.call(await self._address(node), request)
+        return await self._call(await self._address(node), request)
 
     async def call_any(self, request: Any) -> Any:
         """Ask nodes in turn, those with a connection first, until one answers.
@@ -291,11 +314,11 @@ class KafkaAdmin:
             ApiMissing: the first that can be reached does not have the API.
         """
         known = () if self.cluster is None else tuple(self.cluster.nodes.values())
-        addresses = sorted(dict.fromkeys((*known, *self._bootstrap)), key=lambda a: not self._nodes.is_connected(a))
+        addresses = sorted(dict.fromkeys((*known, *self._bootstrap)), key=lambda a: self._pool.ready(a) is None)
         failures: list[str] = []
         for address in addresses:
             try:
-                return await self._nodes.call(address, request)
+                return await self._call(address, request)
             except CoreUnreachable as error:
                 failures.append(str(error))
         raise CoreUnreachable(failures[0], hint=f"none of {len(addresses)} addresses answers: is the core running?")
@@ -310,6 +333,18 @@ class KafkaAdmin:
         if cluster.controller is None:
             raise CoreUnreachable("the cluster has no controller just now")
         return cluster.controller
+
+    async def _call(self, address: Address, request: Any) -> Any:
+        return await (await self._connection(address)).call(request)
+
+    async def _speaks(self, address: Address, api_key: int, version: int) -> bool:
+        return (await self._connection(address)).conversation.speaks(api_key, version)
+
+    async def _connection(self, address: Address) -> KafkaConnection:
+        failure = self._pool.failures.get(address)
+        if failure is not None and asyncio.get_running_loop().time() < failure.retry_at:
+            raise failure.error.with_traceback(None)
+        return await self._pool.get(address)
 
     async def _address(self, node: int) -> Address:
         address = (await self.known_cluster()).nodes.get(node)

@@ -8,10 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final
+from typing import Final
 
-from kio.schema.add_raft_voter.v0.request import AddRaftVoterRequest
-from kio.schema.add_raft_voter.v0.response import AddRaftVoterResponse
 from kio.schema.alter_partition_reassignments.v0 import request as alter_reassignments
 from kio.schema.alter_partition_reassignments.v0.response import AlterPartitionReassignmentsResponse
 from kio.schema.describe_configs.v2 import request as describe_configs
@@ -24,8 +22,6 @@ from kio.schema.describe_log_dirs.v4.request import DescribeLogDirsRequest as De
 from kio.schema.describe_log_dirs.v4.response import DescribeLogDirsResponse as DescribeLogDirsResponseV4
 from kio.schema.describe_quorum.v0 import request as describe_quorum
 from kio.schema.describe_quorum.v0.response import DescribeQuorumResponse
-from kio.schema.describe_quorum.v2.request import DescribeQuorumRequest as DescribeQuorumRequestV2
-from kio.schema.describe_quorum.v2.response import DescribeQuorumResponse as DescribeQuorumResponseV2
 from kio.schema.elect_leaders.v2 import request as elect_leaders
 from kio.schema.elect_leaders.v2.response import ElectLeadersResponse
 from kio.schema.fetch.v11 import request as fetch
@@ -46,8 +42,6 @@ from kio.schema.offset_commit.v7 import request as offset_commit
 from kio.schema.offset_commit.v7.response import OffsetCommitResponse
 from kio.schema.offset_fetch.v6 import request as offset_fetch
 from kio.schema.offset_fetch.v6.response import OffsetFetchResponse
-from kio.schema.remove_raft_voter.v0.request import RemoveRaftVoterRequest
-from kio.schema.remove_raft_voter.v0.response import RemoveRaftVoterResponse
 from kio.schema.types import BrokerId, GroupId, TopicName
 from kio.static.primitive import i8, i32, i32Timedelta, i64
 
@@ -83,29 +77,6 @@ _MISSING_ACLS: Final = {
     ErrorCode.cluster_authorization_failed: "an ACL has to allow Describe on the cluster",
 }
 """Where the cluster does not say it itself."""
-
-RESPONSE_TYPES: Final[dict[type, type]] = {
-    AddRaftVoterRequest: AddRaftVoterResponse,
-    alter_reassignments.AlterPartitionReassignmentsRequest: AlterPartitionReassignmentsResponse,
-    describe_configs.DescribeConfigsRequest: DescribeConfigsResponse,
-    describe_groups.DescribeGroupsRequest: DescribeGroupsResponse,
-    DescribeLogDirsRequestV1: DescribeLogDirsResponseV1,
-    DescribeLogDirsRequestV4: DescribeLogDirsResponseV4,
-    describe_quorum.DescribeQuorumRequest: DescribeQuorumResponse,
-    DescribeQuorumRequestV2: DescribeQuorumResponseV2,
-    elect_leaders.ElectLeadersRequest: ElectLeadersResponse,
-    fetch.FetchRequest: FetchResponse,
-    FindCoordinatorRequest: FindCoordinatorResponse,
-    ListGroupsRequestV3: ListGroupsResponseV3,
-    ListGroupsRequestV4: ListGroupsResponseV4,
-    list_offsets.ListOffsetsRequest: ListOffsetsResponse,
-    list_reassignments.ListPartitionReassignmentsRequest: ListPartitionReassignmentsResponse,
-    metadata.MetadataRequest: MetadataResponse,
-    offset_commit.OffsetCommitRequest: OffsetCommitResponse,
-    offset_fetch.OffsetFetchRequest: OffsetFetchResponse,
-    RemoveRaftVoterRequest: RemoveRaftVoterResponse,
-}
-"""The answer to each request."""
 
 
 def check(code: ErrorCode, what: str, message: str | None = None, *, hint: str = "") -> None:
@@ -517,8 +488,3 @@ def _node(node_id: int) -> int | None:
 
 def _milliseconds(value: int) -> i32Timedelta:
     return i32Timedelta.parse(timedelta(milliseconds=value))
-
-
-def request_version(request: Any) -> tuple[int, int]:
-    """The API key and version of a request."""
-    return int(request.__api_key__), int(request.__version__)

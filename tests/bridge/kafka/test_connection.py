@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from kio.schema.api_versions.v0.response import ApiVersion, ApiVersionsResponse
+from kio.schema.metadata.v8.response import MetadataResponse
 from kio.static.primitive import i16, i32Timedelta
 
 from tests.bridge.conftest import Stage, stop
@@ -22,7 +23,8 @@ from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.connection import ProducerConnection
 from tidegate_wire.address import Address
-from tidegate_wire.kafka.connection import RESPONSE_BYTES_MAX
+from tidegate_wire.kafka.connection import ClientOptions
+from tidegate_wire.kafka.conversation import RESPONSE_BYTES_MAX
 from tidegate_wire.kafka.messages import ErrorCode, decode_request_header, encode_response
 
 Answer = Callable[[int, asyncio.StreamWriter], Awaitable[None]]
@@ -75,7 +77,7 @@ async def _peer(answer: Answer, *, versions: ApiVersionsResponse | None = None) 
 @asynccontextmanager
 async def _connected(address: Address, *, request_timeout_ms: int = 5_000) -> AsyncIterator[ProducerConnection]:
     connection = await ProducerConnection.open(
-        address, client_id="test", connect_timeout_ms=2_000, request_timeout_ms=request_timeout_ms
+        address, ClientOptions(client_id="test", connect_timeout_ms=2_000, request_timeout_ms=request_timeout_ms)
     )
     try:
         yield connection
@@ -85,7 +87,7 @@ async def _connected(address: Address, *, request_timeout_ms: int = 5_000) -> As
 
 
 async def _call(connection: ProducerConnection) -> Any:
-    return await connection.call(api.metadata_request([]), api.METADATA_RESPONSE)
+    return await connection.call(api.metadata_request([]))
 
 
 async def _say_nothing(_: int, __: asyncio.StreamWriter) -> None:
@@ -190,7 +192,9 @@ async def test_a_port_that_takes_connections_and_says_nothing_is_given_up() -> N
     server = await asyncio.start_server(swallow, "127.0.0.1", 0)
     address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
     with pytest.raises(CoreUnreachable, match="no answer in time"):
-        await ProducerConnection.open(address, client_id="test", connect_timeout_ms=50, request_timeout_ms=5_000)
+        await ProducerConnection.open(
+            address, ClientOptions(client_id="test", connect_timeout_ms=50, request_timeout_ms=5_000)
+        )
     await handled.wait()
     server.close()
     await server.wait_closed()
@@ -255,4 +259,4 @@ async def test_a_setting_that_not_every_core_has_is_left_out_where_it_is_refused
 
 
 def _metadata() -> Any:
-    return api.METADATA_RESPONSE(throttle_time=i32Timedelta.parse(timedelta(0)), brokers=(), topics=())
+    return MetadataResponse(throttle_time=i32Timedelta.parse(timedelta(0)), brokers=(), topics=())

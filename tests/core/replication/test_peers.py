@@ -47,7 +47,6 @@ from tidegate_core.replication.messages import (
     Welcome,
 )
 from tidegate_core.replication.peers import (
-    ANSWER_BYTES_MAX,
     REQUESTS_MAX,
     PeerError,
     PeerName,
@@ -58,6 +57,7 @@ from tidegate_core.replication.peers import (
 )
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.kafka.conversation import RESPONSE_BYTES_MAX
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, RequestHeader, decode_request_header
 
 NODE_2 = NodeId(2)
@@ -355,7 +355,7 @@ async def test_a_node_that_dies_is_told_from_one_that_is_silent(tmp_path: Path) 
         waiting = asyncio.create_task(network.request(NODE_2, Lane.FETCH, FETCH, LONG_S))
         await until(lambda: node.peers.heard)
         await node.server.close()
-        with pytest.raises(PeerUnreachable, match="the connection broke") as broken:
+        with pytest.raises(PeerUnreachable, match=r"the connection to \S+ was lost") as broken:
             await waiting
         assert broken.value.is_down
         assert broken.value.was_sent
@@ -490,7 +490,7 @@ async def test_no_more_requests_wait_on_a_connection_than_are_allowed() -> None:
         struct.pack(">i", -1),
         struct.pack(">i", 0),
         struct.pack(">i", 3) + b"abc",
-        struct.pack(">i", ANSWER_BYTES_MAX + 1),
+        struct.pack(">i", RESPONSE_BYTES_MAX + 1),
         struct.pack(">i", 2**31 - 1),
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
         answer_frame(1, b""),

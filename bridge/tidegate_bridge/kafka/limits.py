@@ -1,0 +1,109 @@
+"""What a cluster limits that a bridge would run into: asked before the first batch, told once, with what to do.
+
+A cluster that keeps its settings to itself is taken as it comes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+import structlog
+from kio.schema.describe_configs.v1.request import DescribeConfigsRequest, DescribeConfigsResource
+from kio.static.primitive import i8
+
+from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.kafka.conversation import ApiMissing
+
+PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 3_600_000
+"""Edges are cut off for a weekend, and longer."""
+
+BATCH_BYTES_MIN: Final = 1024
+"""The least that an edge is told."""
+
+TOPICS_TOLD_MAX: Final = 1000
+
+_TOPIC, _BROKER = 2, 4
+_BATCH_BYTES: Final = "max.message.bytes"
+_EXPIRATION: Final = "producer.id.expiration.ms"
+
+Call = Callable[[Any], Awaitable[Any]]
+
+_log = structlog.get_logger()
+
+
+class ClusterLimits:
+    """`batch_bytes_max` begins as the bridge's setting, and falls to what every topic that was looked at takes."""
+
+    def __init__(self, batch_bytes_max: int) -> None:
+        self.batch_bytes_max = batch_bytes_max
+        self._topics: set[str] = set()
+        self._not_created: set[str] = set()
+        self._knows_node = False
+
+    async def look_at_topics(self, call: Call, names: Iterable[str]) -> None:
+        """Ask about those that are new.
+
+        Raises:
+            CoreUnreachable: no answer; they are asked about again.
+        """
+        new = set(names) - self._topics
+        if not new:
+            return
+        sizes = await _numbers(call, _TOPIC, new, _BATCH_BYTES)
+        self._topics |= new
+        for topic, size_bytes in sorted(sizes.items(), key=lambda pair: pair[1]):
+            if max(size_bytes, BATCH_BYTES_MIN) < self.batch_bytes_max:
+                _log.warning(
+                    "core_limit",
+                    limit=f"{topic} takes batches of {size_bytes} bytes: edges are told to cut none larger",
+                    remedy=f"raise its {_BATCH_BYTES} to {self.batch_bytes_max}, or set batch_bytes_max = {size_bytes}",
+                )
+                self.batch_bytes_max = max(size_bytes, BATCH_BYTES_MIN)
+
+    async def look_at_node(self, call: Call, node: int) -> None:
+        """Ask a node, until one has answered: it stands for all."""
+        if self._knows_node:
+            return
+        self._knows_node = True
+        try:
+            found = await _numbers(call, _BROKER, [str(node)], _EXPIRATION)
+        except TidegateError:
+            self._knows_node = False
+            return
+        for expiration_ms in found.values():
+            if expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
+                _log.warning(
+                    "core_limit",
+                    limit=f"producers are forgotten after {expiration_ms / 3_600_000:.3g} hours: an edge that is cut "
+                    "off for longer may store its last batches twice",
+                    remedy=f"set {_EXPIRATION} to {2**31 - 1}, or have consumers skip a sequence that they have seen",
+                )
+
+    def not_created(self, topic: str, spec: TopicSpec, refusal: CoreRefused) -> None:
+        """The cluster does not let this bridge create a topic."""
+        if topic not in self._not_created and len(self._not_created) < TOPICS_TOLD_MAX:
+            self._not_created.add(topic)
+            settings = "".join(f", {name}={value}" for name, value in spec.configs.items())
+            remedy = f"create {topic} yourself: partitions={spec.partitions}{settings}"
+            _log.warning("core_limit", limit=f"can't create {refusal}", remedy=remedy)
+
+
+async def _numbers(call: Call, kind: int, names: Iterable[str], setting: str) -> dict[str, int]:
+    """One setting of topics or nodes, where it is told."""
+    resources = tuple(
+        DescribeConfigsResource(resource_type=i8(kind), resource_name=name, configuration_keys=(setting,))
+        for name in names
+    )
+    results: Any = ()
+    with contextlib.suppress(ApiMissing):
+        results = (await call(DescribeConfigsRequest(resources=resources))).results
+    return {
+        result.resource_name: int(config.value)
+        for result in results
+        for config in result.configs
+        if config.name == setting and (config.value or "").isdecimal()
+    }
