@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from tidegate_edge.errors import CutConflict
 from tidegate_edge.event_log.cuts import CutBatch, EncodedBatch, Refusal, insert_batches
 from tidegate_edge.event_log.event import Event
-from tidegate_edge.event_log.state import HeldProducer, StreamState
+from tidegate_edge.event_log.state import HeldProducer, LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.event import partition_for
@@ -193,11 +193,13 @@ class LoseMessage(Change[None]):
     topic: str
     size_bytes: int
     reason: str
+    count: int = 1
+    why: LossReason = "too_large"
 
     def apply(self, transaction: Transaction) -> None:
         """Append it to the loss stream."""
         facts = {"device": self.device, "topic": self.topic[:REASON_LENGTH_MAX], "size_bytes": self.size_bytes}
-        transaction.add_loss(self.stream, 0, 0, 1, why="too_large", reason=self.reason, **facts)
+        transaction.add_loss(self.stream, 0, 0, self.count, why=self.why, reason=self.reason, **facts)
 
 
 @dataclass(frozen=True, slots=True)

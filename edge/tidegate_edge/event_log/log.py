@@ -184,6 +184,11 @@ class EventLog:
         return self._writer.blocked
 
     @property
+    def out_of_space(self) -> bool:
+        """Whether changes wait too: the disk is full, and the reserve spent."""
+        return self._writer.out_of_space
+
+    @property
     def failure(self) -> EventLogFailed | None:
         """Why the log can't be used any more, if it can't."""
         return self._failed.result() if self._failed.done() else None

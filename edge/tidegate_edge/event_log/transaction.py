@@ -142,9 +142,11 @@ class Transaction:
         """Keep a note of the log's host."""
         self.connection.execute("INSERT INTO host_notes VALUES (?)", (note,))
 
-    def clear_notes(self) -> None:
-        """Drop all notes so far."""
+    def take_notes(self) -> list[bytes]:
+        """All notes so far, in order; they leave the log."""
+        notes = [note for (note,) in self.connection.execute("SELECT note FROM host_notes")]
         self.connection.execute("DELETE FROM host_notes")
+        return notes
 
     def delete_range(self, state: StreamState, first: int, last: int) -> int:
         """Delete rows; returns how many there were."""

@@ -45,6 +45,7 @@ class Writer:
         on_failure: Callable[[EventLogFailed], None],
     ) -> None:
         self.commits = CommitStats()
+        self.out_of_space = False
         self._database = database
         self._committer = committer
         self._on_commit = on_commit
@@ -169,7 +170,7 @@ class Writer:
             self._changes.extendleft(reversed(changes))
             raise
         else:
-            self._is_locked = False
+            self._is_locked = self.out_of_space = False
             self._count(groups[: committed.groups], asyncio.get_running_loop().time() - started_s)
             if groups:
                 self._note_blocked(committed.blocked)
@@ -215,6 +216,7 @@ class Writer:
         elif await self._database.run(lambda _: self._committer.make_space()):
             log.warning("event_log.reserve_released")
         else:
+            self.out_of_space = True
             await asyncio.sleep(self._retry_s)
             self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
 
