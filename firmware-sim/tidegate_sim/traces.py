@@ -7,17 +7,24 @@ sample, so the time between rows shrinks to whatever the fleet's rate is; at the
 
 from __future__ import annotations
 
-import csv
-import math
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import dropwhile
 from pathlib import Path
 from typing import Final
 
 from tidegate_sim.errors import TraceError
+from tidegate_wire.errors import ConfigError
+from tidegate_wire.tables import Row, is_number, read_numbers, read_rows
 
 TRACE_BYTES_MAX: Final = 256 * 1024 * 1024
 """A trace is held in memory, once for the whole fleet; this is some ten million rows."""
+
+_VALUE_NAMES: Final = ("value", "reading", "measurement")
+_TIME_NAMES: Final = ("timestamp", "time", "datetime", "date")
+_NO_READING: Final = frozenset({"", "-", "na", "n/a", "#n/a", "null"})
+_HEAD_ROWS: Final = 50
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,31 +53,41 @@ def bundled_traces() -> tuple[Path, ...]:
 
 
 def read_trace(path: Path) -> Trace:
-    """Read a CSV file: the last column of each row is the value; a first row that holds no number is the heading.
+    """Read a CSV file: its column `value`, or else the last one with numbers. Titles, units, totals, notes below the
+    table and rows without a reading are passed over.
 
     Raises:
-        TraceError: the file can't be read, is too large, or a row has no finite number in its last column.
+        TraceError: the file can't be read, is too large, or a reading is no finite number.
     """
     hint = f"name a CSV file of rows `timestamp,value`, for example one of {bundled_traces()[0].parent}"
     try:
-        if path.stat().st_size > TRACE_BYTES_MAX:
-            raise TraceError(f"{path} has more than {TRACE_BYTES_MAX} bytes; a trace is held in memory", hint=hint)
-        with path.open(encoding="utf-8", newline="") as lines:
-            rows = [row for row in csv.reader(lines) if row]
-    except (OSError, UnicodeDecodeError, csv.Error) as error:
-        raise TraceError(f"the trace {path} can't be read: {error}", hint=hint) from error
-    if rows and not _is_number(rows[0][-1]):
-        del rows[0]
-    if not rows:
-        raise TraceError(f"the trace {path} has no rows", hint=hint)
-    for number, row in enumerate(rows, start=1):
-        if not _is_number(row[-1]):
-            raise TraceError(f"{path}, data row {number}: {row[-1]!r} is not a number", hint=hint)
-    return Trace(quantity=path.stem, values=tuple(float(row[-1]) for row in rows))
+        rows, column = _readings(read_rows(path, bytes_max=TRACE_BYTES_MAX), path)
+        values = read_numbers(rows, column, source=str(path))
+    except ConfigError as error:
+        raise TraceError(str(error), hint=hint) from error
+    if not values:
+        raise TraceError(f"the trace {path} has no rows with a number", hint=hint)
+    return Trace(quantity=path.stem, values=tuple(values))
 
 
-def _is_number(text: str) -> bool:
-    try:
-        return math.isfinite(float(text))
-    except ValueError:
-        return False
+def _readings(rows: list[Row], path: Path) -> tuple[list[Row], int]:
+    """The rows that should hold a reading, and its column."""
+    head = [row for row in rows[:_HEAD_ROWS] if not any(map(is_number, row.cells))]
+    headers = (row for names in (_VALUE_NAMES, _TIME_NAMES) for row in head[::-1] if row.column_of(*names) is not None)
+    header = next(headers, Row(0, []))
+    first_line = next((row.line for row in head if row.cells == header.cells), 0)  # pages may repeat it
+    rows = [row for row in rows if row.line > first_line and row.cells != header.cells and not row.is_total]
+    column = header.column_of(*_VALUE_NAMES)
+    if column is None:
+        numbers = {at for row in rows[-_HEAD_ROWS:] for at, cell in enumerate(row.cells) if is_number(cell)}
+        column = max(numbers - {header.column_of(*_TIME_NAMES)}, default=0)
+    rows = [row for row in rows if row.cell(column).casefold() not in _NO_READING]
+
+    def is_title_or_units(row: Row) -> bool:
+        return not any(re.match(r"\W*\d", cell) for cell in (row.cells if header.cells else [row.cell(column)]))
+
+    rows = list(dropwhile(is_title_or_units, rows))
+    for row in rows:
+        if header.cells and is_number(row.cell(len(header.cells))):
+            raise ConfigError(f"{path}:{row.line}: has more cells than the header; put decimal commas in quotes")
+    return rows, column

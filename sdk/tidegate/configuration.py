@@ -13,6 +13,7 @@ from __future__ import annotations
 import difflib
 import re
 import tomllib
+import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -26,6 +27,7 @@ from tidegate.setting_shapes import SettingKind, SettingShape, nested_model, sha
 from tidegate.toml_lines import KeyPath, key_lines, line_of
 from tidegate_wire.address import hide_password
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.files import read_text
 
 ENVIRONMENT_PREFIX: Final = "TIDEGATE"
 
@@ -185,23 +187,17 @@ def read_toml(file: Path) -> ConfigFile:
     Raises:
         ConfigError: it can't be read, is too large, or is not TOML.
     """
+    text = read_text(file, bytes_max=_CONFIG_FILE_BYTES_MAX)
     try:
-        with file.open("rb") as stream:
-            content = stream.read(_CONFIG_FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise ConfigError(f"{file}: can't be read: {error.strerror}") from error
-    if len(content) > _CONFIG_FILE_BYTES_MAX:
-        raise ConfigError(f"{file}: is larger than a configuration may be ({_CONFIG_FILE_BYTES_MAX} bytes)")
-    try:
-        text = content.decode()
         return ConfigFile(path=file, values=tomllib.loads(text), lines=key_lines(text))
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{file}: is not TOML: byte {error.start} is not UTF-8") from error
     except tomllib.TOMLDecodeError as error:
         place = _TOML_PLACE.search(str(error))
         if place is None:
             raise ConfigError(f"{file}: is not TOML: {error}") from error
         reason = str(error)[: place.start()]
+        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
+        if not found.isascii():  # what word processors and web pages put in looks like the right thing
+            reason = f"{unicodedata.name(found, 'a strange character').lower()} instead of a plain one"
         raise ConfigError(f"{file}:{place[1]}: is not TOML: {reason} in column {place[2]}") from error
 
 

@@ -176,10 +176,14 @@ def test_a_missing_setting_is_answered_with_the_ways_to_give_it() -> None:
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (b"node_id = ", ": is not TOML: Invalid value (at end of document)"),
+        (b"node_id = ", ":1: is not TOML: Invalid value in column 11"),
+        (
+            "\ufeff#\rid = \u201ca".encode(),
+            ":2: is not TOML: left double quotation mark instead of a plain one in column 6",
+        ),
         (b"\nnode_id = 1 2", ":2: is not TOML: Expected newline or end of document after a statement in column 13"),
-        (b"\xff", ": is not TOML: byte 0 is not UTF-8"),
-        (b"#" * (1024 * 1024 + 1), ": is larger than a configuration may be (1048576 bytes)"),
+        (b"\xff", ":1: byte 1 of the line is not UTF-8; save the file as UTF-8"),
+        (b"#" * (1024 * 1024 + 1), ": is larger than such a file may be (1048576 bytes)"),
     ],
 )
 def test_a_file_that_is_no_configuration_is_one_line(tmp_path: Path, content: bytes, words: str) -> None:

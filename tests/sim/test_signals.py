@@ -61,9 +61,12 @@ def test_a_trace_replays_from_any_row_and_begins_again(tmp_path: Path) -> None:
     [
         (b"", "no rows"),
         (b"timestamp,value\n", "no rows"),
-        (b"timestamp,value\n2020,1\n2021,nan\n", "data row 2: 'nan' is not a number"),
-        (b"timestamp,value\n2020,1\n2021,\n", "data row 2"),
-        (b"2020,1\n\xff\xfe,2\n", "can't be read"),
+        (b"timestamp,value\n2020,1\n2021,nan\n", ":3: 'nan' is not a number"),
+        (b"timestamp,value\n2020,1,5\n2021,2,5", ":2: has more cells"),
+        (b"timestamp;value\n2020;1,234\n", ":2: is the comma"),
+        (b"timestamp;value\n2020;1,5\n2021;1.5", ":3: '1.5' has another decimal mark"),
+        (b'timestamp,value\n2020,1\n"2021,2\n2022,3', ':3: a " is opened'),
+        (b"2020,1\n\0\0,2\n", ":2: holds a zero byte"),
     ],
 )
 def test_a_trace_that_is_no_csv_of_numbers_is_refused(tmp_path: Path, content: bytes, message: str) -> None:
@@ -77,3 +80,19 @@ def test_a_missing_trace_is_refused_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(TraceError, match="can't be read") as caught:
         read_trace(tmp_path / "missing.csv")
     assert "timestamp,value" in caught.value.hint
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Pump 7, hall 2\r\n\r\nTime;Value\r\n;°C\r\n10:00;1,5\r\n;\r\n10:01;\r\n10:02;-1.234,5\r\nTotal;-1233\r\n",
+        "VALUE (°C)\ttimestamp\tline\r1.5\t1\t7\r-1,234.5\t2\t7",
+        'celsius,timestamp,note\n"1,5",1,ok\n"-1 234,5",2,"hot, very"\n',
+        "Zeit;Grad\n10:00;1,5\n10:02;-1234,5\nExported by the logger\n",
+        "1.5\n-1.2345e3\n",
+    ],
+)
+def test_a_trace_is_read_however_it_was_saved(tmp_path, text, encoding):
+    (tmp_path / "pump.csv").write_bytes(text.encode(encoding))
+    assert read_trace(tmp_path / "pump.csv").values == (1.5, -1234.5)

@@ -12,6 +12,8 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from tests.support.certificates import Authority
 from tests.support.peers import require_peer
@@ -156,8 +158,16 @@ async def test_who_is_refused_is_told_why_and_so_are_we(
     async with listening(authority.identity("server")) as listener:
         for context, told, reason in (
             (nobody, certificate_required, "it shows no certificate"),
-            (stranger, "ALERT_UNKNOWN_CA", "its certificate is not of an authority in tls_authorities"),
-            (late, "ALERT_CERTIFICATE_EXPIRED", "its certificate is not accepted: certificate has expired"),
+            (
+                stranger,
+                "ALERT_UNKNOWN_CA",
+                "its certificate is not of an authority in tls_authorities (it names 'oslo-3')",
+            ),
+            (
+                late,
+                "ALERT_CERTIFICATE_EXPIRED",
+                "its certificate is not accepted: certificate has expired (it names 'oslo-4')",
+            ),
         ):
             context.minimum_version = context.maximum_version = version
             with pytest.raises(ssl.SSLError, match=told):
@@ -212,3 +222,27 @@ async def test_a_flood_of_half_done_handshakes_keeps_nobody_out(authority: Autho
             for silent in flood[:15]:
                 silent.setblocking(False)
                 assert await loop.sock_recv(silent, 1) == b""
+
+
+async def test_a_revocation_list_ends_the_session_that_it_names_and_no_other(authority):
+    stolen, honest = authority.identity("oslo-3"), authority.identity("oslo-4")
+    certificate = x509.load_pem_x509_certificate(stolen.certificate.read_bytes())
+    began = certificate.not_valid_before_utc
+    entry = x509.RevokedCertificateBuilder(certificate.serial_number, began).build()
+    key = serialization.load_pem_private_key((authority.directory / "authority.key").read_bytes(), None)
+    builder = x509.CertificateRevocationListBuilder(certificate.issuer, began, began).add_revoked_certificate(entry)
+    listed = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    async with (
+        listening(authority.identity("server")) as listener,
+        connected(listener, stolen.client_context()) as (cut, cut_writer),
+        connected(listener, honest.client_context()) as (reader, writer),
+    ):
+        cut_writer.write(b"1")
+        assert await cut.readexactly(1) == b"1"
+        authority.certificate.write_bytes(authority.certificate.read_bytes() + listed)
+        assert await cut.read() == b""
+        with suppress(ConnectionError):
+            assert await shake_and_hear(listener, stolen.client_context()) == b""
+        assert listener.refused == ["its certificate is revoked (it names 'oslo-3')"] * 2
+        writer.write(b"2")
+        assert await reader.readexactly(1) == b"2"

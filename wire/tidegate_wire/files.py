@@ -107,3 +107,8 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
         stream.flush()
         os.fsync(stream.fileno())
     new.replace(path)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)

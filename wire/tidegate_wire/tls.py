@@ -13,14 +13,16 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import structlog
 
+from tidegate_wire.certificates import REVOKED, Certificate, Serial, pem_blocks, revoked_serials
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.files import file_stamp
 
@@ -28,10 +30,10 @@ _PEM_CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
 _PEM_KEY: Final = b"PRIVATE KEY-----"
 _PEM_ENCRYPTED: Final = b"ENCRYPTED"
 
-_DER_UTC_TIME: Final = 0x17
-_DER_VERSION: Final = 0xA0
-_DER_BMP_STRING: Final = 0x1E
-_DER_COMMON_NAME: Final = bytes.fromhex("550403")
+_HANDSHAKE_RECORD: Final = 22
+_CERTIFICATE_MESSAGE: Final = 11
+_NO_CHECK_TIME: Final = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which ssl has no name."""
 
 _UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
 """OpenSSL's codes for a certificate that leads to no authority that we believe."""
@@ -51,7 +53,8 @@ _FAILURES: Final = {
 }
 """By OpenSSL's names; what is not here is said in its words."""
 
-R = TypeVar("R")
+_files_in_use: Final[dict[Path, bool]] = {}
+"""Files of certificates that this process has shown (True), or believes as authorities (False)."""
 
 _log = structlog.get_logger()
 
@@ -76,6 +79,8 @@ class TlsIdentity:
     certificate: Path
     key: Path
     authorities: Path
+    site_authority: Path | None = None
+    """One more, believed of those who connect to this part, and never of those to whom it connects."""
 
     @classmethod
     def of(cls, certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
@@ -97,7 +102,7 @@ class TlsIdentity:
         Raises:
             ConfigError: a file can't be used; the message says which, and why.
         """
-        return _renewing_context(self.certificate, self.key, self.authorities)
+        return ListenerContext.of(self.certificate, self.key, [*filter(None, (self.authorities, self.site_authority))])
 
     def client_context(self) -> ssl.SSLContext:
         """For one connection to a listener, which has to show a certificate of the authorities for the host name or
@@ -106,7 +111,7 @@ class TlsIdentity:
         Raises:
             ConfigError: a file can't be used; the message says which, and why.
         """
-        context = _context(ssl.PROTOCOL_TLS_CLIENT)
+        context = _harden(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         _show(context, self.certificate, self.key)
         _believe(context, self.authorities)
         return context
@@ -117,7 +122,8 @@ class TlsIdentity:
         Raises:
             ConfigError: it can't be read.
         """
-        return self._read_certificate(_validity)
+        certificate = read_certificate(self.certificate)
+        return Validity(certificate.starts, certificate.ends)
 
     def name(self) -> str | None:
         """The common name in the certificate, by which `peer_name` knows this part.
@@ -125,15 +131,7 @@ class TlsIdentity:
         Raises:
             ConfigError: it can't be read.
         """
-        return self._read_certificate(_common_name)
-
-    def _read_certificate(self, read: Callable[[bytes], R]) -> R:
-        pem = _read("tls_certificate", self.certificate, _PEM_CERTIFICATE).decode("ascii", "replace")
-        first = pem[pem.index(ssl.PEM_HEADER) :].partition(ssl.PEM_FOOTER)[0]
-        try:
-            return read(ssl.PEM_cert_to_DER_cert(first + ssl.PEM_FOOTER))
-        except (ValueError, IndexError) as error:
-            raise ConfigError(f"tls_certificate: {self.certificate} holds a damaged certificate") from error
+        return read_certificate(self.certificate).name
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +142,7 @@ class TlsTrust:
 
     def client_context(self) -> ssl.SSLContext:
         """As `TlsIdentity.client_context`."""
-        context = _context(ssl.PROTOCOL_TLS_CLIENT)
+        context = _harden(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         if self.authorities is None:
             context.load_default_certs()
         else:
@@ -161,7 +159,7 @@ class TlsCertificate:
 
     def server_context(self) -> ssl.SSLContext:
         """As `TlsIdentity.server_context`, but anybody may connect."""
-        return _renewing_context(self.certificate, self.key, None)
+        return ListenerContext.of(self.certificate, self.key, ())
 
 
 ClientTls: TypeAlias = TlsIdentity | TlsTrust
@@ -178,39 +176,101 @@ def client_tls(certificate: Path | None, key: Path | None, authorities: Path | N
     return identity or TlsTrust(authorities)
 
 
-def _renewing_context(certificate: Path, key: Path, authorities: Path | None) -> ssl.SSLContext:
-    files = [path for path in (certificate, key, authorities) if path is not None]
+class ListenerContext(ssl.SSLContext):
+    """A listener's context: it follows its files, and knows whom to refuse although OpenSSL has nothing against it."""
 
-    def make() -> ssl.SSLContext:
-        context = _context(ssl.PROTOCOL_TLS_SERVER)
-        context.num_tickets = 0
-        _show(context, certificate, key)
-        if authorities is not None:
-            _believe(context, authorities)
-        return context
+    _certificate: Path
+    _key: Path
+    _authorities: Sequence[Path]
+    _is_lenient: bool
+    _stamps: list[object]
+    _current: ssl.SSLContext
+    _name: str | None
+    _listed: frozenset[Serial]
 
-    stamps = [file_stamp(path) for path in files]
-    first = current = make()
+    @classmethod
+    def of(cls, certificate: Path, key: Path, authorities: Sequence[Path], *, lenient: bool = False) -> ListenerContext:
+        """Without `authorities` no certificate is asked for. A `lenient` listener lets in who shows none, or one that
+        is out of date or revoked: what is behind it has to ask for the `objection` itself.
 
-    def renew(connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
-        nonlocal stamps, current
-        stamps_now = [file_stamp(path) for path in files]
-        if stamps_now != stamps:
-            stamps = stamps_now
+        Raises:
+            ConfigError: a file can't be used.
+        """
+        self = cls(ssl.PROTOCOL_TLS_SERVER)
+        self._certificate, self._key, self._authorities, self._is_lenient = certificate, key, authorities, lenient
+        self._stamps = self._stamps_now()
+        self._fill(self)
+        self._take_files()
+        self.sni_callback = self._begin_handshake  # OpenSSL calls it whether a name was sent or not
+        return self
+
+    @property
+    def is_lenient(self) -> bool:
+        """See `of`."""
+        return self._is_lenient
+
+    def refresh(self) -> object:
+        """Take up files that changed; returns what differs whenever `objection` may."""
+        stamps = self._stamps_now()
+        if stamps != self._stamps:
+            self._stamps = stamps
             try:
-                current = make()
+                self._take_files()
             except ConfigError as error:
                 _log.warning("tls_files_not_taken", reason=str(error))
             else:
-                _log.info("tls_files_taken", certificate=str(certificate))
-        connection.context = current
+                _log.info("tls_files_taken", certificate=str(self._certificate))
+        return stamps, REVOKED.version
 
-    first.sni_callback = renew  # OpenSSL calls it for every handshake, whether a name was sent or not
-    return first
+    def objection(self, shown: Certificate) -> str | None:
+        """Why a certificate of the authorities does not open this listener; None: it does."""
+        if shown.serial in self._listed or REVOKED.has(shown.full_name, shown.starts.timestamp()):
+            return "its certificate is revoked"
+        if shown.device_of not in (None, self._name):
+            return f"its certificate is that of a device, and opens {shown.device_of} alone"
+        return None
+
+    def _stamps_now(self) -> list[object]:
+        return [file_stamp(path) for path in (self._certificate, self._key, *self._authorities)]
+
+    def _take_files(self) -> None:
+        listed: frozenset[Serial] = frozenset()
+        for path in self._authorities:
+            try:
+                listed |= revoked_serials(_read("tls_authorities", path, _PEM_CERTIFICATE))
+            except ValueError as error:
+                raise ConfigError(f"tls_authorities: {path} holds a damaged revocation list: {error}") from error
+        self._listed = listed
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._fill(context)
+        # ssl forgets a certificate that it refuses. Should this hook of its go away, refusals only lack the name.
+        context._msg_callback = _note_certificate  # type: ignore[attr-defined]
+        self._current, self._name = context, read_certificate(self._certificate).name
+
+    def _fill(self, context: ssl.SSLContext) -> None:
+        _harden(context).num_tickets = 0
+        _show(context, self._certificate, self._key)
+        for path in self._authorities:
+            _believe(context, path)
+        if self._is_lenient:
+            context.verify_mode = ssl.CERT_OPTIONAL
+            context.verify_flags |= _NO_CHECK_TIME
+
+    def _begin_handshake(self, connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _: ssl.SSLContext) -> None:
+        self.refresh()
+        connection.context = self._current
 
 
-def _context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
+def _note_certificate(connection: Any, *told: Any) -> None:
+    direction, version, record, kind, message = told
+    if (direction, record, kind) == ("read", _HANDSHAKE_RECORD, _CERTIFICATE_MESSAGE):
+        at = 8 if version == ssl.TLSVersion.TLSv1_3 else 7  # behind the headers of message and list (RFC 8446, 4.4.2)
+        with suppress(ValueError):
+            length = int.from_bytes(message[at : at + 3], "big")
+            connection.claimed_name = Certificate.decode(message[at + 3 : at + 3 + length]).name
+
+
+def _harden(context: ssl.SSLContext) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     # Every connection shows its certificate; none goes on from what an earlier one had shown.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
@@ -227,6 +287,7 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise ConfigError(f"tls_key: {key} is not the key of {certificate}") from error
         raise ConfigError(f"tls_certificate, tls_key: {certificate} and {key}: {error.reason}") from error
+    _files_in_use[certificate] = True
 
 
 def _believe(context: ssl.SSLContext, authorities: Path) -> None:
@@ -236,6 +297,44 @@ def _believe(context: ssl.SSLContext, authorities: Path) -> None:
         context.load_verify_locations(authorities)
     except ssl.SSLError as error:
         raise ConfigError(f"tls_authorities: {authorities} can't be read: {error.reason}") from error
+    _files_in_use.setdefault(authorities, False)
+
+
+def read_certificate(path: Path) -> Certificate:
+    """The first certificate of a file.
+
+    Raises:
+        ConfigError: it can't be read.
+    """
+    try:
+        return Certificate.decode(pem_blocks(_read("tls_certificate", path, _PEM_CERTIFICATE))[0])
+    except ValueError as error:
+        raise ConfigError(f"tls_certificate: {path} holds a damaged certificate") from error
+
+
+def certificates_in_use() -> Iterator[tuple[Path, Certificate]]:
+    """For each file that this process shows or believes, as it is now, the certificate with whose end it is of no use:
+    the first of a chain to end, the last of several authorities.
+    """
+    for path, is_shown in list(_files_in_use.items()):
+        with suppress(OSError, ValueError):  # whoever connects next says what is wrong with it
+            by_end = sorted(map(Certificate.decode, pem_blocks(path.read_bytes())), key=lambda one: one.ends)
+            yield from ((path, one) for one in (by_end[:1] if is_shown else by_end[-1:]))
+
+
+async def watch_certificates() -> None:
+    """Log each certificate in use once a day from its last week on, until cancelled."""
+    said: dict[Path, int] = {}
+    pause_s = 1.0
+    while True:
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, 3_600)  # often at first: files come into use as the part starts
+        for path, one in certificates_in_use():
+            days = (one.ends - datetime.now(UTC)) // timedelta(days=1)
+            if days < 7 and said.get(path) != days:
+                said[path] = days
+                event = "certificate_ends_soon" if days >= 0 else "certificate_has_ended"
+                _log.warning(event, file=str(path), name=one.name, ends=one.ends.isoformat(), hint="renew it")
 
 
 def peer_name(transport: asyncio.BaseTransport) -> str | None:
@@ -267,54 +366,3 @@ def _read(setting: str, path: Path, marker: bytes) -> bytes:
         what = "key" if marker is _PEM_KEY else "certificate"
         raise ConfigError(f"{setting}: {path} holds no {what} in PEM (text that begins with -----BEGIN)")
     return content
-
-
-# What a certificate in DER says; Python's ssl says it of the other side's certificates alone.
-
-
-def _validity(der: bytes) -> Validity:
-    _, at, _ = _der_element(der, _validity_begin(der))
-    tag, start, end = _der_element(der, at)
-    starts = _der_time(tag, der[start:end])
-    tag, start, end = _der_element(der, end)
-    return Validity(starts, _der_time(tag, der[start:end]))
-
-
-def _common_name(der: bytes) -> str | None:
-    _, _, at = _der_element(der, _validity_begin(der))
-    _, at, subject_end = _der_element(der, at)
-    name = None
-    while at < subject_end:  # the last one counts, as in `peer_name`
-        _, part, at = _der_element(der, at)
-        while part < at:
-            _, start, part = _der_element(der, part)
-            _, start, end = _der_element(der, start)
-            if der[start:end] == _DER_COMMON_NAME:
-                tag, start, end = _der_element(der, end)
-                name = der[start:end].decode("utf-16-be" if tag == _DER_BMP_STRING else "utf-8", "replace")
-    return name
-
-
-def _validity_begin(der: bytes) -> int:
-    _, at, _ = _der_element(der, 0)  # Certificate
-    _, at, _ = _der_element(der, at)  # TBSCertificate
-    tag, _, end = _der_element(der, at)
-    if tag == _DER_VERSION:
-        at = end
-    for _field in ("serialNumber", "signature", "issuer"):
-        _, _, at = _der_element(der, at)
-    return at
-
-
-def _der_element(der: bytes, at: int) -> tuple[int, int, int]:
-    """An element's tag, and where its content begins and ends."""
-    length, start = der[at + 1], at + 2
-    if length & 0x80:
-        start += length & 0x7F
-        length = int.from_bytes(der[at + 2 : start], "big")
-    return der[at], start, start + length
-
-
-def _der_time(tag: int, content: bytes) -> datetime:
-    form = "%y%m%d%H%M%SZ" if tag == _DER_UTC_TIME else "%Y%m%d%H%M%SZ"
-    return datetime.strptime(content.decode("ascii"), form).replace(tzinfo=UTC)

@@ -14,11 +14,16 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, cast
 
 from tidegate_wire.address import Address
-from tidegate_wire.tls import tls_failure
+from tidegate_wire.certificates import Certificate
+from tidegate_wire.tls import ListenerContext, tls_failure
 
 HANDSHAKE_TIMEOUT_S: Final = 15.0
 """From accept to the end of the handshake, which takes three round trips: a radio with 2 s each fits well."""
 
+REVIEW_INTERVAL_S: Final = 1.0
+"""Between two looks whether somebody was revoked; each is a `stat` of three files."""
+
+_NAME_LENGTH_MAX: Final = 64
 _BUFFER_BYTES: Final = 65_536
 """Bytes of one read, and of one write; OpenSSL keeps such a buffer for a connection that has once filled it."""
 
@@ -29,7 +34,7 @@ class TlsAcceptor:
 
     With more than `handshakes_max` half-done ones, the oldest is closed, so that a flood keeps nobody out for long.
     `on_refused(host, reason)` is told of each connection that did not come about; of one that came and went without a
-    word it is not.
+    word it is not. Connections whose certificate is revoked meanwhile are cut, and told of in the same way.
     """
 
     def __init__(
@@ -49,6 +54,10 @@ class TlsAcceptor:
         self._landing = memoryview(bytearray(_BUFFER_BYTES))
         self._half_done: dict[_TlsConnection, None] = {}
         """The oldest first."""
+        self._judge = context if isinstance(context, ListenerContext) and not context.is_lenient else None
+        self._admitted: dict[_TlsConnection, Certificate] = {}
+        self._reviewed: object = None
+        self._next_review: asyncio.TimerHandle | None = None
 
     def __call__(self) -> asyncio.BufferedProtocol:
         """A protocol for one connection."""
@@ -58,6 +67,35 @@ class TlsAcceptor:
         """Close the connections that are not handed over yet; call it after the listener was closed."""
         for connection in list(self._half_done):
             connection.abort()
+
+    def _admit(self, connection: _TlsConnection, der: bytes | None) -> str | None:
+        """Why a connection may not go on after its handshake; None: it may, until further notice."""
+        if self._judge is None or der is None:
+            return None
+        try:
+            shown = Certificate.decode(der)
+        except ValueError:
+            return "its certificate is not in DER"
+        if objection := self._judge.objection(shown):
+            return objection
+        self._admitted[connection] = shown
+        self._review_soon()
+        return None
+
+    def _review_soon(self) -> None:
+        if self._admitted and self._next_review is None:
+            self._next_review = asyncio.get_running_loop().call_later(REVIEW_INTERVAL_S, self._review)
+
+    def _review(self) -> None:
+        assert self._judge is not None
+        self._next_review = None
+        self._review_soon()
+        if self._admitted and (state := self._judge.refresh()) != self._reviewed:
+            self._reviewed = state
+            for connection, shown in list(self._admitted.items()):
+                if objection := self._judge.objection(shown):
+                    connection._refuse(objection)
+                    connection.abort()
 
     def _begin(self, connection: _TlsConnection) -> None:
         self._half_done[connection] = None
@@ -123,6 +161,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end_handshake()
+        self._acceptor._admitted.pop(self, None)
         if self._inside is not None:
             self._inside.connection_lost(exc)
 
@@ -138,6 +177,11 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
             self._flush()
             self._end_writing()
         else:
+            self._tls.context = self._acceptor._context  # the handshake's has a hook, which every record would pay for
+            if objection := self._acceptor._admit(self, self._tls.getpeercert(binary_form=True)):
+                self._refuse(objection)
+                self.close()
+                return
             self._end_handshake()
             self._flush()
             self._inside = self._acceptor._make()
@@ -145,6 +189,8 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
 
     def _refuse(self, reason: str) -> None:
         if self._has_spoken and not self._is_refused:
+            if name := getattr(self._tls, "claimed_name", None):
+                reason += f" (it names {name[:_NAME_LENGTH_MAX]!r})"
             peer = self._socket.get_extra_info("peername")
             self._acceptor._on_refused(str(peer and Address(*peer[:2])), reason)
         self._is_refused = True
@@ -198,7 +244,9 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     # The transport of the protocol inside
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """As of asyncio's own TLS: the socket's, and `peercert`."""
+        """As of asyncio's own TLS: the socket's, `peercert` and `ssl_object`."""
+        if name == "ssl_object":
+            return self._tls
         return self._tls.getpeercert() if name == "peercert" else self._socket.get_extra_info(name, default)
 
     def is_closing(self) -> bool:

@@ -50,6 +50,8 @@ def init(
 
 def _write(path: Path, text: str, *, force: bool) -> None:
     try:
+        if not path.parent.exists():
+            path.parent.mkdir(parents=True)
         with path.open("w" if force else "x", encoding="utf-8") as file:
             file.write(text)
     except FileExistsError as error:

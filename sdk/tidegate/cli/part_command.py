@@ -6,14 +6,16 @@ So a setting is described in one place, and may be given as flag, as environment
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import gc
 import importlib
 import inspect
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 from pydantic import BaseModel, create_model
@@ -29,6 +31,16 @@ from tidegate.configuration import GatheredSettings, flag_for, gather_settings, 
 from tidegate.setting_shapes import SettingKind, shape_of
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.open_files import allow_open_files
+from tidegate_wire.readiness import feed_watchdog
+from tidegate_wire.tls import watch_certificates
+
+_UNUSABLE: Final = {
+    errno.EROFS: "give a --data-dir on a disk that can be written; if this one could be, dmesg says what happened",
+    errno.EACCES: "give it to the user that runs the part (chown -R), or name another place",
+    errno.ENOTDIR: "a file stands where a directory is needed: name another place",
+    errno.EEXIST: "a file stands where a directory is needed: name another place",
+}
+"""What to do about errors of the system that are mistakes of a setup, and neither ours nor a disk's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +94,22 @@ def _run(call: PartCall) -> None:
     gc.freeze()  # and what it made stays: no later collection needs to look at it
     gc.enable()
     allow_open_files()
-    run_until_stopped(service.run(settings))
+    try:
+        run_until_stopped(_watched(service.run, settings))
+    except OSError as error:
+        if error.errno not in _UNUSABLE or error.filename is None:
+            raise
+        raise ConfigError(f"{error.filename} can't be used: {error.strerror}", hint=_UNUSABLE[error.errno]) from error
+
+
+async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseModel) -> None:
+    watchers = [asyncio.create_task(feed_watchdog()), asyncio.create_task(watch_certificates())]
+    await asyncio.sleep(0)  # they begin before the part does
+    try:
+        await run(settings)
+    finally:
+        for watcher in watchers:
+            watcher.cancel()
 
 
 def settings_model(part: Part) -> type[BaseModel]:

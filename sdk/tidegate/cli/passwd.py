@@ -11,7 +11,7 @@ import typer
 
 from tidegate.cli.failures import failures_reported, say
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.files import replace_file
+from tidegate_wire.files import read_text, replace_file
 
 HELP = """\b
 Examples:
@@ -46,7 +46,7 @@ def passwd(
             password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
         if not password:
             raise ConfigError("an empty password lets everybody in", hint="--password-stdin reads the first line")
-        text = file.read_text(encoding="utf-8") if file.exists() else ""
+        text = read_text(file) if file.exists() else ""
         kept = password_file.PasswordHash.of(password.encode(), os.urandom(password_file.SALT_BYTES))
         changed = password_file.with_password(text, username, kept)
         replace_file(file, changed.encode(), mode=0o600)

@@ -91,9 +91,12 @@ def test_init_writes_a_file_and_never_over_another(tmp_path: Path) -> None:
 
 def test_init_to_stdout_and_to_a_place_that_is_not_there(tmp_path: Path) -> None:
     assert tidegate("init", "core", "--output", "-", cwd=tmp_path).stdout == template(PARTS[0])
+    assert tidegate("init", "core", "--output", "etc/tidegate/core.toml", cwd=tmp_path).returncode == 0
+    assert (tmp_path / "etc/tidegate/core.toml").read_text() == template(PARTS[0])
+    (tmp_path / "no").touch()
     result = tidegate("init", "core", "--output", "no/where.toml", cwd=tmp_path)
     assert result.returncode == 2
-    assert result.stderr == "error: --output: no/where.toml: can't be written: No such file or directory\n"
+    assert result.stderr == "error: --output: no/where.toml: can't be written: Not a directory\n"
 
 
 def explain(tmp_path: Path, *arguments: str, env: dict[str, str] | None = None) -> dict[str, Any]:

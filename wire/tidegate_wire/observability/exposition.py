@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from importlib.metadata import version
+from importlib.metadata import PackageNotFoundError, version
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -22,10 +22,23 @@ from prometheus_client.utils import floatToGoString
 
 from tidegate_wire.observability.histogram import Distribution
 from tidegate_wire.observability.metric import Kind, Metric, Reading, gauge
+from tidegate_wire.tls import certificates_in_use
 
 BUILD_INFO: Final = gauge(
     "tidegate_build_info", "Always 1; the labels say which part and version runs.", "part", "version"
 )
+RESTART_PENDING: Final = gauge(
+    "tidegate_restart_pending", "1 if another version is installed than the one that runs.", "installed"
+)
+CERTIFICATE_EXPIRY: Final = gauge(
+    "tidegate_certificate_expiry_timestamp_seconds",
+    "When a certificate that the part shows, or the last authority of a file, ends (Unix time).",
+    "file",
+    "name",
+)
+
+_RUNNING: Final = version("tidegate")
+"""This is imported as the part starts."""
 
 
 class Exposition(NamedTuple):
@@ -59,13 +72,25 @@ def wants_openmetrics(accept: str) -> bool:
 def render(part: str, readings: Sequence[Reading], accept: str) -> Exposition:
     """The part's readings, its build, its process and its interpreter as text."""
     registry = CollectorRegistry(auto_describe=False)
-    build = BUILD_INFO.each([((part, version("tidegate")), 1.0)])
-    registry.register(_ReadingCollector([*readings, build]))
+    registry.register(_ReadingCollector([*readings, *_of_process(part)]))
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     if wants_openmetrics(accept):
         return Exposition(openmetrics.CONTENT_TYPE_LATEST, openmetrics.generate_latest(registry))  # type: ignore[no-untyped-call]
     return Exposition(CONTENT_TYPE_PLAIN_0_0_4, generate_latest(registry))
+
+
+def _of_process(part: str) -> list[Reading]:
+    try:
+        installed = version("tidegate")
+    except PackageNotFoundError:  # pip is at work
+        installed = _RUNNING
+    ends = [((str(path), one.name or ""), one.ends.timestamp()) for path, one in certificates_in_use()]
+    return [
+        BUILD_INFO.each([((part, _RUNNING), 1.0)]),
+        RESTART_PENDING.by({installed: float(installed != _RUNNING)}),
+        CERTIFICATE_EXPIRY.each(ends),
+    ]
 
 
 def _family(reading: Reading) -> Family:
