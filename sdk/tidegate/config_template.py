@@ -66,7 +66,7 @@ _EXAMPLES: Final[Mapping[str, Mapping[str, Any]]] = {
         "ready_file": "sim.json",
     },
 }
-"""Values for settings that have no default, by part."""
+"""Values for settings that have neither a default nor `Field(examples=...)`, by part."""
 
 _GIVEN: Final = frozenset({("bridge", "listen")})
 """Not required by itself, but nothing goes without it."""
@@ -90,15 +90,17 @@ def config_template(model: type[BaseModel], *, part: str) -> str:
         f"# `tidegate config explain {part} --config FILE` shows which value is used, and why.",
     ]
     facts = setting_facts(model, None, part=part)
-    plain = [_setting(fact, part) for fact in facts if not fact.only_in_file]
-    tables = [_tables(fact, part) for fact in facts if fact.only_in_file]  # TOML wants them last
+    examples = {name: field.examples[0] for name, field in model.model_fields.items() if field.examples}
+    examples |= _EXAMPLES[part]
+    plain = [_setting(fact, part, examples.get(fact.name)) for fact in facts if not fact.only_in_file]
+    tables = [_tables(fact, examples[fact.name]) for fact in facts if fact.only_in_file]  # TOML wants them last
     return "\n\n".join(["\n".join(head), *plain, *tables]) + "\n"
 
 
-def _setting(fact: SettingFacts, part: str) -> str:
-    example = _EXAMPLES[part].get(fact.name)
+def _setting(fact: SettingFacts, part: str, example: Any) -> str:
     value = fact.default if example is None else example
-    assert value is not None, f"an example for {part}.{fact.name} is missing in {__name__}"
+    if value is None:
+        return "\n".join([*_words(fact), f"# Unset by default: {fact.name} = ..."])
     line = f"{fact.name} = {_toml(value)}"
     given = fact.missing or (part, fact.name) in _GIVEN
     comments = _words(fact)
@@ -112,8 +114,7 @@ def _setting(fact: SettingFacts, part: str) -> str:
     return "\n".join([*comments, line if given else f"#{line}"])
 
 
-def _tables(fact: SettingFacts, part: str) -> str:
-    example = _EXAMPLES[part][fact.name]
+def _tables(fact: SettingFacts, example: Any) -> str:
     rows = example if isinstance(example, list) else [example]
     header = f"[[{fact.name}]]" if isinstance(example, list) else f"[{fact.name}]"
     lines = [*_words(fact), "# Only in a file; none by default. An example:"]
