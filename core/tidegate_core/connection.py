@@ -9,6 +9,7 @@ answers. Reading stops while too much is in flight, on this connection or in all
 from __future__ import annotations
 
 import asyncio
+import os
 import struct
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -16,17 +17,20 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import structlog
 
+from tidegate_core.access.logins import LoginExchange
 from tidegate_core.errors import CutOff
 from tidegate_core.handlers.produce import ProduceInFlight, begin_produce
 from tidegate_core.protocol.produce import is_produce
 from tidegate_core.protocol.versions import Api
 from tidegate_core.replication.messages import PEER_API
 from tidegate_wire.kafka.messages import MessageError, decode_request_header
+from tidegate_wire.tls import peer_name
 
 if TYPE_CHECKING:
     from tidegate_core.access.rights import Rights
     from tidegate_core.node import Node
     from tidegate_core.server import KafkaServer
+    from tidegate_core.settings import Listener
 
 _LENGTH: Final = struct.Struct(">i")
 _API_KEY: Final = struct.Struct(">h")
@@ -48,6 +52,12 @@ JOINED_BYTES_MAX: Final = 64 * 1024
 ACLS_WAIT_S: Final = 5.0
 """How long a client waits for a node that has just started and reads the metadata; then it may ask another one."""
 
+LOGIN_BYTES_MAX: Final = 16 * 1024
+"""The largest request of a client that has yet to log in."""
+
+REFUSAL_DELAY_S: Final = 0.1
+"""Before a failed login is answered, as in Kafka, and again before its connection is closed."""
+
 _log = structlog.get_logger()
 
 
@@ -60,15 +70,21 @@ class _Request(NamedTuple):
     """When it was there (loop's clock)."""
 
 
-class _TooManyConnections(Exception):  # noqa: N818  # it never leaves this file
-    """There is no room for a connection that has just shown whose it is."""
+class _TurnedAway(Exception):  # noqa: N818  # it never leaves this file
+    """There is no room for a connection that has just shown whose it is, or its login failed."""
 
 
 class Connection(asyncio.BufferedProtocol):
     """Owned by the server. `progress_at` is when the peer last did something for it (loop's clock)."""
 
-    def __init__(self, server: KafkaServer) -> None:
+    def __init__(self, server: KafkaServer, listener: Listener) -> None:
         self._server = server
+        self._listener = listener
+        self._must_log_in = listener.has_login
+        """Until it has, a connection stays a stranger, and is told nothing but the versions."""
+        self._login: LoginExchange | None = None
+        self.user: str | None = None
+        """Who logged in."""
         self._settings = server.settings
         self._loop = asyncio.get_running_loop()
         self._transport = cast("asyncio.Transport", None)
@@ -99,7 +115,7 @@ class Connection(asyncio.BufferedProtocol):
         self._can_write = asyncio.Event()
         self._can_write.set()
         self._worker: asyncio.Task[None] | None = None
-        self.progress_at = self._loop.time()
+        self.progress_at = self._opened_at = self._loop.time()
         self._unsent_bytes = 0
 
     # Called by the loop.
@@ -109,7 +125,7 @@ class Connection(asyncio.BufferedProtocol):
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if peer else ""
-        self._principal = self._server.principal_of(transport)
+        self._principal = self._server.principal_of(self._listener, peer_name(transport))
         self._server.watchdog.hold(self, transport.get_extra_info("socket"))
         self._server.meet(self)
         self._transport.set_write_buffer_limits(high=WRITE_BYTES_HIGH)
@@ -151,7 +167,7 @@ class Connection(asyncio.BufferedProtocol):
         except MessageError as error:
             self._refuse(error)
             return
-        except _TooManyConnections:
+        except _TurnedAway:
             self._transport.abort()
             return
         if self._is_reading and self._must_pause():
@@ -170,7 +186,7 @@ class Connection(asyncio.BufferedProtocol):
     def _cut(self, data: memoryview) -> int:
         """Begin the requests of whole frames in `data`; returns how many of its bytes are done with."""
         position, end = 0, len(data)
-        request_bytes_max = self._settings.request_bytes_max
+        request_bytes_max = LOGIN_BYTES_MAX if self._must_log_in else self._settings.request_bytes_max
         while end - position >= LENGTH_BYTES and not self._has_enough():
             (length,) = _LENGTH.unpack_from(data, position)
             if not 0 < length <= request_bytes_max:
@@ -228,13 +244,14 @@ class Connection(asyncio.BufferedProtocol):
     # Requests.
 
     def _take(self, frame: memoryview) -> None:
-        if not self._is_admitted:
-            if not self._server.admit(self, is_node=self._principal is None and _is_of_node(frame)):
-                raise _TooManyConnections
+        if not self._is_admitted and not self._must_log_in:
+            is_node = self._principal is None and not self._listener.name and _is_of_node(frame)
+            if not self._server.admit(self, is_node=is_node):
+                raise _TurnedAway
             self._is_admitted = True
         request: _Request | ProduceInFlight
         node = self._server.node
-        knows_rights = self._principal is None or self._rights is not None
+        knows_rights = not self._must_log_in and (self._principal is None or self._rights is not None)
         if not self._unstarted and node is not None and knows_rights and is_produce(frame):
             request = begin_produce(node, frame, self.progress_at, self._rights)
             if not request.is_answered:
@@ -259,7 +276,7 @@ class Connection(asyncio.BufferedProtocol):
                 await self._answer_next()
         except MessageError as error:
             self._refuse(error)
-        except CutOff:  # said once by whoever noticed, not for each client
+        except (CutOff, _TurnedAway):  # said by whoever noticed
             self._transport.abort()
         except Exception:
             _log.exception("connection_failed", host=self._host)
@@ -295,8 +312,12 @@ class Connection(asyncio.BufferedProtocol):
 
     async def _answer(self, request: _Request) -> Sequence[bytes | memoryview]:
         frame = request.frame
+        if self._must_log_in:
+            return await self._log_in(frame)
         header = decode_request_header(frame)
         if header.api_key == PEER_API:  # neither waits for room: the cluster would stop for a client that does not read
+            if self._listener.name:
+                raise MessageError(f"nodes are heard at listen, not at listener {self._listener.name}: check voters")
             if self._principal is not None:
                 return self._server.peers.refuse(header, self._principal)
             buffers = await self._server.peers.answer(header, frame)
@@ -305,7 +326,7 @@ class Connection(asyncio.BufferedProtocol):
         dispatcher = await asyncio.shield(self._server.dispatcher)
         assert self._server.node is not None
         if self._principal is not None and self._rights is None:
-            self._rights = await self._find_rights(self._server.node, self._principal)
+            self._rights = (await self._node_in_line()).rights_of(self._principal, self._host)
         if is_produce(frame):
             produce = begin_produce(self._server.node, frame, request.received_s, self._rights)
             if not produce.is_answered:
@@ -315,19 +336,47 @@ class Connection(asyncio.BufferedProtocol):
             self._count_produced((produce,))
             return [produce.encode()]
         await self._server.answers.room()
-        buffers = await dispatcher.answer(header, frame, self._host, self._rights)
+        buffers = await dispatcher.answer(header, frame, self._host, self._rights, self._listener.name)
         seconds = self._loop.time() - request.received_s
         self._server.node.stats.of(header.api_key).answered(seconds, request.size_bytes, sum(map(len, buffers)))
         return buffers
 
-    async def _find_rights(self, node: Node, principal: str) -> Rights:
-        """By all ACLs that there are: a node that has just started might refuse what it does not know to be allowed."""
+    async def _log_in(self, frame: memoryview) -> Sequence[bytes | memoryview]:
+        server, login = self._server, self._login
+        if login is None:
+            header, dispatcher = decode_request_header(frame), await asyncio.shield(server.dispatcher)
+            if header.api_key == Api.API_VERSIONS:
+                return await dispatcher.answer(header, frame, self._host, None)
+            users, nonce = (await self._node_in_line()).image.users, os.urandom(18).hex().encode()
+            login = self._login = LoginExchange(users, nonce=nonce, decoy_key=server.decoy_key)
+        if login.mechanism == "PLAIN":
+            async with server.checking_password:
+                answer = await asyncio.to_thread(login.answer, frame)
+        else:
+            answer = login.answer(frame)
+        if login.refusal:
+            server.refused(self._host, login.refusal)
+            await asyncio.sleep(REFUSAL_DELAY_S)
+            self._transport.write(answer)
+            await asyncio.sleep(REFUSAL_DELAY_S)
+            raise _TurnedAway
+        if login.user is not None:
+            if not server.admit(self, is_node=False):
+                raise _TurnedAway
+            self.user, self._principal = login.user, server.principal_of(self._listener, login.user)
+            self._must_log_in, self._is_admitted = False, True
+        return [answer]
+
+    async def _node_in_line(self) -> Node:
+        """With all users and ACLs: a node that has just started might refuse what it does not know to be allowed."""
+        node = self._server.node
+        assert node is not None
         try:
             async with asyncio.timeout(ACLS_WAIT_S):
                 await node.in_line()
         except TimeoutError:
             raise CutOff(f"node {node.node_id} does not know the ACLs yet") from None
-        return node.rights_of(principal, self._host)
+        return node
 
     def _count_produced(self, produced: Iterable[ProduceInFlight]) -> None:
         assert self._server.node is not None
@@ -420,8 +469,10 @@ class Connection(asyncio.BufferedProtocol):
     # Asked by the server.
 
     def is_stalled(self, now: float) -> bool:
-        """Whether the peer stopped in the middle of a request, does not take its answers, or is idle for too long."""
+        """Whether the peer stopped in its login or a request, does not take its answers, or is idle for too long."""
         settings = self._settings
+        if self._must_log_in:
+            return now - self._opened_at > settings.connection_stall_s
         unsent = self._transport.get_write_buffer_size()
         if unsent != self._unsent_bytes:
             self._unsent_bytes = unsent

@@ -22,6 +22,7 @@ from tidegate_core.handlers import (
     quorum,
     reassignments,
     topics,
+    users,
 )
 from tidegate_core.handlers.fetch import fetch
 from tidegate_core.log.identity import METADATA_TOPIC
@@ -56,6 +57,9 @@ _HANDLERS: Final[dict[int, Handler]] = {
     Api.OFFSET_DELETE: groups.offset_delete,
     Api.LIST_GROUPS: groups.list_groups,
     Api.DESCRIBE_GROUPS: groups.describe_groups,
+    Api.SASL_HANDSHAKE: users.sasl_handshake,
+    Api.SASL_AUTHENTICATE: users.sasl_authenticate,
+    Api.DESCRIBE_CLIENT_QUOTAS: users.describe_client_quotas,
     Api.DELETE_GROUPS: groups.delete_groups,
     Api.DESCRIBE_QUORUM: quorum.describe_quorum,
 }
@@ -75,6 +79,8 @@ _CONTROLLER_HANDLERS: Final[dict[int, Handler]] = {
     Api.DESCRIBE_ACLS: acls.describe_acls,
     Api.CREATE_ACLS: acls.create_acls,
     Api.DELETE_ACLS: acls.delete_acls,
+    Api.DESCRIBE_USER_SCRAM_CREDENTIALS: users.describe_credentials,
+    Api.ALTER_USER_SCRAM_CREDENTIALS: users.alter_credentials,
 }
 """What the controller answers, whichever node is asked."""
 
@@ -82,6 +88,7 @@ _FORWARDED_HANDLERS: Final[dict[int, Handler]] = {
     **_CONTROLLER_HANDLERS,
     Api.DESCRIBE_QUORUM: quorum.describe_quorum,
     Api.ALLOCATE_PRODUCER_IDS: cluster.allocate_producer_ids,
+    Api.BROKER_REGISTRATION: cluster.broker_registration,
 }
 """What nodes pass on to the controller."""
 
@@ -119,7 +126,7 @@ class Dispatcher:
         self._metadata: OrderedDict[Any, bytes] = OrderedDict()
 
     async def answer(
-        self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None
+        self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None, listener: str = ""
     ) -> list[bytes | memoryview]:
         """The response to a request, as the buffers of a whole frame; without `rights` the client may do everything.
 
@@ -140,7 +147,7 @@ class Dispatcher:
         if api_key == Api.FETCH and not self._is_forwarded:
             return list(await fetch(self._node, header, request, rights))
         request = lift(api_key, version, request)
-        client = Client(header.client_id or "", host, version, NEEDS[api_key], rights)
+        client = Client(header.client_id or "", host, version, NEEDS[api_key], rights, listener)
         if self._is_forwarded:
             return await self._answer_forwarded(header, request, client)
         if api_key == Api.METADATA:
@@ -194,7 +201,7 @@ class Dispatcher:
             return await self._respond(metadata.metadata, header, request, client)
         version = header.api_version
         names = metadata.topics_shown(self._node, request, client)
-        flags = request.include_topic_authorized_operations, request.allow_auto_topic_creation
+        flags = request.include_topic_authorized_operations, request.allow_auto_topic_creation, client.listener
         key = self._metadata_version, version, names, flags
         cached = self._metadata.get(key)
         if cached is None:

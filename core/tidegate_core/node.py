@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from tidegate_core.access.acls import CLUSTER, Operation, ResourceType
 from tidegate_core.access.needs import Needs
 from tidegate_core.access.rights import RefusalLog, Rights, all_operations
 from tidegate_core.groups.coordinator_link import CoordinatorLink
@@ -27,6 +26,7 @@ from tidegate_core.scrubber import ScrubStats
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId
+from tidegate_wire.kafka.acls import CLUSTER, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 
 
@@ -48,6 +48,8 @@ class Node:
     """The way to whoever keeps a group."""
     advertised: Address
     """Where clients are told to connect to."""
+    listeners: dict[str, Address] = field(default_factory=dict)
+    """The same for the clients of each further listener, by its name."""
     clock_ms: Callable[[], int]
     """Unix time."""
     link: ControllerLink
@@ -67,6 +69,15 @@ class Node:
     def leaders(self) -> LeaderDirectory:
         """Who leads which partition."""
         return self.replicas.leaders
+
+    def address_of(self, node_id: NodeId, listener: str) -> Address | None:
+        """Where the clients of a listener reach a node; None if it has told of no such listener."""
+        if node_id == self.node_id:
+            return self.listeners.get(listener) if listener else self.advertised
+        if listener:
+            return self.image.listeners.get(node_id, {}).get(listener)
+        info = self.image.nodes.get(node_id)
+        return None if info is None else Address(info.host, info.port)
 
     def rights_of(self, principal: str, host: str) -> Rights:
         """What a client may do who is no superuser, by the ACLs that this node knows."""
@@ -118,6 +129,8 @@ class Client:
     """What the request takes to be allowed."""
     rights: Rights | None
     """None: the client may do everything."""
+    listener: str = ""
+    """The name of the listener that it came in by; empty for `listen`."""
     refusal: KafkaError | None = None
     """Why the controller can't be asked, if it would have to be and can't."""
 

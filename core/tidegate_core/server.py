@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from functools import partial
 from typing import Final
 
@@ -13,11 +14,11 @@ from tidegate_core.dispatch import Dispatcher
 from tidegate_core.handlers.peer import PeerServer
 from tidegate_core.memory import HalfRead, InFlight
 from tidegate_core.node import Node
-from tidegate_core.settings import CoreSettings
+from tidegate_core.settings import CoreSettings, Listener
 from tidegate_core.watchdog import Watchdog
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import TlsIdentity, peer_name
+from tidegate_wire.tls import TlsCertificate, TlsIdentity
 from tidegate_wire.tls_server import TlsAcceptor
 
 LANDING_BYTES: Final = 256 * 1024
@@ -37,8 +38,8 @@ bring so many connections in a few milliseconds to keep it out."""
 NODE_CONNECTIONS_MAX: Final = 1024
 """Connections of other nodes: a node has at most seven to another one."""
 
-SWEEP_S: Final = 5.0
-"""How often connections are looked at for stalled peers, at most; the timeouts are tens of seconds."""
+SWEEP_S: Final = 4.0
+"""How often connections are looked at for stalled peers and removed users, at least."""
 
 _log = structlog.get_logger()
 
@@ -65,8 +66,13 @@ class KafkaServer:
         self._nodes: set[Connection] = set()
         self._too_many = 0
         self._refused = 0
-        self._tls: TlsAcceptor | None = None
-        self._server: asyncio.Server | None = None
+        self.advertised: dict[str, Address] = {}
+        """What the clients of each further listener are told, once it is bound."""
+        self.decoy_key = os.urandom(32)
+        self.checking_password = asyncio.Lock()
+        """One at a time, on a thread: whoever tries many takes neither the loop nor all threads."""
+        self._acceptors: list[TlsAcceptor] = []
+        self._servers: list[asyncio.Server] = []
         self._sweeper: asyncio.Task[None] | None = None
 
     @property
@@ -75,32 +81,49 @@ class KafkaServer:
         return {"client": len(self._clients), "node": len(self._nodes), "unknown": len(self._strangers)}
 
     async def bind(self, address: Address) -> Address:
-        """Take the address, so that it is known; returns the real one. Nobody is served before `start`.
+        """Take the address and those of `listeners`; returns the real one. Nobody is served before `start`.
 
         Raises:
             ConfigError: the address can't be had, a file of the node's TLS identity can't be used, or the node is no
                 superuser.
         """
-        loop = asyncio.get_running_loop()
-        make = partial(Connection, self)
         identity = self.settings.tls_identity
         if identity is not None:
             self._check_superusers(identity)
-            self._tls = TlsAcceptor(
-                identity.server_context(),
-                make,
-                handshakes_max=self.settings.connections_max,
-                on_refused=self.refused,
+        bound = await self._bind(Listener("", address, address, identity is not None, has_login=False))
+        for listener in self.settings.further_listeners:
+            port = (await self._bind(listener)).port
+            self.advertised[listener.name] = Address(listener.advertised.host, listener.advertised.port or port)
+            if listener.has_login and identity is None and not bound.host.startswith(("127.", "::1")):
+                hint = "whoever reaches it may do everything: let only the nodes reach it, or set tls_certificate"
+                _log.warning("listen_has_no_login", listen=str(bound), hint=hint)
+        return bound
+
+    async def _bind(self, listener: Listener) -> Address:
+        address, identity = listener.address, self.settings.tls_identity
+        make, tls = partial(Connection, self, listener), None
+        if listener.is_tls:
+            assert identity is not None, "the settings check it"
+            shown = TlsCertificate(identity.certificate, identity.key) if listener.has_login else identity
+            tls = TlsAcceptor(
+                shown.server_context(), make, handshakes_max=self.settings.connections_max, on_refused=self.refused
             )
+            self._acceptors.append(tls)
         try:
-            self._server = await loop.create_server(
-                self._tls or make, address.host, address.port, backlog=BACKLOG, start_serving=False
+            server = await asyncio.get_running_loop().create_server(
+                tls or make, address.host, address.port, backlog=BACKLOG, start_serving=False
             )
         except OSError as error:
-            raise ConfigError(f"can't listen on {address}: {error.strerror}", hint="choose another --listen") from error
-        for listening in self._server.sockets:
+            hint = (
+                f"choose another port for {listener.name} in --listeners"
+                if listener.name
+                else "choose another --listen"
+            )
+            raise ConfigError(f"can't listen on {address}: {error.strerror}", hint=hint) from error
+        self._servers.append(server)
+        for listening in server.sockets:
             self.watchdog.hold(listening, listening)
-        host, port = self._server.sockets[0].getsockname()[:2]
+        host, port = server.sockets[0].getsockname()[:2]
         return Address(host, port)
 
     def _check_superusers(self, identity: TlsIdentity) -> None:
@@ -114,14 +137,23 @@ class KafkaServer:
     def serve(self, node: Node) -> None:
         """Answer clients from now on."""
         self.node = node
+        node.listeners = self.advertised
         self.dispatcher.set_result(Dispatcher(node))
         if self.settings.watchdog:
             self.watchdog.start(lambda: len(node.image.nodes) > 1)
 
     async def start(self) -> None:
-        """Accept connections."""
-        assert self._server is not None
-        await self._server.start_serving()
+        """Accept connections.
+
+        Raises:
+            ConfigError: two listeners have the same port, which binding does not show.
+        """
+        for server in self._servers:
+            try:
+                await server.start_serving()
+            except OSError as error:
+                address = Address(*server.sockets[0].getsockname()[:2])
+                raise ConfigError(f"can't listen on {address}: {error.strerror}", hint="choose another port") from error
         self._sweeper = asyncio.create_task(self._sweep(), name="kafka-sweep")
 
     async def close(self) -> None:
@@ -130,10 +162,10 @@ class KafkaServer:
         if self._sweeper is not None:
             self._sweeper.cancel()
             await asyncio.gather(self._sweeper, return_exceptions=True)
-        if self._server is not None:
-            self._server.close()
-        if self._tls is not None:
-            self._tls.close()
+        for server in self._servers:
+            server.close()
+        for acceptor in self._acceptors:
+            acceptor.close()
         connections = [*self._strangers, *self._clients, *self._nodes]
         workers = [connection.worker for connection in connections if connection.worker is not None]
         for connection in connections:
@@ -141,12 +173,14 @@ class KafkaServer:
         await asyncio.sleep(0)  # lets the loop tell the connections
         await asyncio.gather(*workers, return_exceptions=True)
 
-    def principal_of(self, transport: asyncio.BaseTransport) -> str | None:
-        """Whose ACLs count for a client, as its certificate names it; None if it may do everything."""
+    def principal_of(self, listener: Listener, name: str | None) -> str | None:
+        """Whose ACLs count for a client, as its certificate or login names it; None if it may do everything.
+
+        At `listen` without TLS nobody can be told from a node.
+        """
         superusers = self.settings.superusers
-        if not superusers:
+        if not superusers or not (listener.name or listener.is_tls):
             return None
-        name = peer_name(transport)
         return None if name in superusers else f"User:{name or 'ANONYMOUS'}"
 
     def meet(self, connection: Connection) -> None:
@@ -194,6 +228,14 @@ class KafkaServer:
             for connection in [one for one in open_ones if one.is_stalled(now)]:
                 _log.info("connection_timed_out", host=connection.host)
                 connection.close()
+            for connection in open_ones:
+                if (
+                    connection.user is not None
+                    and self.node is not None
+                    and connection.user not in self.node.image.users
+                ):
+                    self.refused(connection.host, f"user {connection.user!r} was removed")
+                    connection.close()
             if self._too_many:
                 _log.warning("too_many_connections", count=self._too_many, limit=self.settings.connections_max)
             if self._refused > REFUSALS_LOGGED_MAX:

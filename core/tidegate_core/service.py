@@ -14,6 +14,7 @@ from tidegate_core.cluster_node import ClusterNode
 from tidegate_core.data_dir import DataDir, new_cluster_id
 from tidegate_core.handlers.peer import PeerServer
 from tidegate_core.log_manager import wall_clock_ms
+from tidegate_core.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.metrics import CoreMetrics
 from tidegate_core.replication.bootstrap import Greeter, find_cluster
 from tidegate_core.replication.peers import PeerName, TcpPeerNetwork
@@ -86,9 +87,15 @@ async def run(settings: CoreSettings) -> None:
         greeter.voters_of_today = core.membership.voters
         server.serve(core.node)
         await core.joined()
+        registering = asyncio.create_task(core.node.link.register_listeners(node_id, server.advertised))
+        stack.callback(registering.cancel)
+        await asyncio.wait([registering], timeout=CONTROLLER_WAIT_S)
+        further = {"listeners": {name: str(at) for name, at in server.advertised.items()}} if server.advertised else {}
         gc.collect()
         gc.freeze()  # what is there by now stays: later collections, which hold up everything, need not look at it
-        announce_ready(settings.ready_file, listen=str(listening), node_id=settings.node_id, metrics=metrics_at)
+        announce_ready(
+            settings.ready_file, listen=str(listening), node_id=settings.node_id, metrics=metrics_at, **further
+        )
         _log.info("core_ready", listen=str(listening), node_id=settings.node_id, topics=len(core.node.image.topics))
         try:
             await asyncio.Event().wait()

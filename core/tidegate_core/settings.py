@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
@@ -16,6 +17,36 @@ from tidegate_wire.tls import TlsIdentity
 MIB = 1024 * 1024
 
 _ALL_INTERFACES = ("0.0.0.0", "::")
+
+
+_LISTENER = re.compile(r"([\w-]{1,64})=(?:((?:sasl_)?(?:plaintext|ssl))://)?([^/]+)", re.IGNORECASE)
+
+
+class Listener(NamedTuple):
+    """One way into a node."""
+
+    name: str
+    """The same on every node; empty for `listen`, the only one at which other nodes are heard."""
+    address: Address
+    advertised: Address
+    is_tls: bool
+    has_login: bool
+
+
+def _parse_listeners(setting: str, entries: Iterable[str]) -> dict[str, tuple[str, Address]]:
+    """Protocol, if any, and address by name."""
+    parsed = {}
+    for entry in entries:
+        match = _LISTENER.fullmatch(entry)
+        if match is None:
+            raise ValueError(
+                f"{setting}: {entry!r} is not NAME=HOST:PORT or NAME=PROTOCOL://HOST:PORT, with plaintext, ssl, "
+                "sasl_plaintext or sasl_ssl"
+            )
+        if match[1].lower() in parsed:
+            raise ValueError(f"{setting}: {match[1]} is there twice")
+        parsed[match[1].lower()] = (match[2] or "").lower(), Address.parse(match[3])
+    return parsed
 
 
 def _check_address(text: str) -> str:
@@ -74,6 +105,15 @@ class CoreSettings(BaseModel):
         default=None,
         description="HOST:PORT that clients are told to connect to; by default where the node listens, as for port 0.",
     )
+    listeners: tuple[str, ...] = Field(
+        default=(),
+        description="Further ways in for clients, each NAME=PROTOCOL://HOST:PORT, with the same names on every node: "
+        "sasl_ssl or sasl_plaintext for users with passwords, ssl for certificates, or plaintext.",
+    )
+    advertised_listeners: tuple[str, ...] = Field(
+        default=(),
+        description="NAME=HOST:PORT that the clients of each of listeners are told; by default where it listens.",
+    )
     data_dir: Path = Field(description="Directory for all data of this node.")
     voters: Annotated[tuple[str, ...], AfterValidator(_check_voters)] = Field(
         default=(),
@@ -91,7 +131,7 @@ class CoreSettings(BaseModel):
     )
     superusers: Annotated[tuple[str, ...], AfterValidator(_check_superusers)] = Field(
         default=(),
-        description="Names in certificates of those who may do everything, the same on every node: all core nodes, and "
+        description="Users and names in certificates that may do everything, the same on every node: core nodes and "
         "administrators. Others may do what ACLs allow. Empty: everybody may do everything.",
     )
     ready_file: Path | None = Field(default=None, description="File to write, as JSON, once the node serves.")
@@ -214,7 +254,10 @@ class CoreSettings(BaseModel):
         default=1_800_000, ge=1, description="The longest session timeout a member may ask for, as in Kafka."
     )
     offsets_retention_minutes: int = Field(
-        default=10_080, ge=1, description="How long the offsets of an empty group are kept, as in Kafka: seven days."
+        default=10_080,
+        ge=1,
+        description="How long a group without members is kept at least. One with offsets stays as long as its topics, "
+        "unless its coordinator holds more than half of groups_max.",
     )
 
     @property
@@ -222,12 +265,32 @@ class CoreSettings(BaseModel):
         """Who this node is in TLS; None: it speaks plain text."""
         return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
 
+    @property
+    def further_listeners(self) -> list[Listener]:
+        """Those of `listeners`; one that names no protocol has that of `listen`."""
+        listening = _parse_listeners("listeners", self.listeners)
+        told = _parse_listeners("advertised_listeners", self.advertised_listeners)
+        if unknown := told.keys() - listening.keys():
+            raise ValueError(f"advertised_listeners: there is no {min(unknown)} in listeners")
+        found = []
+        for name, (protocol, address) in listening.items():
+            _, advertised = told.get(name, ("", address))
+            is_tls = protocol.endswith("ssl") if protocol else self.tls_identity is not None
+            if advertised.host in _ALL_INTERFACES:
+                raise ValueError(f"advertised_listeners needs {name}=HOST:PORT: clients can't connect to {advertised}")
+            if is_tls and self.tls_identity is None:
+                raise ValueError(f"listeners: {name} speaks TLS: set tls_certificate, tls_key and tls_authorities")
+            found.append(Listener(name, address, advertised, is_tls, has_login=protocol.startswith("sasl")))
+        return found
+
     @model_validator(mode="after")
     def _check_tls(self) -> CoreSettings:
         identity = TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
-        if self.superusers and identity is None:
+        has_login = any(listener.has_login for listener in self.further_listeners)
+        if self.superusers and identity is None and not has_login:
             raise ValueError(
                 "superusers needs TLS, which shows who a client is: set tls_certificate, tls_key and tls_authorities"
+                "; or one of listeners with a login"
             )
         return self
 

@@ -1,1 +1,1 @@
-"""Who may do what on the core: Kafka's access control lists (KIP-11, KIP-290)."""
+"""Who a client is, and what Kafka's access control lists let it do (KIP-11, KIP-290)."""

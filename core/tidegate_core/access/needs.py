@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from tidegate_core.access.acls import Operation
 from tidegate_core.protocol.versions import Api
+from tidegate_wire.kafka.acls import Operation
 
 READ, WRITE, CREATE, DELETE = Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE
 ALTER, DESCRIBE = Operation.ALTER, Operation.DESCRIBE
@@ -67,4 +67,11 @@ NEEDS: Final[dict[int, Needs]] = {
     Api.CREATE_ACLS: Needs(cluster=ALTER),
     Api.DELETE_ACLS: Needs(cluster=ALTER),
     Api.ALLOCATE_PRODUCER_IDS: Needs(cluster=Operation.CLUSTER_ACTION),
+    Api.BROKER_REGISTRATION: Needs(cluster=Operation.CLUSTER_ACTION),
+    # Users.
+    Api.SASL_HANDSHAKE: Needs(),
+    Api.SASL_AUTHENTICATE: Needs(),
+    Api.DESCRIBE_CLIENT_QUOTAS: Needs(cluster=Operation.DESCRIBE_CONFIGS),
+    Api.DESCRIBE_USER_SCRAM_CREDENTIALS: Needs(cluster=DESCRIBE),
+    Api.ALTER_USER_SCRAM_CREDENTIALS: Needs(cluster=ALTER),
 }

@@ -7,8 +7,9 @@ from typing import Final
 
 import structlog
 
-from tidegate_core.access.acls import NAME_CHARS_MAX, OPERATIONS, AclBook, Operation, ResourceType
+from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_wire.kafka.acls import CLUSTER, NAME_CHARS_MAX, OPERATIONS, AclBook, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 
 DECISIONS_MAX: Final = 256
@@ -83,6 +84,9 @@ class Rights:
         who = self.principal, self.host
         if name is None:
             decision = self._acls.allows_any(*who, operation, resource)
+        elif asked == (Operation.READ, ResourceType.TOPIC, METADATA_TOPIC):  # it holds the users' credentials
+            may_alter = self._acls.allows(*who, Operation.ALTER, ResourceType.CLUSTER, CLUSTER)
+            decision = may_alter and self._acls.allows(*who, operation, resource, name)
         else:
             decision = self._acls.allows(*who, operation, resource, name)
         if name is None or len(name) <= NAME_CHARS_MAX:

@@ -6,7 +6,10 @@ from ipaddress import ip_address
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate_core.access.acls import (
+from tidegate_core.node import Client, Node
+from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
+from tidegate_core.protocol.translate import Fields
+from tidegate_wire.kafka.acls import (
     ANY_HOST,
     CLUSTER,
     NAME_CHARS_MAX,
@@ -18,9 +21,6 @@ from tidegate_core.access.acls import (
     Permission,
     ResourceType,
 )
-from tidegate_core.node import Client, Node
-from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
-from tidegate_core.protocol.translate import Fields
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:
@@ -150,7 +150,9 @@ def acl_of(creation: AclCreation) -> Acl:
     if not 0 < len(name) <= NAME_CHARS_MAX:
         raise _invalid(f"a name has 1 to {NAME_CHARS_MAX} characters; longer ones can be named by their beginning")
     if not principal.startswith(_USER) or not 0 < len(principal) - len(_USER) <= NAME_CHARS_MAX:
-        raise _invalid(f"{principal[:100]!r} is nobody: write User:NAME, with the name in a certificate, or User:*")
+        raise _invalid(
+            f"{principal[:100]!r} is nobody: write User:NAME, with a user's or a certificate's name, or User:*"
+        )
     if host != ANY_HOST:
         try:
             host = str(ip_address(host))

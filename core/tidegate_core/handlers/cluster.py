@@ -10,12 +10,14 @@ from tidegate_core.node import Client, Node
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_core.protocol.versions import VERSIONS
+from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:
     from kio.schema.allocate_producer_ids.v0.request import AllocateProducerIdsRequest
     from kio.schema.api_versions.v4.request import ApiVersionsRequest
+    from kio.schema.broker_registration.v0.request import BrokerRegistrationRequest
     from kio.schema.describe_cluster.v2.request import DescribeClusterRequest
     from kio.schema.describe_log_dirs.v4.request import DescribeLogDirsRequest
     from kio.schema.init_producer_id.v4.request import InitProducerIdRequest
@@ -53,7 +55,7 @@ async def describe_cluster(node: Node, request: DescribeClusterRequest, client: 
             "cluster_id": "",
             "brokers": [],
         }
-    addresses = client_addresses(node) if request.include_fenced_brokers else live_addresses(node)
+    addresses = (client_addresses if request.include_fenced_brokers else live_addresses)(node, client.listener)
     return {
         "error_code": ErrorCode.none,
         "cluster_id": node.cluster_id,
@@ -118,9 +120,20 @@ async def allocate_producer_ids(node: Node, _request: AllocateProducerIdsRequest
     return {"error_code": ErrorCode.none, "producer_id_start": block.start, "producer_id_len": len(block)}
 
 
+async def broker_registration(node: Node, request: BrokerRegistrationRequest, client: Client) -> Fields:
+    """Another node's further listeners; the controller answers."""
+    try:
+        _check_node(client)
+        listeners = {one.name: Address.parse(str(Address(one.host, one.port))) for one in request.listeners}
+        await node.controller.register_listeners(NodeId(request.broker_id), listeners)
+    except Exception as error:  # becomes the answer
+        return {"error_code": refusal_of(error).code}
+    return {"error_code": ErrorCode.none}
+
+
 def _check_node(client: Client) -> None:
     if not client.is_node:
-        raise KafkaError(ErrorCode.cluster_authorization_failed, "producer ids are allocated to nodes")
+        raise KafkaError(ErrorCode.cluster_authorization_failed, "only the nodes of the cluster ask for this")
 
 
 async def describe_log_dirs(node: Node, request: DescribeLogDirsRequest, client: Client) -> Fields:

@@ -154,9 +154,10 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
     settings = node.settings
     if name not in ("", str(settings.node_id)):
         raise KafkaError(ErrorCode.invalid_request, f"this is node {settings.node_id}, not {name!r}")
+    listeners = {"PLAINTEXT": node.advertised} | node.listeners
     values: dict[str, tuple[str, _Type]] = {
         "broker.id": (str(settings.node_id), _Type.LONG),
-        "advertised.listeners": (f"PLAINTEXT://{node.advertised}", _Type.STRING),
+        "advertised.listeners": (",".join(f"{name}://{address}" for name, address in listeners.items()), _Type.STRING),
         "log.dirs": (str(settings.data_dir), _Type.STRING),
         "num.partitions": (str(settings.default_partitions), _Type.LONG),
         "default.replication.factor": (str(settings.default_replication_factor), _Type.LONG),

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from tidegate_core.access.acls import ResourceType
 from tidegate_core.groups.offsets_topic import OFFSETS_TOPIC
 from tidegate_core.metadata.controller import NewTopic
 from tidegate_core.metadata.controller_link import leaders_known
@@ -18,6 +17,7 @@ from tidegate_core.protocol.translate import Fields
 from tidegate_core.replication.messages import METADATA_KEY
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId
+from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ async def metadata(node: Node, request: MetadataRequest, client: Client) -> Fiel
         **({"cluster_authorized_operations": cluster_operations(client)} if _tells_operations(client) else {}),
         "brokers": [
             {"node_id": node_id, "host": address.host, "port": address.port}
-            for node_id, address in live_addresses(node).items()
+            for node_id, address in live_addresses(node, client.listener).items()
         ],
         "cluster_id": node.cluster_id,
         "controller_id": controller_id(node),
@@ -96,16 +96,16 @@ def cluster_operations(client: Client) -> int:
     return client.operations(ResourceType.CLUSTER) if client.may_cluster() else 0
 
 
-def live_addresses(node: Node) -> dict[NodeId, Address]:
+def live_addresses(node: Node, listener: str) -> dict[NodeId, Address]:
     """Where clients reach the nodes that are there, as far as this one can tell; Kafka leaves fenced ones out too."""
-    addresses = client_addresses(node)
+    addresses = client_addresses(node, listener)
     return {node_id: address for node_id, address in addresses.items() if node.replicas.is_alive(node_id)}
 
 
-def client_addresses(node: Node) -> dict[NodeId, Address]:
-    """Where clients reach the nodes, as they registered; of this one it is known anyway."""
-    addresses = {node_id: Address(info.host, info.port) for node_id, info in node.image.nodes.items()}
-    return dict(sorted((addresses | {node.node_id: node.advertised}).items()))
+def client_addresses(node: Node, listener: str = "") -> dict[NodeId, Address]:
+    """Where the clients of a listener reach the nodes that have it."""
+    addresses = {node_id: node.address_of(node_id, listener) for node_id in sorted({*node.image.nodes, node.node_id})}
+    return {node_id: address for node_id, address in addresses.items() if address is not None}
 
 
 def controller_id(node: Node) -> NodeId:

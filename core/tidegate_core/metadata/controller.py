@@ -17,7 +17,6 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.access.acls import Acl, AclFilter
 from tidegate_core.errors import NotLeader
 from tidegate_core.metadata.assignments import config_of
 from tidegate_core.metadata.image import (
@@ -28,10 +27,12 @@ from tidegate_core.metadata.image import (
     Topic,
     acl_added,
     acl_removed,
+    listeners_registered,
     node_registered,
     node_unregistered,
     producer_ids_taken,
     topic_deleted,
+    user_changed,
 )
 from tidegate_core.metadata.metadata_log import MetadataLog
 from tidegate_core.metadata.names import check_topic_name
@@ -39,8 +40,11 @@ from tidegate_core.metadata.placement import check_assignment, check_count, chec
 from tidegate_core.metadata.topic_settings import check_min_insync_replicas
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.raft.messages import ReplicaKey
+from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId, Offset, ProducerId
+from tidegate_wire.kafka.acls import Acl, AclFilter
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.scram import Credential, Scram
 from tidegate_wire.records import RecordBatchBuilder
 
 PRODUCER_ID_BLOCK: Final = 1000
@@ -51,6 +55,9 @@ COMMIT_TIMEOUT_S: Final = 5.0
 
 ACLS_MAX: Final = 10_000
 """Every node has them in memory, some 500 bytes each, and in each snapshot of the metadata."""
+
+USERS_MAX: Final = 20_000
+"""As ACLs, with a kilobyte each."""
 
 RECORDS_AT_ONCE: Final = 500
 """Of ACLs, in one batch: with the longest names still below a megabyte."""
@@ -354,7 +361,31 @@ class Controller:
             await self._write(node_unregistered(node_id))
         _log.info("node_unregistered", node_id=node_id)
 
-    # --- ACLs
+    async def register_listeners(self, node_id: NodeId, listeners: Mapping[str, Address]) -> None:
+        """A node tells its further listeners; raises as `register_node`."""
+        async with self._turn():
+            if self.image.listeners.get(node_id, {}) != listeners:
+                await self._write(listeners_registered(node_id, listeners))
+
+    # --- users and ACLs
+
+    async def change_user(self, name: str, changes: Mapping[Scram, Credential | None]) -> None:
+        """Set a user's credentials, and delete those that are None.
+
+        Raises:
+            KafkaError: there is no such credential to delete, or there would be too many users.
+            PartitionError: the disk failed.
+        """
+        async with self._turn():
+            before = self.image.users.get(name, {})
+            for scram, credential in changes.items():
+                if credential is None and scram not in before:
+                    raise KafkaError(ErrorCode.resource_not_found, f"{name!r} has no password for {scram.mechanism}")
+            if not before and len(self.image.users) >= USERS_MAX:
+                raise KafkaError(ErrorCode.policy_violation, f"there may be {USERS_MAX} users")
+            after = {scram: one for scram, one in {**before, **changes}.items() if one is not None}
+            await self._write(user_changed(name, after))
+        _log.info("user_changed", user=name, mechanisms=[scram.mechanism for scram in after])
 
     async def add_acls(self, acls: Iterable[Acl]) -> None:
         """Put ACLs in force; those that are there stay.

@@ -7,6 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
+import structlog
+
+from tidegate_core.errors import PartitionError
 from tidegate_core.metadata.controller import Controller, NewTopic
 from tidegate_core.protocol.between_nodes import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.error_codes import KafkaError
@@ -14,6 +17,8 @@ from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_core.replication.leaders import LeaderDirectory
 from tidegate_core.replication.messages import Forward
+from tidegate_wire.address import Address
+from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
 CONTROLLER_WAIT_S: Final = 5.0
@@ -28,7 +33,12 @@ RETRY_S: Final = 0.02
 DELETED_POLL_S: Final = 0.1
 """Between two looks at whether a topic that is waited for was deleted."""
 
+REGISTER_PAUSE_S_MAX: Final = 30.0
+"""A controller of an older version knows no listeners, and is asked until it is upgraded."""
+
 _DEFAULT: Final = -1
+
+_log = structlog.get_logger()
 
 PassOn = Callable[[Forward, float], Awaitable[bytes | memoryview]]
 """Passes a request on to the controller, and returns the response frame; the last argument is for how long that may
@@ -109,6 +119,22 @@ class ControllerLink:
             return await self._controller.allocate_producer_ids()
         _check(response.error_code, None)
         return range(response.producer_id_start, response.producer_id_start + response.producer_id_len)
+
+    async def register_listeners(self, node_id: NodeId, listeners: Mapping[str, Address]) -> None:
+        """Return when the metadata has a node's further listeners; nothing is asked where it has them already."""
+        told = [{"name": name, "host": address.host, "port": address.port} for name, address in listeners.items()]
+        pause_s = RETRY_S
+        while self._controller.image.listeners.get(node_id, {}) != listeners:
+            try:
+                response = await self._request(Api.BROKER_REGISTRATION, {"broker_id": node_id, "listeners": told})
+                if response is None:
+                    await self._controller.register_listeners(node_id, listeners)
+                else:
+                    _check(response.error_code, None)
+            except (KafkaError, PartitionError) as error:
+                _log.warning("listeners_not_registered_yet", reason=str(error), hint="are all nodes of this version?")
+            await asyncio.sleep(pause_s)
+            pause_s = min(4 * pause_s, REGISTER_PAUSE_S_MAX)
 
     async def _request(self, api: Api, fields: Mapping[str, Any]) -> Any:
         answer = await self.ask(Forward(request_frame(api, fields), THIS_NODE), CONTROLLER_WAIT_S)

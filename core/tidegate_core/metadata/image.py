@@ -7,6 +7,8 @@ read the log with any Kafka tool.
                         while partition 1 moves: "reassigning": {"1": [4, 5, 6]}, and "leaving": {"1": [7]} for nodes
                         of an earlier target, which may still vote
     node:ID             {"directory_id": "1c…", "host": …, "port": …, "peer_host": …, "peer_port": …}
+    listeners:ID        {"office": "core-1.example:9094"}: where clients of a node's further listeners are sent
+    user:NAME           {"SCRAM-SHA-512": {"iterations": 4096, "salt": HEX, "server_key": HEX, "stored_key": HEX}}
     producer-ids        {"next": 3000}
     acl:["topic","prefixed","plant-","User:boiler","*","read","allow"]
                         {}
@@ -24,12 +26,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 from uuid import UUID
 
-from tidegate_core.access.acls import Acl, AclBook
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.identity import METADATA_TOPIC, id_of_old_topic
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId, ProducerId
+from tidegate_wire.kafka.acls import Acl, AclBook
+from tidegate_wire.kafka.scram import Credential, Scram
 
 DELETED_TOPICS_MAX: Final = 10_000
 """Ids of deleted topics that are remembered, the newest: by them a node that was away for as many deletions still
@@ -40,6 +43,8 @@ _NODE: Final = "node:"
 _DELETED_TOPIC: Final = "deleted-topic:"
 _PRODUCER_IDS: Final = "producer-ids"
 _ACL: Final = "acl:"
+_USER: Final = "user:"
+_LISTENERS: Final = "listeners:"
 
 MetadataRecord = tuple[bytes, bytes | None]
 Replicas = tuple[NodeId, ...]
@@ -170,6 +175,26 @@ def producer_ids_taken(up_to: ProducerId) -> MetadataRecord:
     return _PRODUCER_IDS.encode(), _encode({"next": up_to})
 
 
+def listeners_registered(node_id: NodeId, listeners: Mapping[str, Address]) -> MetadataRecord:
+    """The record that says which further listeners a node has, if any."""
+    fields = {name: str(address) for name, address in listeners.items()}
+    return f"{_LISTENERS}{node_id}".encode(), _encode(fields) if fields else None
+
+
+def user_changed(name: str, credentials: Mapping[Scram, Credential]) -> MetadataRecord:
+    """The record that says which credentials a user has; without any the user is gone."""
+    fields = {
+        scram.mechanism: {
+            "iterations": one.iterations,
+            "salt": one.salt.hex(),
+            "stored_key": one.stored_key.hex(),
+            "server_key": one.server_key.hex(),
+        }
+        for scram, one in credentials.items()
+    }
+    return f"{_USER}{name}".encode(), _encode(fields) if fields else None
+
+
 def acl_added(acl: Acl) -> MetadataRecord:
     """The record that puts an ACL in force."""
     return _acl_key(acl), _encode({})
@@ -204,6 +229,8 @@ class MetadataImage:
         self.nodes: dict[NodeId, NodeInfo] = {}
         self.next_producer_id = ProducerId(0)
         self.acls = AclBook()
+        self.users: dict[str, dict[Scram, Credential]] = {}
+        self.listeners: dict[NodeId, dict[str, Address]] = {}
         self.version = 0
         """Rises with every change: what is derived from the image may be kept while it stays."""
         self._old_node = old_node
@@ -243,6 +270,10 @@ class MetadataImage:
             elif name.startswith(_ACL):
                 change = self.acls.remove if value is None else self.acls.add
                 change(Acl.from_words(json.loads(name.removeprefix(_ACL))))
+            elif name.startswith(_USER):
+                self._apply_user(name.removeprefix(_USER), value)
+            elif name.startswith(_LISTENERS):
+                self._apply_listeners(NodeId(int(name.removeprefix(_LISTENERS))), value)
             elif name == _PRODUCER_IDS and value is not None:
                 self.next_producer_id = ProducerId(int(json.loads(value)["next"]))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -290,6 +321,7 @@ class MetadataImage:
         self._changes.nodes[node_id] = None
         if value is None:
             self.nodes.pop(node_id, None)
+            self.listeners.pop(node_id, None)
             return
         fields = json.loads(value)
         self.nodes[node_id] = NodeInfo(
@@ -300,6 +332,23 @@ class MetadataImage:
             directory_id=UUID(fields["directory_id"]),
         )
 
+    def _apply_listeners(self, node_id: NodeId, value: bytes | None) -> None:
+        if value is None:
+            self.listeners.pop(node_id, None)
+        else:
+            self.listeners[node_id] = {name: Address.parse(text) for name, text in json.loads(value).items()}
+
+    def _apply_user(self, name: str, value: bytes | None) -> None:
+        if value is None:
+            self.users.pop(name, None)
+            return
+        fields, credentials = json.loads(value), {}
+        for scram in Scram:
+            if (one := fields.get(scram.mechanism)) is not None:
+                salt, stored_key, server_key = (bytes.fromhex(one[key]) for key in ("salt", "stored_key", "server_key"))
+                credentials[scram] = Credential(scram, salt, int(one["iterations"]), stored_key, server_key)
+        self.users[name] = credentials
+
     def to_records(self) -> list[MetadataRecord]:
         """As many records as are needed to make the same image of."""
         deleted: list[MetadataRecord] = [
@@ -308,7 +357,16 @@ class MetadataImage:
         ]
         nodes = [node_registered(node_id, info) for node_id, info in self.nodes.items()]
         topics = [topic.to_record() for topic in self.topics.values()]
-        return [*nodes, *deleted, *topics, *map(acl_added, self.acls), producer_ids_taken(self.next_producer_id)]
+        nodes += [listeners_registered(node_id, listeners) for node_id, listeners in self.listeners.items()]
+        users = [user_changed(name, credentials) for name, credentials in self.users.items() if credentials]
+        return [
+            *nodes,
+            *deleted,
+            *topics,
+            *users,
+            *map(acl_added, self.acls),
+            producer_ids_taken(self.next_producer_id),
+        ]
 
     def begin_anew(self, records: Iterable[MetadataRecord]) -> None:
         """Be what `records` add up to, and nothing else: a snapshot takes the place of what was known.
@@ -327,6 +385,7 @@ class MetadataImage:
         changes.nodes |= dict.fromkeys((*self.nodes, *fresh.nodes))
         self.topics, self._names, self._deleted = fresh.topics, fresh._names, fresh._deleted
         self.nodes, self.next_producer_id = fresh.nodes, fresh.next_producer_id
+        self.users, self.listeners = fresh.users, fresh.listeners
         self.acls.begin_anew(fresh.acls)
         self.version += 1
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_core.access.acls import (
+from tidegate_wire.kafka.acls import (
     MATCH,
     Acl,
     AclBook,

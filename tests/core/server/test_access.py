@@ -28,7 +28,6 @@ from tests.core.server.harness import (
 from tests.core.server.test_group_requests import JOIN, coordinated
 from tests.support.certificates import Authority
 from tidegate_core import connection
-from tidegate_core.access.acls import CLUSTER, OPERATIONS, Operation, PatternType, Permission, ResourceType
 from tidegate_core.access.needs import NEEDS
 from tidegate_core.handlers import metadata
 from tidegate_core.handlers.acls import acl_of
@@ -41,6 +40,7 @@ from tidegate_core.replication.messages import PEER_API, Forward, Refused
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.kafka.acls import CLUSTER, OPERATIONS, Operation, PatternType, Permission, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode, request_type
 from tidegate_wire.tls import TlsIdentity
 
@@ -102,6 +102,11 @@ REQUESTS: dict[Api, dict[str, Any]] = {
     Api.OFFSET_DELETE: {"group_id": GROUP, "topics": [{"name": TOPIC, "partitions": PARTITIONS}]},
     Api.DESCRIBE_QUORUM: {"topics": [{"topic_name": TOPIC, "partitions": PARTITIONS}]},
     Api.DESCRIBE_CLUSTER: {"include_cluster_authorized_operations": True, "endpoint_type": 1},
+    Api.SASL_HANDSHAKE: {"mechanism": "PLAIN"},
+    Api.SASL_AUTHENTICATE: {},
+    Api.DESCRIBE_CLIENT_QUOTAS: {},
+    Api.DESCRIBE_USER_SCRAM_CREDENTIALS: {},
+    Api.ALTER_USER_SCRAM_CREDENTIALS: {"deletions": [{"name": "anna", "mechanism": 1}]},
     Api.UNREGISTER_BROKER: {"broker_id": 7},
     Api.DESCRIBE_TOPIC_PARTITIONS: {"topics": [{"name": TOPIC}], "response_partition_limit": 5},
     Api.ADD_RAFT_VOTER: {"cluster_id": "another", "voter_id": 7, "voter_directory_id": UUID(int=7)},
@@ -109,7 +114,7 @@ REQUESTS: dict[Api, dict[str, Any]] = {
 }
 """One of each that clients may send, about the topic and the group."""
 
-OPEN = {Api.API_VERSIONS, Api.DESCRIBE_CLUSTER, Api.LIST_GROUPS}
+OPEN = {Api.API_VERSIONS, Api.DESCRIBE_CLUSTER, Api.LIST_GROUPS, Api.SASL_HANDSHAKE, Api.SASL_AUTHENTICATE}
 """What a stranger is answered too; of groups and rights it hears nothing."""
 
 

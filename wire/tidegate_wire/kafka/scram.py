@@ -22,6 +22,8 @@ ITERATIONS_MIN: Final = 4096
 ITERATIONS_MAX: Final = 16384
 """What Kafka stores."""
 
+SALT_BYTES: Final = 24
+
 _ITERATIONS_TAKEN_MAX: Final = 1_000_000
 """A second of a client's time."""
 
