@@ -30,7 +30,7 @@ from tidegate_bridge.backoff import Backoff, Chance
 from tidegate_bridge.uplink_service import BridgeStopping, UplinkService
 from tidegate_wire.address import Address, MqttUrl
 from tidegate_wire.errors import ConfigError, UnreachableError
-from tidegate_wire.tls import TlsIdentity, tls_failure
+from tidegate_wire.tls import ClientTls, tls_failure
 from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, UplinkKind, filter_for, parse_topic
 
 SHARE_GROUP: Final = "tidegate-bridge"
@@ -73,7 +73,7 @@ class BrokerTransport:
     """Subscribes at a broker for as long as `run` runs, over as many connections as it takes."""
 
     def __init__(
-        self, broker: MqttUrl, *, tls: TlsIdentity | None, shared: bool, batch_bytes_max: int, chance: Chance
+        self, broker: MqttUrl, *, tls: ClientTls | None, shared: bool, batch_bytes_max: int, chance: Chance
     ) -> None:
         self._broker = broker.address
         self._login = (broker.username, broker.password)
@@ -201,7 +201,7 @@ class _Connection:
         """Whether the broker took the connection and then said nothing: perhaps it knows only the other protocol."""
         return self._is_open and not self._has_connack
 
-    async def open(self, broker: Address, tls: TlsIdentity | None) -> None:
+    async def open(self, broker: Address, tls: ClientTls | None) -> None:
         """Connect, in TLS with an identity.
 
         Raises:

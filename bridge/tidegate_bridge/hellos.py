@@ -144,7 +144,7 @@ class Hellos:
             producer_epoch=producer_epoch,
             streams=tuple(streams),
             refused_streams=refused,
-            batch_bytes_max=self._batch_bytes_max,
+            batch_bytes_max=min(self._batch_bytes_max, self._client.limits.batch_bytes_max),
             window_batches_max=self._window_batches_max,
             bridge=self._bridge,
             cluster=self._client.cluster_id,

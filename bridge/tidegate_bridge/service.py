@@ -69,7 +69,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
 async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) -> None:
     transport = BrokerTransport(
         broker,
-        tls=settings.tls_identity if broker.is_tls else None,
+        tls=settings.broker_tls,
         shared=settings.shared_subscription,
         batch_bytes_max=settings.batch_bytes_max,
         chance=chance,

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import socket
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_wire.address import Address, MqttUrl
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.errors import ConfigError
+from tidegate_wire.kafka.login import Login, bootstrap_servers
+from tidegate_wire.tls import ClientTls, TlsIdentity, TlsTrust, client_tls
 
 
 class BridgeSettings(BaseModel):
@@ -34,6 +36,57 @@ class BridgeSettings(BaseModel):
     tls_authorities: Path | None = Field(
         default=None, description="The authorities (PEM) whose certificates this bridge believes."
     )
+    client_properties: Path | None = Field(
+        default=None,
+        examples=["/etc/tidegate/client.properties"],
+        description="A Kafka client's properties file with the login to the core, and its addresses if core is unset.",
+    )
+    security_protocol: str | None = Field(
+        default=None,
+        examples=["SASL_SSL"],
+        description="Towards the core: PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; with sasl_username the last.",
+    )
+    sasl_mechanism: str | None = Field(
+        default=None,
+        examples=["OAUTHBEARER"],
+        description="PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 (if unset) or OAUTHBEARER (with oauth_token_url).",
+    )
+    sasl_username: str | None = Field(
+        default=None, examples=["bridge-1"], description="Who logs in to the core; for OAUTHBEARER the client id."
+    )
+    sasl_password_file: Path | None = Field(
+        default=None,
+        examples=["/etc/tidegate/bridge.password"],
+        description="Holds the password or client secret; unset: the variable TIDEGATE_SASL_PASSWORD does.",
+    )
+    oauth_token_url: str | None = Field(
+        default=None, examples=["https://login.example/token"], description="Where tokens for OAUTHBEARER are given."
+    )
+    oauth_scope: str | None = Field(
+        default=None, examples=["kafka"], description="The scope that tokens are asked for."
+    )
+    core_authorities: Path | None = Field(
+        default=None,
+        examples=["/etc/tidegate/tls/authority.crt"],
+        description="The authorities of the core's certificates; unset: with a login the system's, else "
+        "tls_authorities.",
+    )
+    site_authority: Path | None = Field(
+        default=None,
+        examples=["/etc/tidegate/tls/site-authority.pem"],
+        description="site-authority.pem of `tidegate site init`: sites that joined are let in, revoked ones are not.",
+    )
+    join_listen: str | None = Field(
+        default=None,
+        examples=["0.0.0.0:8884"],
+        description="With site_authority: HOST:PORT at which sites join and renew their certificates.",
+    )
+    site_certificate_days: float = Field(
+        default=365,
+        gt=0,
+        le=3_650,
+        description="How long a site's certificate is valid; it is renewed after a third of that.",
+    )
     streams: tuple[str, ...] = Field(
         default=("*",),
         description="The streams that edges may write, as patterns with * and ?; tidegate.losses is always one.",
@@ -52,7 +105,7 @@ class BridgeSettings(BaseModel):
         default=1_000_000,
         ge=1_024,
         le=64 * 1024 * 1024,
-        description="The largest record batch taken; the core's max.message.bytes (1,048,588) must not be less.",
+        description="The largest record batch taken; edges are told less where a stream's max.message.bytes is less.",
     )
     window_batches_max: int = Field(
         default=32, ge=1, le=1_000, description="How many batches an edge is told to have in flight at most."
@@ -87,14 +140,31 @@ class BridgeSettings(BaseModel):
     @property
     def tls_identity(self) -> TlsIdentity | None:
         """Who this bridge is in TLS; None: it speaks plain text."""
+        if isinstance(self.broker_tls, TlsTrust):  # tls_authorities alone are the broker's
+            return None
         return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
+
+    @property
+    def broker_tls(self) -> ClientTls | None:
+        """How `broker` is spoken to; None: in plain text."""
+        if self.broker is None or not MqttUrl.parse(self.broker).is_tls:
+            return None
+        return client_tls(self.tls_certificate, self.tls_key, self.tls_authorities)
+
+    def login(self) -> Login:
+        """How this bridge gets into the core.
+
+        Raises:
+            ConfigError: the settings for it do not fit together, or a file can't be used.
+        """
+        return Login.from_settings(vars(self), self.tls_identity)
 
     @property
     def name(self) -> str:
         """What the bridge is called; the same after a restart."""
         return self.bridge_id or f"{socket.gethostname()}-{self.listen or MqttUrl.parse(self.broker or '').address}"
 
-    @field_validator("listen", "metrics_listen")
+    @field_validator("listen", "metrics_listen", "join_listen")
     @classmethod
     def _check_listen(cls, value: str | None) -> str | None:
         return None if value is None else str(Address.parse(value))
@@ -109,12 +179,22 @@ class BridgeSettings(BaseModel):
     def _check_core(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(str(Address.parse(address)) for address in value)
 
+    @model_validator(mode="before")
+    @classmethod
+    def _core_from_properties(cls, values: dict[str, Any]) -> dict[str, Any]:
+        if "core" in values or not isinstance(values.get("client_properties"), str | Path):
+            return values
+        try:
+            servers = bootstrap_servers(Path(values["client_properties"]))
+        except ConfigError as error:
+            raise ValueError(f"client_properties: {error}") from error
+        return values | {"core": servers} if servers else values
+
     @model_validator(mode="after")
     def _check_together(self) -> Self:
         if (self.listen is None) == (self.broker is None):
             raise ValueError("a bridge either listens itself or subscribes at a broker: set one of listen and broker")
-        if self.tls_identity is None and self.broker is not None and MqttUrl.parse(self.broker).is_tls:
-            raise ValueError("broker is mqtts://: set tls_certificate, tls_key and tls_authorities")
+        _ = self.tls_identity  # raises where one of its three settings is missing
         if self.in_flight_bytes_max < self.batch_bytes_max:
             raise ValueError("in_flight_bytes_max is less than batch_bytes_max: the largest batch would never fit")
         return self

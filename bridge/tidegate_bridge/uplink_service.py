@@ -111,7 +111,8 @@ class UplinkService:
             [Address.parse(address) for address in settings.core],
             request_timeout_ms=settings.request_timeout_ms,
             chance=chance,
-            identity=settings.tls_identity,
+            login=settings.login(),
+            batch_bytes_max=settings.batch_bytes_max,
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
         self._producers = Producers(self._client)

@@ -24,7 +24,6 @@ from tidegate_wire.kafka.connection import ClientOptions, ConnectionPool
 from tidegate_wire.kafka.conversation import LoginRefused
 from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
-from tidegate_wire.tls import TlsIdentity
 
 CLIENT_ID: Final = "tidegate-bridge"
 CONNECT_TIMEOUT_MS: Final = 5_000
@@ -52,14 +51,13 @@ class KafkaClient:
         *,
         request_timeout_ms: int,
         chance: Chance,
-        identity: TlsIdentity | None = None,
         login: Login | None = None,
         batch_bytes_max: int = 1_000_000,
     ) -> None:
         self._bootstrap = tuple(bootstrap)
         self._options = ClientOptions(
             client_id=CLIENT_ID,
-            login=login or Login(identity=identity),
+            login=login or Login(),
             connect_timeout_ms=CONNECT_TIMEOUT_MS,
             request_timeout_ms=request_timeout_ms,
         )

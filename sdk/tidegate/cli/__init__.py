@@ -40,6 +40,8 @@ COMMANDS: Final = {
     "completion": ("completion.completion", "Print the script for completion in your shell."),
     "dev": ("dev.make_app", "Run a whole Tidegate on this machine."),
     "quorum": ("quorum.make_app", "Choose which core nodes vote."),
+    "user": ("access.make_user_app", "Choose who can log in to the core."),
+    "acl": ("access.make_acl_app", "Choose who may do what on the core."),
     "pki": ("pki.make_app", "Make certificates for TLS."),
 }
 """Each command's `module.function` in this package, and its summary. A function `make_...` returns a group of commands;

@@ -5,22 +5,18 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tidegate.cli.extras import extra_required
 from tidegate.cli.failures import failures_reported
-from tidegate.cli.running import run_until_stopped
 from tidegate.cli.text import printable
-from tidegate.cli.tls_options import Authorities, Certificate, Key, tls_identity
-from tidegate_wire.address import Address, AddressError
-from tidegate_wire.errors import ConfigError
+from tidegate.cli.tls_options import DEFAULT_TIMEOUT_S, Core, Debug, LoginOptions, ask_core, with_login
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
     from tidegate.kafka_admin.voters import MetadataQuorum, MetadataReplica
-    from tidegate_wire.tls import TlsIdentity
 
 HELP = """\b
 Examples:
@@ -37,7 +33,7 @@ Examples:
   tidegate quorum describe --core 127.0.0.1:9092
   tidegate quorum describe --core 127.0.0.1:9092,127.0.0.1:9093 --json
 
-Who votes on the metadata, who leads, and how many records each node lacks.
+Who votes on the metadata, who leads, how many records each node lacks, and which does not answer.
 """
 
 ADD_HELP = """\b
@@ -55,15 +51,9 @@ Let a node vote no more, whether it runs or is gone for good. Its partitions sta
 (exit code 4) where too few voters would be left to go on.
 """
 
-DEFAULT_TIMEOUT_S: Final = 30.0
-
-Core = Annotated[
-    str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT", show_default=False)
-]
 Node = Annotated[int, typer.Argument(help="The node's number.", min=0, show_default=False)]
 Timeout = Annotated[float, typer.Option(min=3, help="How long to wait for the core, in seconds.")]
 Json = Annotated[bool, typer.Option("--json", help="Print who votes as one JSON object.")]
-Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 
 
 def make_app() -> typer.Typer:
@@ -75,86 +65,72 @@ def make_app() -> typer.Typer:
     return app
 
 
+@with_login
 def describe(
     *,
     core: Core,
     as_json: Json = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
-    tls_certificate: Certificate = None,
-    tls_key: Key = None,
-    tls_authorities: Authorities = None,
+    login: LoginOptions,
     debug: Debug = False,
 ) -> None:
     """Who votes on the metadata."""
     with failures_reported(debug=debug, prints_data=True):
-        tls = tls_identity(tls_certificate, tls_key, tls_authorities)
-        _run(core, timeout, tls, None, as_json=as_json)
+        _run(core, timeout, login, None, as_json=as_json)
 
 
+@with_login
 def add(
     node: Node,
     *,
     core: Core,
     as_json: Json = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
-    tls_certificate: Certificate = None,
-    tls_key: Key = None,
-    tls_authorities: Authorities = None,
+    login: LoginOptions,
     debug: Debug = False,
 ) -> None:
     """Let a node vote."""
     with failures_reported(debug=debug, prints_data=True), extra_required("quorum", "admin"):
         from tidegate.kafka_admin.voters import add_voter  # noqa: PLC0415 # `tidegate --help` must not load a client
 
-        tls = tls_identity(tls_certificate, tls_key, tls_authorities)
-        _run(core, timeout, tls, lambda admin: add_voter(admin, node), as_json=as_json)
+        _run(core, timeout, login, lambda admin: add_voter(admin, node), as_json=as_json)
 
 
+@with_login
 def remove(
     node: Node,
     *,
     core: Core,
     as_json: Json = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
-    tls_certificate: Certificate = None,
-    tls_key: Key = None,
-    tls_authorities: Authorities = None,
+    login: LoginOptions,
     debug: Debug = False,
 ) -> None:
     """Let a node vote no more."""
     with failures_reported(debug=debug, prints_data=True), extra_required("quorum", "admin"):
         from tidegate.kafka_admin.voters import remove_voter  # noqa: PLC0415 # as in `add`
 
-        tls = tls_identity(tls_certificate, tls_key, tls_authorities)
-        _run(core, timeout, tls, lambda admin: remove_voter(admin, node), as_json=as_json)
+        _run(core, timeout, login, lambda admin: remove_voter(admin, node), as_json=as_json)
 
 
 def _run(
     core: str,
     timeout_s: float,
-    tls: TlsIdentity | None,
+    login: LoginOptions,
     change: Callable[[KafkaAdmin], Awaitable[None]] | None,
     *,
     as_json: bool,
 ) -> None:
     with extra_required("quorum", "admin"):
-        from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as in `add`
-        from tidegate.kafka_admin.voters import describe_voters  # noqa: PLC0415 # as in `add`
-    try:
-        Address.parse_list(core)
-    except AddressError as error:
-        raise ConfigError(f"--core: {error}") from error
+        from tidegate.kafka_admin.voters import describe_voters, probe_replicas  # noqa: PLC0415 # as in `add`
 
-    async def ask() -> bool:
-        async with KafkaAdmin(core, request_timeout_ms=round(timeout_s * 1000), tls=tls) as admin:
-            if change is not None:
-                await change(admin)
-            quorum = await describe_voters(admin)
-        typer.echo(json.dumps(dataclasses.asdict(quorum)) if as_json else _report(quorum))
-        return True
+    async def ask(admin: KafkaAdmin) -> MetadataQuorum:
+        if change is not None:
+            await change(admin)
+        return await probe_replicas(admin, await describe_voters(admin))
 
-    if not run_until_stopped(ask()):
-        raise KeyboardInterrupt
+    quorum = ask_core(core, login, ask, timeout_s)
+    typer.echo(json.dumps(dataclasses.asdict(quorum)) if as_json else _report(quorum))
 
 
 def _report(quorum: MetadataQuorum) -> str:
@@ -165,4 +141,5 @@ def _report(quorum: MetadataQuorum) -> str:
 def _line(replica: MetadataReplica, *, leads: bool) -> str:
     votes = "leads" if leads else "yes" if replica.votes else "no"
     behind = "?" if replica.behind is None else f"{replica.behind:,}"
-    return f"{replica.node:>4}  {votes:<6} {behind:>7}  {printable(replica.address or 'not known')}"
+    silence = "  does not answer" if replica.answers is False else ""
+    return f"{replica.node:>4}  {votes:<6} {behind:>7}  {printable(replica.address or 'not known')}{silence}"

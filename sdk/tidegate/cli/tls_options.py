@@ -1,22 +1,34 @@
-"""The options that say how a command gets into the core: TLS, and a login."""
+"""How a command gets into the core: the options for its address, TLS and a login, and a client made of them."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
 from tidegate.cli.failures import failures_reported
+from tidegate.cli.running import run_until_stopped
+from tidegate_wire.address import Address, AddressError
+from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
+    from tidegate.kafka_admin import KafkaAdmin
     from tidegate_wire.kafka.login import Login
     from tidegate_wire.tls import TlsIdentity
 
+DEFAULT_TIMEOUT_S: Final = 30.0
+
+T = TypeVar("T")
+
+Core = Annotated[
+    str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT", show_default=False)
+]
+Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 Certificate = Annotated[
     Path | None,
     typer.Option(
@@ -137,3 +149,29 @@ def with_login(command: Callable[..., None]) -> Callable[..., None]:
     vars(run)["__signature__"] = inspect.Signature(parameters)
     run.__annotations__ = {one.name: one.annotation for one in parameters}
     return run
+
+
+def ask_core(
+    core: str, login: LoginOptions, ask: Callable[[KafkaAdmin], Awaitable[T]], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> T:
+    """What `ask` finds out, or does, with a client of the core; needs the extra `admin`.
+
+    Raises:
+        ConfigError: the options are wrong.
+        KeyboardInterrupt: a signal came first.
+    """
+    from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as above
+
+    try:
+        Address.parse_list(core)
+    except AddressError as error:
+        raise ConfigError(f"--core: {error}") from error
+
+    async def run() -> list[T]:
+        async with KafkaAdmin(core, request_timeout_ms=round(timeout_s * 1000), login=login.resolve()) as admin:
+            return [await ask(admin)]
+
+    answers = run_until_stopped(run())
+    if not answers:
+        raise KeyboardInterrupt
+    return answers[0]

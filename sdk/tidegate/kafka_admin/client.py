@@ -306,6 +306,14 @@ class KafkaAdmin:
         """
         return await self._call(await self._address(node), request)
 
+    async def speaks(self, node: int, request_type: Any) -> bool:
+        """Whether a node takes such requests.
+
+        Raises:
+            CoreUnreachable: it does not answer.
+        """
+        return await self._speaks(await self._address(node), request_type.__api_key__, request_type.__version__)
+
     async def call_any(self, request: Any) -> Any:
         """Ask nodes in turn, those with a connection first, until one answers.
 

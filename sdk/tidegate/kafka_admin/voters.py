@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final
 
@@ -14,11 +15,14 @@ from kio.schema.types import TopicName
 from kio.static.primitive import i32, i32Timedelta
 
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
+from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.requests import METADATA_TOPIC, check
 from tidegate_wire.kafka.messages import ErrorCode
 
 ANSWER_MS: Final = 2_000
 """For the answer to a change, after the time that the cluster is given for it."""
+
+PROBE_S: Final = 3.0
 
 _HINTS: Final[Mapping[ErrorCode, str]] = {
     ErrorCode.broker_id_not_registered: "start it with the cluster's nodes in its --voters, and itself not among them",
@@ -40,6 +44,8 @@ class MetadataReplica:
     """Records that it lacks; None while that is not known."""
     caught_up_ms: int | None
     """When it last had everything (Unix time); None: never, since the leader leads."""
+    answers: bool | None = None
+    """Whether it answers this client; None: it was not asked."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,6 +89,20 @@ async def describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
 
     replicas = (*read(part.current_voters, votes=True), *read(part.observers, votes=False))
     return MetadataQuorum(leader=part.leader_id, leader_epoch=part.leader_epoch, replicas=replicas)
+
+
+async def probe_replicas(admin: KafkaAdmin, quorum: MetadataQuorum) -> MetadataQuorum:
+    """The quorum with `answers` of each node: one that died lacks nothing until the metadata changes."""
+
+    async def probed(replica: MetadataReplica) -> MetadataReplica:
+        try:
+            await asyncio.wait_for(admin.probe(replica.node), PROBE_S)
+        except (CoreUnreachable, TimeoutError):
+            return replace(replica, answers=False)
+        return replace(replica, answers=True)
+
+    await admin.describe_cluster()
+    return replace(quorum, replicas=tuple(await asyncio.gather(*map(probed, quorum.replicas))))
 
 
 async def add_voter(admin: KafkaAdmin, node: int) -> None:

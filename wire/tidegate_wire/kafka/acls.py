@@ -147,13 +147,13 @@ MATCH: Final = 2
 class AclFilter(NamedTuple):
     """Which ACLs somebody asks for, in the protocol's numbers; None and ANY take all."""
 
-    resource: int
-    pattern: int
-    name: str | None
-    principal: str | None
-    host: str | None
-    operation: int
-    permission: int
+    resource: int = ANY
+    pattern: int = ANY
+    name: str | None = None
+    principal: str | None = None
+    host: str | None = None
+    operation: int = ANY
+    permission: int = ANY
 
     def takes(self, acl: Acl) -> bool:
         """Whether an ACL is one of them."""
