@@ -56,7 +56,8 @@ def test_the_file_loads_with_everything_uncommented_and_names_every_setting(part
     text = uncommented(template(part))
     load(part, text, tmp_path)
     exclusive = {"broker"} if part.name == "bridge" else set()
-    assert set(tomllib.loads(text)) | exclusive == set(settings_model(part).model_fields)
+    without_example = {line.split()[-3] for line in text.splitlines() if line.startswith("# Unset by default: ")}
+    assert set(tomllib.loads(text)) | without_example | exclusive == set(settings_model(part).model_fields)
 
 
 def test_a_bridge_takes_the_broker_that_its_file_shows_instead_of_listen(tmp_path: Path) -> None:
