@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from random import Random
 
+import structlog
+
 from tidegate_core.access.rights import RefusalLog
 from tidegate_core.data_dir import DataDir
 from tidegate_core.dispatch import Dispatcher
@@ -22,7 +24,7 @@ from tidegate_core.membership import ClusterOffsetsTopic, Membership
 from tidegate_core.metadata.assignments import METADATA_CONFIG, config_before_metadata
 from tidegate_core.metadata.controller import Controller, ControllerRules
 from tidegate_core.metadata.controller_link import ControllerLink
-from tidegate_core.metadata.image import Changes, NodeInfo
+from tidegate_core.metadata.image import NodeInfo
 from tidegate_core.metadata.metadata_log import MetadataLog
 from tidegate_core.metadata.producer_ids import ProducerIds
 from tidegate_core.node import Node
@@ -47,7 +49,7 @@ from tidegate_core.replication.messages import (
 from tidegate_core.replication.peers import PeerNetwork
 from tidegate_core.replication.quorum import VoterChanges
 from tidegate_core.replication.reconciler import Reconciler
-from tidegate_core.replication.replicas import ReplicaManager, ReplicationRules
+from tidegate_core.replication.replicas import Change, ReplicaManager, ReplicationRules
 from tidegate_core.replication.seal import Seal
 from tidegate_core.replication.vote_store import VoteStore
 from tidegate_core.replication.watch import Room
@@ -60,6 +62,8 @@ from tidegate_wire.kafka.messages import ErrorCode, decode_request_header
 VOTES_NAME = "votes"
 
 _FOR_CONTROLLER = (Register, Moved)
+
+_log = structlog.get_logger()
 
 
 class ClusterNode:
@@ -123,7 +127,7 @@ class ClusterNode:
                     default_replication_factor=settings.default_replication_factor,
                     partitions_max=settings.partitions_max,
                 ),
-                is_settled=replicas.is_controller,
+                is_settled=lambda: _is_controller(replicas, metadata),
                 is_alive=lambda other: other == node_id or replicas.followers.is_heard(other),
                 random=random,
                 clock_ms=clock_ms,
@@ -149,7 +153,9 @@ class ClusterNode:
             stack.push_async_callback(groups.close)
             caretaker = Caretaker(replicas, network, target=membership.move_target, moved=membership.moved)
             stack.push_async_callback(caretaker.close)
-            _connect(replicas, metadata, groups)
+            metadata.on_change.append(lambda changes: groups.on_topics_deleted() if changes.deleted else None)
+            passing_on = asyncio.create_task(_pass_on(replicas, membership, groups), name="changes of replicas")
+            stack.callback(passing_on.cancel)
             scrubber = Scrubber(
                 logs.partitions, bytes_per_second=settings.scrub_bytes_per_second, found=replicas.on_damage
             )
@@ -223,6 +229,12 @@ class ClusterNode:
         return Forwarded(b"".join(buffers))
 
 
+def _is_controller(replicas: ReplicaManager, metadata: MetadataLog) -> bool:
+    """Whether this node leads the metadata, and has applied all that earlier leaders committed."""
+    hosted = replicas.hosted(METADATA_KEY)
+    return hosted is not None and replicas.is_controller() and metadata.applied_offset >= hosted.replica.epoch_start
+
+
 def _has_shared_metadata(logs: LogManager, data_dir: DataDir) -> bool:
     """Whether others vote on the metadata, or did, so that this node took part in elections."""
     partition = logs.partitions.get((METADATA_TOPIC, 0))
@@ -259,21 +271,19 @@ async def _make_metadata(
     return lost
 
 
-def _connect(replicas: ReplicaManager, metadata: MetadataLog, groups: GroupService) -> None:
-    """Who is told of what."""
-
-    def on_settled(partition: Partition) -> None:
-        groups.on_leader(partition)
-        if partition.key == METADATA_KEY:
-            replicas.on_metadata()
-
-    def on_change(changes: Changes) -> None:
-        if changes.deleted:
-            groups.on_topics_deleted()
-
-    replicas.on_settled.append(on_settled)
-    replicas.on_unsettled.append(groups.on_follower)
-    metadata.on_change.append(on_change)
+async def _pass_on(replicas: ReplicaManager, membership: Membership, groups: GroupService) -> None:
+    """Tell the metadata and the groups what became of the partitions that they are kept in."""
+    while True:
+        change, partition = await replicas.changes.get()
+        try:
+            if change is Change.UNSETTLED:
+                groups.on_follower(partition)
+            elif partition.key == METADATA_KEY:
+                membership.apply_committed()
+            elif replicas.is_settled(partition):
+                groups.on_leader(partition)
+        except Exception:  # all other partitions go on
+            _log.exception("change_not_passed_on", topic=partition.topic, partition=partition.index)
 
 
 def _rules(settings: CoreSettings) -> ReplicationRules:

@@ -87,7 +87,6 @@ class Membership:
         self._deleted: set[UUID] = set()
         """Topics that were deleted since this node was in line."""
         metadata.on_change.append(self._on_change)
-        replicas.on_metadata = self._on_metadata
         self._task = asyncio.create_task(self._follow_metadata(), name="membership")
 
     async def close(self) -> None:
@@ -106,7 +105,8 @@ class Membership:
 
     # --- following the metadata
 
-    def _on_metadata(self) -> None:
+    def apply_committed(self) -> None:
+        """More of the metadata is known to be committed."""
         self._metadata.on_high_watermark()
         if self._is_complete():
             self._has_changed.set()

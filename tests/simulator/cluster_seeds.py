@@ -32,6 +32,7 @@ CONVERGED_WITHIN_S: Final = 120.0
 STEPS_MAX: Final = 2_000_000
 """Of the loop; a run takes some ten thousand."""
 
+DAY_MS: Final = 86_400_000
 CHECKED_EVERY_S: Final = 1.0
 CUTS: Final = (Loss.EVERYTHING, Loss.TAIL, Loss.SECTORS)
 OUTCOMES: Final = (
@@ -336,7 +337,9 @@ class _Run:
         self.cluster.network.weather.cut = set()
 
     async def _jump_clock(self) -> None:
-        self._any_node().clock_skew_ms += self.chance.choice((-1, 1)) * self.chance.choice((50, 5_000, 86_400_000))
+        self._any_node().clock_skew_ms += self.chance.choice((-1, 1)) * self.chance.choice(
+            (50, 5_000, DAY_MS, 40 * DAY_MS)
+        )
 
     async def _hang_leader(self) -> None:
         """As a whole machine does, so that no watchdog helps."""
@@ -630,7 +633,7 @@ def _events_in(partition: Partition) -> list[tuple[int, str, int]]:
         try:
             for batch in iter_batches(segment.path.read_bytes()[: segment.size_bytes]):
                 check_batch(batch)
-                events += events_of(batch)
+                events += [(partition.log.client_offsets.from_log(at), *event) for at, *event in events_of(batch)]
         except BatchError:
             break
     return events

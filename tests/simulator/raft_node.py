@@ -168,20 +168,18 @@ class Node:
     # --- as the replica manager
 
     def settle(self) -> None:
-        replica = self.replica
-        standing = replica.is_leader, replica.epoch, replica.leader
-        if standing != self.standing:
-            self.standing = standing
+        ready = self.replica.ready()
+        if ready.standing != self.standing:
+            self.standing = ready.standing
             self.stand()
         self.group.observe(self)
-        if replica.unsaved is not None:
+        if ready.vote is not None:
             self.save()
-        elif replica.has_requests:
-            for request in replica.take_requests():
-                self.group.send(self, request.voter, request.message)
-        if replica.deadline_ms is not None and replica.deadline_ms != self.scheduled_ms:
-            self.scheduled_ms = replica.deadline_ms
-            self.later(max(replica.deadline_ms - self.now_ms, 0) + 1, self.tick)
+        for request in ready.requests:
+            self.group.send(self, request.voter, request.message)
+        if ready.deadline_ms is not None and ready.deadline_ms != self.scheduled_ms:
+            self.scheduled_ms = ready.deadline_ms
+            self.later(max(ready.deadline_ms - self.now_ms, 0) + 1, self.tick)
 
     def tick(self) -> None:
         self.scheduled_ms = -1

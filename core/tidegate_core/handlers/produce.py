@@ -22,6 +22,7 @@ from tidegate_core.protocol.produce import (
     ProduceResult,
     decode_produce,
     encode_produce,
+    is_from_bridge,
 )
 from tidegate_core.protocol.versions import PRODUCE_SERVED_FROM, Api
 from tidegate_core.results import AppendResult
@@ -111,6 +112,7 @@ def begin_produce(node: Node, frame: memoryview, received_s: float, rights: Righ
     produce = ProduceInFlight(request, len(frame), received_s)
     refusal = _refusal_of_all(request)
     now_ms = node.clock_ms()
+    may_resume = not is_from_bridge(frame)  # an edge has to learn that what it sent before is not here
     for topic, index, records in request.partitions:
         if refusal is not None:
             produce.refused(topic, index, refusal)
@@ -121,7 +123,7 @@ def begin_produce(node: Node, frame: memoryview, received_s: float, rights: Righ
             if topic in INTERNAL_TOPICS:
                 check_not_internal(topic)
             partition = node.partition(topic, index)
-            result = partition.append_as_leader(records, now_ms)
+            result = partition.append_as_leader(records, now_ms, may_resume=may_resume)
         except Exception as error:  # becomes this partition's answer
             produce.refused(topic, index, error)
         else:

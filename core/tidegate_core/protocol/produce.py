@@ -31,6 +31,8 @@ PARTITIONS_MAX: Final = 10_000
 
 _API_KEY: Final = 0
 _HEADER: Final = struct.Struct(">hhih")  # API key, version, correlation id, length of the client id
+_CLIENT_ID_AT: Final = 8
+_BRIDGE: Final = encode_string("tidegate-bridge")
 _HEAD: Final = struct.Struct(">hii")  # acks, timeout, number of topics
 _FLEXIBLE_HEAD: Final = struct.Struct(">hi")  # acks, timeout
 _INT16: Final = struct.Struct(">h")
@@ -77,6 +79,11 @@ class ProduceResult(NamedTuple):
 def is_produce(frame: memoryview) -> bool:
     """Whether a request's frame, without its length, begins as a Produce request does."""
     return len(frame) > 1 and frame[0] == frame[1] == _API_KEY
+
+
+def is_from_bridge(frame: memoryview) -> bool:
+    """Whether a request's client id is that of our bridge."""
+    return frame[_CLIENT_ID_AT : _CLIENT_ID_AT + len(_BRIDGE)] == _BRIDGE
 
 
 def decode_produce(frame: memoryview) -> ProduceRequest:

@@ -1,12 +1,6 @@
 """One replica of one partition: who leads, who may vote, and what is committed. It does no I/O and has no clock.
 
-The owner feeds it messages and time, and after each call
-- saves `unsaved`, if that is set, and then calls `saved`; nothing that the call returned or left in `requests` may go
-  out before;
-- sends `take_requests()`;
-- looks at `role`, `epoch` and `leader`, and brings the log and the fetches in line with them;
-- gives the log `high_watermark`;
-- calls `tick` at `deadline_ms`, if that is set.
+The owner feeds it messages and time, and ends each such step with `ready`, which says all that is to be done.
 
 A follower of a leader that is heard has no timer of its own: whether a node is heard is one question for all partitions
 that it leads, and the owner calls `leader_lost` where the answer is no. Likewise a leader resigns when the owner says
@@ -21,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from tidegate_core.raft.log import Log, is_unsure
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, VoteRequest, VoteResponse, VoteState
@@ -97,6 +91,27 @@ class Request:
 
     voter: NodeId
     message: VoteRequest
+
+
+Standing = tuple[bool, LeaderEpoch, NodeId | None]
+"""Whether a replica leads, in which epoch, and who does as far as it knows."""
+
+
+class Ready(NamedTuple):
+    """What the owner has to do after a step, in this order."""
+
+    standing: Standing
+    """Bring the log and the fetches in line with it."""
+    high_watermark: Offset
+    """Everything before is committed."""
+    is_settled: bool
+    """Whether it leads, and may tell clients what is committed."""
+    vote: VoteState | None
+    """Put it on disk, then call `saved`. No answer that the step returned may go out before."""
+    requests: Sequence[Request]
+    """Send them. Each is handed out once, and only when the vote that it depends on is saved."""
+    deadline_ms: int | None
+    """Call `tick` then."""
 
 
 def majority_offset(offsets: Sequence[int]) -> int:
@@ -207,15 +222,13 @@ class Replica:
         """Whether the next change may be appended: the one before, and a record of this epoch, are committed."""
         return self.is_settled and self._log.voters_offset < self.high_watermark
 
-    @property
-    def has_requests(self) -> bool:
-        """Whether `take_requests` has any."""
-        return bool(self._requests)
-
-    def take_requests(self) -> list[Request]:
-        """What is to be sent, once `unsaved` is on disk."""
-        requests, self._requests = self._requests, []
-        return requests
+    def ready(self) -> Ready:
+        """End a step."""
+        requests: Sequence[Request] = ()
+        if self._requests and self.unsaved is None:
+            requests, self._requests = self._requests, []
+        standing = self.role is Role.LEADER, self.epoch, self.leader
+        return Ready(standing, self.high_watermark, self.is_settled, self.unsaved, requests, self.deadline_ms)
 
     def vote_state(self) -> VoteState:
         """What must be known after a restart."""
@@ -556,7 +569,7 @@ class Replica:
             self.unsaved = self.vote_state()
 
     def _progress_of(self, follower: NodeId) -> Progress:
-        return self.progress.setdefault(follower, Progress())
+        return self.progress.get(follower) or self.progress.setdefault(follower, Progress())
 
     # --- replicating: the follower's side
 

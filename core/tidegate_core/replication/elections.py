@@ -12,6 +12,7 @@ import structlog
 
 from tidegate_core.errors import DiskFull, StorageError
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteRequest, VoteResponse, VoteState
+from tidegate_core.raft.replica import Ready
 from tidegate_core.replication.hosted import HostedReplica
 from tidegate_core.replication.messages import (
     BeginEpochs,
@@ -54,7 +55,7 @@ class Elections:
         self._now_ms = now_ms
         self._timeout_s = timeout_ms / 1000
         self._unsaved: dict[ReplicaKey, HostedReplica] = {}
-        self._asking: dict[ReplicaKey, HostedReplica] = {}
+        self._asking: dict[NodeId, list[tuple[ReplicaKey, VoteRequest]]] = defaultdict(list)
         self._beginning: dict[NodeId, dict[ReplicaKey, BeginEpoch]] = defaultdict(dict)
         self._ending: dict[NodeId, dict[ReplicaKey, EndEpoch]] = defaultdict(dict)
         self._is_scheduled = False
@@ -68,15 +69,13 @@ class Elections:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def attend(self, hosted: HostedReplica) -> None:
+    def attend(self, hosted: HostedReplica, ready: Ready) -> None:
         """Save and send what a replica has to say, together with all others of this turn of the loop."""
-        replica = hosted.replica
-        if replica.unsaved is not None:
-            if replica.unsaved is not hosted.saving:
-                self._unsaved[hosted.key] = hosted
-                self._schedule()
-        elif replica.has_requests:
-            self._asking[hosted.key] = hosted
+        if ready.vote is not None and ready.vote is not hosted.saving:
+            self._unsaved[hosted.key] = hosted
+            self._schedule()
+        for request in ready.requests:
+            self._asking[request.voter].append((hosted.key, request.message))
             self._schedule()
 
     def begin_epoch(self, hosted: HostedReplica, voters: Iterable[NodeId]) -> None:
@@ -106,13 +105,8 @@ class Elections:
         unsaved, self._unsaved = self._unsaved, {}
         if unsaved:
             self._spawn(self._save_all(list(unsaved.values())))
-        asking, self._asking = self._asking, {}
-        requests: dict[NodeId, list[tuple[ReplicaKey, VoteRequest]]] = defaultdict(list)
-        for key, hosted in asking.items():
-            if hosted.replica.unsaved is None:
-                for request in hosted.replica.take_requests():
-                    requests[request.voter].append((key, request.message))
-        for voter, wanted in requests.items():
+        asking, self._asking = self._asking, defaultdict(list)
+        for voter, wanted in asking.items():
             self._spawn(self._ask(voter, wanted))
         beginning, self._beginning = self._beginning, defaultdict(dict)
         for voter, begun in beginning.items():
@@ -162,7 +156,7 @@ class Elections:
         for key in keys:
             hosted = self._hosted.get(key)
             if hosted is not None:
-                self.attend(hosted)
+                self._settle(hosted)
 
     # --- asking
 

@@ -15,7 +15,7 @@ import structlog
 from tidegate_core.errors import DiskFull, PartitionClosed, PartitionError, StorageFailed
 from tidegate_core.log.snapshots import PartitionSnapshot
 from tidegate_core.raft.messages import BeginEpoch, ReplicaKey
-from tidegate_core.replication.hosted import HostedReplica
+from tidegate_core.replication.hosted import HostedReplica, Wakeup
 from tidegate_core.replication.messages import (
     METADATA_KEY,
     FetchedReplica,
@@ -65,9 +65,6 @@ class FetchOwner(Protocol):
     def now_ms(self) -> int:
         """The loop's clock."""
 
-    def wall_clock_ms(self) -> int:
-        """Unix time."""
-
     def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
         """Whether the log may be cut at `offset`, where the leader's leaves it."""
 
@@ -107,8 +104,9 @@ class LeaderFetcher:
         self._bytes_max = FETCH_BYTES_MIN * 4
         """So much that an answer takes no longer than a heartbeat: over a slow link a large one would look like a dead
         leader."""
-        self._syncing: list[asyncio.Task[None]] = []
+        self._syncing: dict[HostedReplica, None] = {}
         """What is appended and not on the disk yet; the leader is told when it is."""
+        self._all_synced = Wakeup()
         self._session = 0
         self._number = 0
         self._has_work = asyncio.Event()
@@ -128,14 +126,26 @@ class LeaderFetcher:
             return
         self._changed.pop(key, None)
         self._sent.pop(key, None)
+        self._end_sync(hosted)
         self._forgotten[key] = None
         task = self._snapshots.pop(key, None)
         if task is not None:
             task.cancel()
 
+    def synced(self, hosted: HostedReplica) -> None:
+        """More of a log is on the disk; once all is, the leader is told."""
+        if hosted in self._syncing and hosted.partition.synced_offset >= hosted.partition.log_end_offset:
+            self._changed[hosted.key] = None
+            self._end_sync(hosted)
+
+    def _end_sync(self, hosted: HostedReplica) -> None:
+        self._syncing.pop(hosted, None)
+        if not self._syncing:
+            self._all_synced.wake()
+
     async def close(self) -> None:
         """Stop."""
-        tasks = [self._task, *self._snapshots.values(), *self._syncing]
+        tasks = [self._task, *self._snapshots.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -222,7 +232,7 @@ class LeaderFetcher:
         request = ReplicaFetch(
             self._session,
             self._number,
-            0 if self._changed or self._is_syncing else self._wait_ms,
+            0 if self._changed or self._syncing else self._wait_ms,
             self._bytes_max,
             self._owner.is_short,
             positions,
@@ -237,7 +247,6 @@ class LeaderFetcher:
         return answer
 
     async def _take(self, answer: ReplicaFetched) -> None:
-        appended: list[HostedReplica] = []
         is_full = False
         for item in answer.replicas:
             hosted = self.following.get(item.key)
@@ -246,7 +255,7 @@ class LeaderFetcher:
                 continue  # it was left, or follows anew, since the request was made
             try:
                 if self._take_one(hosted, item):
-                    appended.append(hosted)
+                    self._syncing[hosted] = None
             except DiskFull:
                 is_full = True
                 self._changed[item.key] = None
@@ -255,16 +264,12 @@ class LeaderFetcher:
             except PartitionError as error:
                 self._refuse(hosted, error)
             self._owner.settle(hosted)
-        self._syncing = [task for task in self._syncing if not task.done()]
-        self._syncing += [asyncio.create_task(self._synced(hosted), name="sync") for hosted in appended]
+        for hosted in list(self._syncing):
+            self.synced(hosted)  # a log that was cut meanwhile has no sync to wait for
         if self._syncing:  # a slow disk is no reason to look dead to the leader, or to think that the leader is
-            await asyncio.wait(self._syncing, timeout=self._wait_ms / 1000)
+            await self._all_synced.wait(self._wait_ms / 1000)
         if is_full:
             await asyncio.sleep(RETRY_DISK_FULL_S)
-
-    @property
-    def _is_syncing(self) -> bool:
-        return any(not task.done() for task in self._syncing)
 
     def _refuse(self, hosted: HostedReplica, error: PartitionError) -> None:
         partition = hosted.partition
@@ -272,15 +277,6 @@ class LeaderFetcher:
         if isinstance(error, StorageFailed) or partition.failure is not None:
             return  # the partition told its owner
         self._changed[hosted.key] = None
-
-    async def _synced(self, hosted: HostedReplica) -> None:
-        partition = hosted.partition
-        try:
-            await partition.synced(partition.log_end_offset)
-        except PartitionError:
-            return  # the partition told its owner
-        if hosted.key in self.following:
-            self._mark(hosted.key)
 
     def _take_one(self, hosted: HostedReplica, item: FetchedReplica) -> bool:
         """Append what came, or do what the leader says; says whether there is something to sync."""
@@ -307,11 +303,11 @@ class LeaderFetcher:
                 self._changed[item.key] = None
                 return False
             records = item.buffers[0] if len(item.buffers) == 1 else b"".join(item.buffers)
-            partition.append_as_follower(memoryview(records), self._owner.wall_clock_ms())
+            partition.append_as_follower(memoryview(records))
         replica.on_fetched(self.leader, item.epoch, item.high_watermark)
-        self._owner.settle(hosted)
-        is_metadata = hosted.key == METADATA_KEY  # whose beginning goes only with a snapshot of this node's own
-        if item.log_start_offset > partition.log_start_offset and not is_metadata:
+        # The beginning of the metadata goes only with a snapshot of this node's own.
+        if item.log_start_offset > partition.log_start_offset and hosted.key != METADATA_KEY:
+            self._owner.settle(hosted)
             partition.delete_before(Offset(min(item.log_start_offset, partition.high_watermark)))
             if not has_records:
                 self._changed[item.key] = None

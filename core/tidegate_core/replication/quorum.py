@@ -41,7 +41,7 @@ class ReplicaProgress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuorumState:
-    """A partition as its leader sees it."""
+    """A partition as its leader sees it, in the offsets that clients see."""
 
     epoch: LeaderEpoch
     leader: NodeId
@@ -59,9 +59,12 @@ def describe_quorum(replicas: ReplicaManager, key: ReplicaKey) -> QuorumState | 
     replica, voters = hosted.replica, hosted.partition.voters
     unix_ms, loop_ms = replicas.wall_clock_ms(), replicas.now_ms()
 
+    def told(offset: Offset) -> Offset:
+        return offset if offset < 0 or key == METADATA_KEY else hosted.partition.log.client_offsets.end_at(offset)
+
     def progress_of(node: NodeId) -> ReplicaProgress:
         if node == replicas.node_id:
-            end_offset = hosted.partition.synced_offset
+            end_offset = told(hosted.partition.synced_offset)
             return ReplicaProgress(node=node, end_offset=end_offset, last_fetch_ms=unix_ms, last_caught_up_ms=unix_ms)
         progress = replica.progress.get(node)
         if progress is None:
@@ -75,7 +78,7 @@ def describe_quorum(replicas: ReplicaManager, key: ReplicaKey) -> QuorumState | 
         has_all = progress.end_offset >= hosted.partition.log_end_offset
         return ReplicaProgress(
             node=node,
-            end_offset=progress.end_offset,
+            end_offset=told(progress.end_offset),
             last_fetch_ms=unix(fetched_ms),
             last_caught_up_ms=unix(fetched_ms if has_all else progress.last_caught_up_ms),
         )
@@ -83,7 +86,7 @@ def describe_quorum(replicas: ReplicaManager, key: ReplicaKey) -> QuorumState | 
     return QuorumState(
         epoch=replica.epoch,
         leader=replicas.node_id,
-        high_watermark=replica.high_watermark if replica.is_settled else Offset(-1),
+        high_watermark=told(replica.high_watermark) if replica.is_settled else Offset(-1),
         voters=tuple(progress_of(node) for node in voters),
         observers=tuple(
             progress_of(node) for node in sorted({replicas.node_id, *replica.progress}) if node not in voters

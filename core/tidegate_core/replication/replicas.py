@@ -1,7 +1,8 @@
 """All replicas of this node at work: joins each one's Raft state with its log, and this node with the others.
 
-Everything happens on the event loop's thread. After whatever may have changed a replica's state comes `settle`, the one
-place that carries the state over into the log, the fetchers, the sessions and the directory of leaders.
+Everything happens on the event loop's thread. News comes up from the partitions (`LogManager.news`), messages come from
+other nodes. After each step of a replica comes `settle`, the one place that carries out its `Ready`: in the log, the
+fetchers, the sessions and the directory of leaders. What the floors above have to know is left in `changes`.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from random import Random
-from types import MappingProxyType
 from typing import Final
 from uuid import UUID
 
@@ -22,7 +23,7 @@ from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.log_manager import LogManager
 from tidegate_core.partition import Partition
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteState
-from tidegate_core.raft.replica import Replica, Role, Timing
+from tidegate_core.raft.replica import Replica, Role, Standing, Timing
 from tidegate_core.replication.elections import Elections
 from tidegate_core.replication.fetcher import LeaderFetcher
 from tidegate_core.replication.hosted import Deadlines, HostedReplica
@@ -72,6 +73,17 @@ class ReplicationRules:
     recovery_bytes_per_s: int
 
 
+class Change(Enum):
+    """Of a partition, for those who build on it."""
+
+    SETTLED = auto()
+    """This node leads it, and knows what is committed."""
+    UNSETTLED = auto()
+    """That is over."""
+    METADATA_COMMITTED = auto()
+    """It is the metadata, and more of it can be applied."""
+
+
 class ReplicaManager:
     """Owns the replicas. `start` begins with those on the disk; `replication.reconciler` brings them in line."""
 
@@ -97,12 +109,8 @@ class ReplicaManager:
         """How often this node's disk was found to be a copy, or to lack what it had confirmed, since the start."""
         self.records_diverged = 0
         """Committed here, missing at a later leader, and put into files of their own, since the start."""
-        self.on_settled: list[Callable[[Partition], None]] = []
-        """Called when this node leads a partition and knows what is committed."""
-        self.on_unsettled: list[Callable[[Partition], None]] = []
-        """Called when that is over."""
-        self.on_metadata: Callable[[], None] = lambda: None
-        """Called when the high watermark of the metadata moved, or its log began anew."""
+        self.changes: asyncio.Queue[tuple[Change, Partition]] = asyncio.Queue()
+        """For one reader, who never waits for anything else."""
         self._logs = logs
         self._votes = votes
         self._network = network
@@ -147,6 +155,7 @@ class ReplicaManager:
             timing=rules.timing,
         )
         self.followers = Followers(self.sessions, self._watch, self._announcer, self.now_ms)
+        self._reading: asyncio.Task[None] | None = None
         self._sealing: asyncio.Task[None] | None = None
         self._is_seal_due = asyncio.Event()
         self._is_closed = False
@@ -158,7 +167,7 @@ class ReplicaManager:
     @property
     def partitions(self) -> Mapping[tuple[str, int], Partition]:
         """Those that the metadata knows, by topic and index."""
-        return MappingProxyType(self._partitions)
+        return self._partitions
 
     def hosted(self, key: ReplicaKey) -> HostedReplica | None:
         """A replica of this node."""
@@ -210,6 +219,7 @@ class ReplicaManager:
             hosted.stands_in = partition.identity.stands_in
             hosted.sealed = NOTHING_COMMITTED if is_shorter else sealed
         self._watch.start()
+        self._reading = asyncio.create_task(self._read_news(), name="news of partitions")
         self._sealing = asyncio.create_task(self._keep_sealed(), name="seal")
 
     async def close(self) -> None:
@@ -220,6 +230,9 @@ class ReplicaManager:
         await self._elections.close()
         for fetcher in self._fetchers.values():
             await fetcher.close()
+        if self._reading is not None:
+            self._reading.cancel()
+            await asyncio.gather(self._reading, return_exceptions=True)
         self._is_closed = True
         self._is_seal_due.set()
         if self._sealing is not None:
@@ -249,9 +262,6 @@ class ReplicaManager:
             is_partial=partition.identity.stands_in,
         )
         hosted = self._hosted[key] = HostedReplica(key, partition, replica)
-        partition.on_appended = self._on_appended
-        partition.on_synced = self._on_synced
-        partition.on_failed = self._on_failed
         if self._is_alone(partition):
             replica.lead_alone()
         elif partition.failure is not None:
@@ -280,29 +290,25 @@ class ReplicaManager:
     # --- settling
 
     def settle(self, hosted: HostedReplica) -> None:
-        """Carry a replica's state over to whoever depends on it."""
-        replica = hosted.replica
-        partition = hosted.partition
-        standing = replica.is_leader, replica.epoch, replica.leader
-        if standing != hosted.standing:
-            self._stand(hosted, standing)
-        if replica.high_watermark > partition.high_watermark:
-            partition.set_high_watermark(replica.high_watermark)
+        """End a replica's step, and do what it says."""
+        ready, partition = hosted.replica.ready(), hosted.partition
+        if ready.standing != hosted.standing:
+            self._stand(hosted, ready.standing)
+        if ready.high_watermark > partition.high_watermark:
+            partition.set_high_watermark(ready.high_watermark)
             if hosted.sessions:
                 self.sessions.watermark_moved(hosted)
             if hosted.key == METADATA_KEY:
-                self._loop.call_soon(self.on_metadata)
-        is_settled = replica.is_settled
-        if is_settled != hosted.was_settled:
-            hosted.was_settled = is_settled
-            for listener in self.on_settled if is_settled else self.on_unsettled:
-                listener(partition)
-        if replica.unsaved is not None or replica.has_requests:
-            self._elections.attend(hosted)
-        if replica.deadline_ms is not None:
-            self._deadlines.add(replica.deadline_ms, hosted)
+                self.changes.put_nowait((Change.METADATA_COMMITTED, partition))
+        if ready.is_settled != hosted.was_settled:
+            hosted.was_settled = ready.is_settled
+            self.changes.put_nowait((Change.SETTLED if ready.is_settled else Change.UNSETTLED, partition))
+        if ready.vote is not None or ready.requests:
+            self._elections.attend(hosted, ready)
+        if ready.deadline_ms is not None:
+            self._deadlines.add(ready.deadline_ms, hosted)
 
-    def _stand(self, hosted: HostedReplica, standing: tuple[bool, LeaderEpoch, NodeId | None]) -> None:
+    def _stand(self, hosted: HostedReplica, standing: Standing) -> None:
         was_leader, old_epoch, old_leader = hosted.standing
         is_leader, epoch, leader = hosted.standing = standing
         hosted.term += 1
@@ -313,8 +319,7 @@ class ReplicaManager:
             self.sessions.stopped(hosted)
             if hosted.was_settled:
                 hosted.was_settled = False
-                for listener in self.on_unsettled:
-                    listener(partition)
+                self.changes.put_nowait((Change.UNSETTLED, partition))
         if is_leader:
             self._begin_leading(hosted)
             return
@@ -359,7 +364,8 @@ class ReplicaManager:
         partition, replica = hosted.partition, hosted.replica
         if 0 < replica.epoch_start == partition.log_end_offset and not self._is_alone(partition):
             partition.is_epoch_begun = False
-            partition.append_control(leader_change(self.node_id, partition.voters), self._wall_clock_ms())
+            record = leader_change(self.node_id, partition.voters)
+            partition.append_control(record, self._wall_clock_ms(), may_hide=self._may_hide(hosted, ()))
         partition.is_epoch_begun = True
 
     def _may_hide(self, hosted: HostedReplica, voters: Iterable[NodeId]) -> bool:
@@ -448,27 +454,38 @@ class ReplicaManager:
 
     # --- what partitions tell
 
-    def _on_appended(self, partition: Partition) -> None:
-        hosted = self._hosted.get(partition.key)
-        if hosted is not None and hosted.sessions:
-            self.sessions.appended(hosted)
+    async def _read_news(self) -> None:
+        while True:
+            news = await self._logs.news.take()
+            for partitions, take in (
+                (news.failed, self._on_failed),
+                (news.appended, self.sessions.appended),
+                (news.synced, self._on_synced),
+            ):
+                for partition in partitions:
+                    hosted = self._hosted.get(partition.key)
+                    try:
+                        if hosted is not None and hosted.partition is partition and not partition.is_closed:
+                            take(hosted)
+                    except Exception:  # all other partitions go on
+                        _log.exception("news_not_taken", topic=partition.topic, partition=partition.index)
 
-    def _on_synced(self, partition: Partition) -> None:
-        hosted = self._hosted.get(partition.key)
-        if hosted is not None:
-            hosted.replica.on_synced()
-            self.settle(hosted)
-            if hosted.stands_in and hosted.replica.may_vote:
-                hosted.stands_in = False
+    def _on_synced(self, hosted: HostedReplica) -> None:
+        replica, partition = hosted.replica, hosted.partition
+        replica.on_synced()
+        self.settle(hosted)
+        if replica.leader in self._fetchers:
+            self._fetchers[replica.leader].synced(hosted)
+        if hosted.stands_in and replica.may_vote:
+            with contextlib.suppress(StorageError):  # tried again after the next sync
                 self._logs.discard_damaged(partition.topic, partition.index)
+                hosted.stands_in = False
 
-    def _on_failed(self, partition: Partition) -> None:
-        hosted = self._hosted.get(partition.key)
-        if partition.had_one_voter_only and not partition.is_damaged:
+    def _on_failed(self, hosted: HostedReplica) -> None:
+        if hosted.partition.had_one_voter_only and not hosted.partition.is_damaged:
             return  # nobody else could lead: it takes nothing more, and what is committed can be read
-        if hosted is not None and hosted.partition is partition and not partition.is_closed:
-            self._mark_failed(hosted)
-            self.settle(hosted)
+        self._mark_failed(hosted)
+        self.settle(hosted)
 
     def _mark_failed(self, hosted: HostedReplica) -> None:
         """The disk failed under a replica, or its log is damaged: it has no say until it has a whole log again.
@@ -662,7 +679,9 @@ class ReplicaManager:
         """
         assert hosted.replica.can_change_voters
         before = hosted.partition.voters
-        hosted.partition.append_control(voters_record(voters), self._wall_clock_ms())
+        hosted.partition.append_control(
+            voters_record(voters), self._wall_clock_ms(), may_hide=self._may_hide(hosted, voters)
+        )
         _log.info("voters_changed", topic=hosted.partition.topic, partition=hosted.partition.index, voters=voters)
         hosted.replica.on_synced()
         self.settle(hosted)

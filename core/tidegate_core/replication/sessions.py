@@ -15,7 +15,7 @@ import structlog
 
 from tidegate_core.errors import OffsetOutOfRange, PartitionError
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication.hosted import HostedReplica
+from tidegate_core.replication.hosted import HostedReplica, Wakeup
 from tidegate_core.replication.messages import (
     METADATA_KEY,
     NO_OFFSET,
@@ -104,30 +104,14 @@ class FollowerSession:
         """Partitions that have records, or a new state, for the follower."""
         self.watermarks: dict[ReplicaKey, None] = {}
         """Partitions of which the follower may learn with the next answer, which is not hastened for them."""
-        self._waiting: asyncio.Future[None] | None = None
+        self.wakeup = Wakeup()
+        """Of the request that waits."""
 
     def has_news(self, key: ReplicaKey) -> None:
         """Answer the request that waits."""
         if key in self.followed:
             self.news[key] = None
-            self.wake()
-
-    def wake(self) -> None:
-        """Answer the request that waits, if there is one."""
-        if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_result(None)
-
-    async def wait(self, wait_ms: int) -> None:
-        """Return when there is news, or after `wait_ms`."""
-        loop = asyncio.get_running_loop()
-        self._waiting = waiting = loop.create_future()
-        timer = loop.call_later(wait_ms / 1000, self.wake)
-        try:
-            await waiting
-        finally:
-            timer.cancel()
-            if self._waiting is waiting:
-                self._waiting = None
+            self.wakeup.wake()
 
     def end(self) -> None:
         """Another session takes its place."""
@@ -135,7 +119,7 @@ class FollowerSession:
             followed.hosted.sessions.remove(self)
         self.followed.clear()
         self.news.clear()
-        self.wake()
+        self.wakeup.wake()
 
 
 class FollowerSessions:
@@ -172,10 +156,10 @@ class FollowerSessions:
         if session is None:
             return ReplicaFetched(ErrorCode.fetch_session_id_not_found, ())
         answers = self._take_positions(session, request)
-        if not answers:
+        if not answers and session.news:
             answers = self._gather(session, request.bytes_max)
         if not answers:
-            await session.wait(min(request.wait_ms, WAIT_MS_MAX))
+            await session.wakeup.wait(min(request.wait_ms, WAIT_MS_MAX) / 1000)
             answers = self._gather(session, request.bytes_max)
             answers += self._watermarks(session)
         if self._sessions.get(sender) is not session:
@@ -281,7 +265,7 @@ class FollowerSessions:
             allowed = min(room, self._throttle.allowed(self._now_ms()))
             if allowed <= 0:
                 if not answers:
-                    asyncio.get_running_loop().call_later(self._throttle.pause_s, session.wake)
+                    asyncio.get_running_loop().call_later(self._throttle.pause_s, session.wakeup.wake)
                 break
             taken = self._gather_one(session, key, allowed, answers)
             self._throttle.take(taken)
@@ -394,7 +378,7 @@ class FollowerSessions:
         """Answer the follower's request that waits, so that it may make another one."""
         session = self._sessions.get(follower)
         if session is not None:
-            session.wake()
+            session.wakeup.wake()
 
     def removed(self, hosted: HostedReplica) -> None:
         """The replica is gone from this node."""

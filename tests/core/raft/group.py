@@ -108,7 +108,7 @@ class Group:
             sent = False
             for node, replica in self.replicas.items():
                 self.save(node)
-                for request in replica.take_requests():
+                for request in replica.ready().requests:
                     sent = True
                     if node in self.cut or request.voter in self.cut:
                         continue

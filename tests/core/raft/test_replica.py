@@ -61,15 +61,15 @@ def test_votes_are_asked_for_only_when_the_own_vote_is_on_disk() -> None:
     group = Group.of(3)
     one = group.replicas[1]
     one.start(0, is_new=True)
-    for request in one.take_requests():
+    for request in one.ready().requests:
         assert request.message.is_pre_vote
         response = group.replicas[request.voter].on_vote_request(request.message, 0, hears_leader=False)
         one.on_vote_response(request.voter, response, 0)
     assert _role(one) is Role.CANDIDATE
-    assert one.take_requests() == []
+    assert one.ready().requests == ()
     assert one.unsaved is not None
     one.saved(one.unsaved, 0)
-    assert {request.voter for request in one.take_requests()} == {2, 3}
+    assert {request.voter for request in one.ready().requests} == {2, 3}
 
 
 def test_a_voter_votes_once_in_an_epoch_and_repeats_that_vote() -> None:
@@ -146,7 +146,7 @@ def test_a_node_that_was_cut_off_does_not_depose_the_leader_when_it_is_back() ->
     for _ in range(100):
         group.now_ms += 100
         group.replicas[lonely].tick(group.now_ms)
-        group.replicas[lonely].take_requests()
+        group.replicas[lonely].ready()
     assert _role(group.replicas[lonely]) is Role.PROSPECTIVE
     epoch = group.replicas[leader].epoch
     group.cut.clear()

@@ -61,7 +61,7 @@ class Voter:
         return self.hosted.replica.unsaved is not None or self.hosted.saving is not None
 
     def _settle(self, hosted: HostedReplica) -> None:
-        self.elections.attend(hosted)
+        self.elections.attend(hosted, hosted.replica.ready())
 
 
 @asynccontextmanager
