@@ -17,7 +17,7 @@ import structlog
 
 from tidegate_edge.acl_file import Right, parse_acl
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.files import file_stamp
+from tidegate_wire.files import decode_text, file_stamp
 from tidegate_wire.mqtt.access import Client, Login
 from tidegate_wire.mqtt.errors import ProtocolViolationError
 from tidegate_wire.mqtt.password_file import PasswordHash, parse_passwords
@@ -36,17 +36,25 @@ Accounts = dict[str, PasswordHash]
 class DeviceAccess:
     """The `Access` of an edge's endpoint.
 
-    A client with a certificate is who that says. Without TLS it is who it logs in as, where there is a `password_file`;
-    where there is none nobody has looked who it is, and it has no name.
+    A client with a certificate is who that says. Without one it is who it logs in as, where there is a `password_file`;
+    where there is none nobody has looked who it is, and it has no name; nor has one that `allow_anonymous` lets in.
 
     Raises:
         ConfigError: (when made) a file can't be read, or a line of it is wrong; the message names it.
     """
 
-    def __init__(self, password_file: Path | None, acl_file: Path | None, *, use_username_as_clientid: bool) -> None:
+    def __init__(
+        self,
+        password_file: Path | None,
+        acl_file: Path | None,
+        *,
+        use_username_as_clientid: bool,
+        allow_anonymous: bool = False,
+    ) -> None:
         self._passwords = None if password_file is None else _File("password_file", password_file, parse_passwords)
         self._rules = None if acl_file is None else _File("acl_file", acl_file, parse_acl)
         self._use_username_as_clientid = use_username_as_clientid
+        self._allow_anonymous = allow_anonymous
         self._one_login = asyncio.Lock()
         self._secret = secrets.token_bytes()
         self._proofs: dict[str, bytes] = {}
@@ -56,7 +64,8 @@ class DeviceAccess:
     async def admit(self, login: Login) -> Client:
         """See `Access`."""
         username = login.certificate_name
-        if username is None and self._passwords is not None:
+        is_guest = self._allow_anonymous and login.username is None
+        if username is None and self._passwords is not None and not is_guest:
             if not await self._is_right(self._passwords, login.username, login.password):
                 reason = "no user name" if login.username is None else "wrong user name or password"
                 raise ProtocolViolationError(reason, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
@@ -146,14 +155,12 @@ class _File(Generic[T]):
         try:
             with self._path.open("rb") as stream:
                 raw = stream.read(FILE_BYTES_MAX + 1)
-            text = raw.decode()
         except OSError as error:
             raise ConfigError(
                 f"{self._setting}: {self._path} can't be read: {error.strerror}",
                 hint="the user that the edge runs as has to be allowed to read it",
             ) from error
-        except UnicodeDecodeError as error:
-            raise ConfigError(f"{self._setting}: {self._path} is not text in UTF-8: {error}") from error
         if len(raw) > FILE_BYTES_MAX:
             raise ConfigError(f"{self._setting}: {self._path} is larger than {FILE_BYTES_MAX} bytes")
-        return self._parse(text, f"{self._setting}: {self._path}")
+        source = f"{self._setting}: {self._path}"
+        return self._parse(decode_text(raw, source=source), source)

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import structlog
 
 from tidegate_edge.access import DeviceAccess
+from tidegate_edge.broker_store import BrokerStore
 from tidegate_edge.devices import DeviceTable
-from tidegate_edge.event_log import EventLog, KeepRetained
-from tidegate_edge.router import Route, Router
-from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.event_log import EventLog
+from tidegate_edge.settings import EdgeSettings, ListenerSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
+from tidegate_edge.sys_topics import publish_sys_topics
 from tidegate_edge.uplink import Uplink, UplinkOptions
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError, UnreachableError
-from tidegate_wire.mqtt import EndpointLimits, MqttEndpoint, ReceivedMessage
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.mqtt import MqttEndpoint
+from tidegate_wire.tls import ServerTls
 
 log = structlog.get_logger()
 
@@ -32,8 +33,8 @@ class Running:
     log: EventLog
     endpoint: MqttEndpoint
     uplink: Uplink
-    tls_address: Address | None
-    """Where devices with certificates connect."""
+    addresses: Mapping[str, Address]
+    """Where devices connect, by the setting that names it."""
 
 
 class Agent:
@@ -43,14 +44,12 @@ class Agent:
         self.running: Running | None = None
         """None until `start` has returned."""
         self._settings = settings
-        self._router = Router(
-            [Route(stream=stream.name, filters=stream.topics) for stream in settings.streams], settings.default_stream
-        )
         self._devices = DeviceTable()
         self._log: EventLog | None = None
         self._endpoint: MqttEndpoint | None = None
         self._uplink: asyncio.Task[None] | None = None
-        self._access_watch: asyncio.Task[None] | None = None
+        self._chores: list[asyncio.Task[None]] = []
+        """The watches on files of accounts and rules, and `$SYS`."""
 
     async def start(self) -> Address:
         """Open the log, listen for devices, start the uplink; returns the address that is listened on.
@@ -63,7 +62,8 @@ class Agent:
         settings = self._settings
         if settings.tls_identity is not None:
             settings.tls_identity.client_context()  # what is wrong with its files shows now
-        access = _device_access(settings)
+        rules = {_rules_name(one): _device_access(one) for one in settings.listeners if one.own_rules}
+        rules[""] = _device_access(settings)
         names = (*(stream.name for stream in settings.streams), settings.default_stream)
         try:
             self._log = await EventLog.open(
@@ -75,25 +75,12 @@ class Agent:
             ) from error
         stats = self._log.stats
         log.info("edge.log_opened", events=stats.events, batches=len(self._log.batches), lost=stats.lost_events)
-        endpoint = MqttEndpoint(
-            self._append,
-            limits=EndpointLimits.for_connections(settings.connections_max),
-            commit_interval_ms=settings.commit_interval_ms,
-            access=access,
-        )
-        endpoint.retain(await self._log.retained())
-        self._endpoint = endpoint
-        address = await _listen(endpoint, "listen", settings.listen)
-        tls_address = None
-        if settings.tls_listen is not None:
-            tls_address = await _listen(endpoint, "tls_listen", settings.tls_listen, settings.tls_identity)
-        if access is not None:
-            self._access_watch = asyncio.create_task(access.watch(endpoint.judge_again), name="access")
+        endpoint, addresses = await self._serve_devices(self._log, rules)
         status = EdgeStatus(settings, self._log, endpoint, self._devices)
         uplink = Uplink(self._log, status, self._uplink_options())
         self._uplink = asyncio.create_task(uplink.run(), name="uplink")
-        self.running = Running(log=self._log, endpoint=endpoint, uplink=uplink, tls_address=tls_address)
-        return address
+        self.running = Running(log=self._log, endpoint=endpoint, uplink=uplink, addresses=addresses)
+        return addresses["listen"]
 
     async def wait(self) -> None:
         """Return never; raises what ended the event log, the uplink or the watch on the files of `access`.
@@ -104,7 +91,7 @@ class Agent:
         assert self._log is not None
         assert self._uplink is not None
         failed = asyncio.create_task(self._log.failed())
-        tasks = [self._uplink] if self._access_watch is None else [self._uplink, self._access_watch]
+        tasks = [self._uplink, *self._chores]
         try:
             await asyncio.wait({failed, *tasks}, return_when=asyncio.FIRST_COMPLETED)
             if failed.done():
@@ -117,8 +104,8 @@ class Agent:
 
     async def close(self) -> None:
         """Stop listening, commit what was received, say goodbye to the broker, close the log."""
-        if self._access_watch is not None:
-            self._access_watch.cancel()
+        for chore in self._chores:
+            chore.cancel()
         if self._endpoint is not None:
             await self._endpoint.close()
         if self._uplink is not None:
@@ -128,15 +115,29 @@ class Agent:
         if self._log is not None:
             await self._log.close()
 
-    async def _append(self, messages: Sequence[ReceivedMessage]) -> None:
-        assert self._log is not None
-        events = self._router.events(messages, time.time_ns() // 1_000_000)
-        retained = [message for message in messages if message.retain]
-        if retained:  # in the same transaction, as both are there when the writer's turn comes
-            await asyncio.gather(self._log.append(events), self._log.change(KeepRetained(retained)))
-        elif events:
-            await self._log.append(events)
-        self._devices.note(events)
+    async def _serve_devices(
+        self, event_log: EventLog, rules: Mapping[str, DeviceAccess | None]
+    ) -> tuple[MqttEndpoint, dict[str, Address]]:
+        settings = self._settings
+        store = BrokerStore(settings, event_log, self._devices, self._uplink_bytes_max)
+        kept = await store.load()
+        self._endpoint = endpoint = MqttEndpoint(
+            store, limits=settings.endpoint_limits, commit_interval_ms=settings.commit_interval_ms, rules=rules
+        )
+        endpoint.restore(kept)
+        self._devices.restore(kept["devices"])
+        for name, access in rules.items():
+            if access is not None:
+                self._chores.append(asyncio.create_task(access.watch(partial(endpoint.judge_again, rules=name))))
+        if settings.sys_interval_s:
+            self._chores.append(asyncio.create_task(publish_sys_topics(endpoint, SOFTWARE, settings.sys_interval_s)))
+        return endpoint, {
+            name: await _listen(endpoint, name, listener, settings.tls_of(listener))
+            for name, listener in settings.all_listeners.items()
+        }
+
+    def _uplink_bytes_max(self) -> int | None:
+        return None if self.running is None else getattr(self.running.uplink, "batch_bytes_max", None)
 
     def _uplink_options(self) -> UplinkOptions:
         settings = self._settings
@@ -145,20 +146,32 @@ class Agent:
         return settings.uplink_options(by_device, SOFTWARE)
 
 
-def _device_access(settings: EdgeSettings) -> DeviceAccess | None:
+def _rules_name(listener: ListenerSettings) -> str:
+    """What sessions remember of the rules that they began under; listeners with the same rules share their sessions."""
+    rules = (listener.password_file, listener.acl_file, listener.allow_anonymous, listener.use_username_as_clientid)
+    return " ".join(map(str, rules)) if listener.own_rules else ""
+
+
+def _device_access(settings: EdgeSettings | ListenerSettings) -> DeviceAccess | None:
     """None where everybody may do everything."""
     if settings.password_file is None and settings.acl_file is None and not settings.use_username_as_clientid:
         return None
     return DeviceAccess(
-        settings.password_file, settings.acl_file, use_username_as_clientid=settings.use_username_as_clientid
+        settings.password_file,
+        settings.acl_file,
+        use_username_as_clientid=settings.use_username_as_clientid,
+        allow_anonymous=settings.allow_anonymous,
     )
 
 
-async def _listen(endpoint: MqttEndpoint, setting: str, address: str, tls: TlsIdentity | None = None) -> Address:
+async def _listen(endpoint: MqttEndpoint, setting: str, listener: ListenerSettings, tls: ServerTls | None) -> Address:
     try:
-        return await endpoint.start(Address.parse(address), tls)
+        return await endpoint.start(
+            Address.parse(listener.listen), tls, rules=_rules_name(listener), websocket=listener.protocol == "websocket"
+        )
     except OSError as error:
+        option = "address" if "." in setting else f"--{setting.replace('_', '-')}"
         raise UnreachableError(
-            f"{setting}: {address} can't be listened on: {error.strerror}",
-            hint=f"is another broker running there? Give another --{setting.replace('_', '-')}",
+            f"{setting}: {listener.listen} can't be listened on: {error.strerror}",
+            hint=f"is another broker running there? Give another {option}",
         ) from error

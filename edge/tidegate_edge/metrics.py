@@ -47,6 +47,27 @@ DELIVERY_DROPS: Final = counter(
     "Messages that a local subscriber did not get: it did not read, its queue was full, or they expired.",
     "reason",
 )
+OVERSIZED: Final = counter(
+    "tidegate_edge_oversized_messages_total", "Messages above a limit of size: refused, or written down as lost."
+)
+SHED: Final = counter(
+    "tidegate_edge_shed_messages_total",
+    "QoS 0 messages and wills that only local subscribers got: the backlog was full.",
+)
+ID_CONFLICTS: Final = counter(
+    "tidegate_edge_client_id_conflicts_total", "Times that two clients with one client id threw each other out."
+)
+SESSIONS: Final = gauge("tidegate_edge_sessions", "MQTT sessions, connected or not.")
+SESSIONS_DROPPED: Final = counter(
+    "tidegate_edge_dropped_sessions_total", "Sessions dropped with their queues, for sessions_max."
+)
+QUEUED: Final = gauge(
+    "tidegate_edge_queued_messages", "QoS 1 and 2 messages that local subscribers have not acknowledged."
+)
+RETAINED: Final = gauge("tidegate_edge_retained_messages", "Topics with a retained message.")
+NOT_RETAINED: Final = counter(
+    "tidegate_edge_not_retained_messages_total", "Messages that were taken, and not retained as they asked."
+)
 
 METRICS: Final = (
     RECEIVED,
@@ -63,6 +84,14 @@ METRICS: Final = (
     READ_PAUSES,
     DELIVERED,
     DELIVERY_DROPS,
+    OVERSIZED,
+    SHED,
+    ID_CONFLICTS,
+    SESSIONS,
+    SESSIONS_DROPPED,
+    QUEUED,
+    RETAINED,
+    NOT_RETAINED,
     *log_metrics.METRICS,
     *uplink_metrics.METRICS,
 )
@@ -86,7 +115,6 @@ class EdgeMetrics:
         return [
             *await log_metrics.read(running.log, self._settings),
             *_of_endpoint(running.endpoint.stats),
-            REPEATS.of(running.log.stats.repeats + running.endpoint.stats.duplicates_answered),
             *uplink_metrics.read(running.uplink),
         ]
 
@@ -130,4 +158,13 @@ def _of_endpoint(stats: EndpointStats) -> list[Reading]:
         READ_PAUSES.of(stats.read_pauses),
         DELIVERED.of(stats.messages_delivered),
         DELIVERY_DROPS.by(drops),
+        REPEATS.of(stats.duplicates_answered),
+        OVERSIZED.of(stats.oversized),
+        SHED.of(stats.messages_shed),
+        ID_CONFLICTS.of(stats.client_id_conflicts),
+        SESSIONS.of(stats.sessions_now),
+        SESSIONS_DROPPED.of(stats.sessions_evicted),
+        QUEUED.of(stats.queued_now),
+        RETAINED.of(stats.retained_now),
+        NOT_RETAINED.of(stats.retained_dropped),
     ]

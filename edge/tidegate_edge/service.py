@@ -38,9 +38,9 @@ async def run(settings: EdgeSettings) -> None:
     try:
         async with observable(EdgeMetrics(agent, settings), settings.metrics_listen) as metrics_at:
             address = await agent.start()
-            tls_address = agent.running and agent.running.tls_address
-            tls_listen = None if tls_address is None else str(tls_address)
-            announce_ready(settings.ready_file, listen=str(address), tls_listen=tls_listen, metrics=metrics_at)
+            assert agent.running is not None
+            addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}
+            announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
             log.info("edge.ready", edge=settings.id, listen=str(address), uplink=str(MqttUrl.parse(settings.uplink)))
             await agent.wait()
     finally:

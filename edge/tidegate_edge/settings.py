@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, Literal, Self
 
@@ -13,15 +14,26 @@ from tidegate_edge.event_log.settings import LogSettings
 from tidegate_edge.uplink.settings import UplinkSettings
 from tidegate_wire.address import Address
 from tidegate_wire.mqtt.errors import MqttError
+from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.topics import check_topic_filter
+from tidegate_wire.tls import ServerTls, TlsCertificate, TlsIdentity
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
+from tidegate_wire.uplink.watch import WATCHES_STREAM
 
 PartitionBy = Literal["edge", "device"]
+
+MESSAGE_BYTES_DEFAULT: Final = 1_000_000
+"""What a bridge takes as one record batch by default, and a Kafka broker does."""
+_PACKET_SPARE_BYTES: Final = 48_576
+"""For topic and properties beside a payload; with the default that makes packets of 1 MiB."""
+_MIB: Final = 1024 * 1024
 
 _STREAM_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,248}")
 """What may be a Kafka topic, but for `.` and `..`."""
 
-_OWN_STREAMS: Final = frozenset({LOSS_STREAM, PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM})
+_OWN_STREAMS: Final = frozenset(
+    {LOSS_STREAM, PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, WATCHES_STREAM}
+)
 
 
 def _check_stream_name(name: str) -> str:
@@ -30,6 +42,15 @@ def _check_stream_name(name: str) -> str:
     if name in _OWN_STREAMS:
         raise ValueError(f"{name} is written by Tidegate itself")
     return name
+
+
+def _check_filters(topics: tuple[str, ...]) -> tuple[str, ...]:
+    for topic_filter in topics:
+        try:
+            check_topic_filter(topic_filter)
+        except MqttError as error:
+            raise ValueError(f"{topic_filter!r} is not a topic filter: {error}") from error
+    return topics
 
 
 class StreamSettings(BaseModel):
@@ -51,12 +72,45 @@ class StreamSettings(BaseModel):
     @field_validator("topics")
     @classmethod
     def _topics(cls, topics: tuple[str, ...]) -> tuple[str, ...]:
-        for topic_filter in topics:
-            try:
-                check_topic_filter(topic_filter)
-            except MqttError as error:
-                raise ValueError(f"{topic_filter!r} is not a topic filter: {error}") from error
-        return topics
+        return _check_filters(topics)
+
+
+class ListenerSettings(BaseModel):
+    """A further address for devices."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    listen: str = Field(description="HOST:PORT")
+    protocol: Literal["mqtt", "websocket"] = Field(default="mqtt", description="What clients speak there")
+    tls: bool = Field(default=False, description="Whether they speak it in TLS")
+    require_certificate: bool = Field(default=False, description="With tls: a client has to show a certificate")
+    tls_certificate: Path | None = Field(default=None, description="The certificate shown there; unset: the edge's")
+    tls_key: Path | None = Field(default=None, description="The key of this listener's tls_certificate")
+    tls_authorities: Path | None = Field(default=None, description="Who signs clients' certificates; unset: the edge's")
+    own_rules: bool = Field(default=False, description="The four settings below hold there, in place of the edge's")
+    password_file: Path | None = Field(default=None, description="With own_rules: accounts; unset: nobody logs in")
+    acl_file: Path | None = Field(default=None, description="With own_rules: topic rules; unset: everything")
+    allow_anonymous: bool = Field(default=False, description="With own_rules: clients without a user name are let in")
+    use_username_as_clientid: bool = Field(default=False, description="With own_rules: as the edge's setting")
+
+    @field_validator("listen")
+    @classmethod
+    def _listen(cls, text: str) -> str:
+        return str(Address.parse(text))
+
+    @model_validator(mode="after")
+    def _nothing_is_ignored(self) -> Self:
+        for switch, names in (
+            ("tls", ("require_certificate", "tls_certificate", "tls_key")),
+            ("require_certificate", ("tls_authorities",)),
+            ("tls_certificate", ("tls_key",)),
+            ("tls_key", ("tls_certificate",)),
+            ("own_rules", ("password_file", "acl_file", "allow_anonymous", "use_username_as_clientid")),
+        ):
+            for name in names:
+                if getattr(self, name) and not getattr(self, switch):
+                    raise ValueError(f"the listener {self.listen} has {name}: set {switch} too")
+        return self
 
 
 class EdgeSettings(LogSettings, UplinkSettings):
@@ -67,6 +121,26 @@ class EdgeSettings(LogSettings, UplinkSettings):
     listen: str = Field(default="127.0.0.1:1883", description="HOST:PORT for devices; port 0 asks for a free one")
     tls_listen: str | None = Field(
         default=None, description="HOST:PORT for devices that speak TLS and have certificates, beside listen"
+    )
+    tls_require_certificate: bool = Field(
+        default=True, description="Off: at tls_listen devices show no certificate, and log in as at listen"
+    )
+    listen_ws: str | None = Field(default=None, description="HOST:PORT for MQTT over WebSocket, as browsers speak it")
+    listen_wss: str | None = Field(
+        default=None, description="The same in TLS, with tls_certificate; clients show none, and log in as at listen"
+    )
+    listeners: tuple[ListenerSettings, ...] = Field(
+        default=(),
+        max_length=32,
+        examples=[[{"listen": "127.0.0.1:1884", "own_rules": True}]],
+        description="Further addresses, with certificates and rules of their own",
+    )
+    join: str | None = Field(
+        default=None,
+        description="HOST:PORT of a bridge's join_listen, which renews this edge's certificate and says who is revoked",
+    )
+    allow_anonymous: bool = Field(
+        default=False, description="With password_file: clients that give no user name are let in too"
     )
     password_file: Path | None = Field(
         default=None,
@@ -80,6 +154,12 @@ class EdgeSettings(LogSettings, UplinkSettings):
         default=False,
         description="A device's name in events is its user name, or its certificate's, whatever client id it gives",
     )
+    forward: tuple[str, ...] = Field(default=("#",), description="Topic filters: what goes up to the core as events")
+    local: tuple[str, ...] = Field(
+        default=(),
+        examples=[["zigbee2mqtt/bridge/#"]],
+        description="Topic filters: what stays at the site, whatever forward says",
+    )
     streams: tuple[StreamSettings, ...] = Field(
         default=(), max_length=STREAMS_MAX - 2, description="Streams, and which topics go to them"
     )
@@ -88,7 +168,34 @@ class EdgeSettings(LogSettings, UplinkSettings):
         default="edge", description="What an event's partition in the default stream follows from"
     )
     connections_max: int = Field(
-        default=1_000, ge=1, le=100_000, description="Devices connected at once; more are refused"
+        default=1_000, ge=1, le=100_000, description="Devices connected at once; more hear that the server is busy"
+    )
+    message_bytes_max: int = Field(
+        default=MESSAGE_BYTES_DEFAULT,
+        ge=1,
+        le=64 * _MIB,
+        description="The largest payload; an event has to fit the bridge's batch_bytes_max too",
+    )
+    sessions_max: int = Field(
+        default=20_000, ge=1, description="Sessions kept, connections_max at least; the one left longest ago goes first"
+    )
+    session_expiry_max_s: int = Field(
+        default=604_800, ge=0, le=0xFFFF_FFFF, description="How long a session outlives its connection at most"
+    )
+    queue_messages_max: int = Field(
+        default=10_000, ge=1, description="QoS 1 and 2 messages that wait for one subscriber; newer ones are dropped"
+    )
+    queue_bytes_max: int = Field(
+        default=4 * _MIB, ge=1, description="Their bytes, with 300 more for each; one message always fits"
+    )
+    queue_bytes_total_max: int = Field(default=64 * _MIB, ge=1, description="The same, of all subscribers together")
+    retain_available: bool = Field(default=True, description="Whether messages are retained for later subscribers")
+    retained_messages_max: int = Field(
+        default=100_000, ge=0, description="Topics with a retained message; a further one is named in the log"
+    )
+    retained_bytes_max: int = Field(default=32 * _MIB, ge=0, description="Topics and payloads of all retained messages")
+    sys_interval_s: float = Field(
+        default=10.0, ge=0, le=86_400, description="How often $SYS/broker/# is renewed; 0: never"
     )
     ready_file: Path | None = Field(default=None, description="Written once the edge serves: where it listens")
     metrics_listen: str | None = Field(
@@ -96,12 +203,66 @@ class EdgeSettings(LogSettings, UplinkSettings):
         description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, in clear text; unset: not served",
     )
 
+    @property
+    def endpoint_limits(self) -> EndpointLimits:
+        """What the MQTT endpoint keeps to."""
+        usual = EndpointLimits.for_connections(self.connections_max)
+        return replace(
+            usual,
+            payload_bytes_max=self.message_bytes_max,
+            packet_bytes_max=self.message_bytes_max + _PACKET_SPARE_BYTES,
+            sessions_max=max(self.sessions_max, self.connections_max),
+            subscriptions_max=max(usual.subscriptions_max, 5 * self.sessions_max),
+            session_expiry_max_s=self.session_expiry_max_s,
+            queued_messages_max=self.queue_messages_max,
+            queued_bytes_max=self.queue_bytes_max,
+            queued_bytes_total_max=self.queue_bytes_total_max,
+            retain_available=self.retain_available,
+            retained_messages_max=self.retained_messages_max,
+            retained_bytes_max=self.retained_bytes_max,
+            retained_queued_max=max(usual.retained_queued_max, 2 * self.retained_messages_max),
+        )
+
+    @property
+    def all_listeners(self) -> dict[str, ListenerSettings]:
+        """Every address for devices, by the setting that names it."""
+        found = {"listen": ListenerSettings(listen=self.listen)}
+        if self.tls_listen is not None:
+            found["tls_listen"] = ListenerSettings(
+                listen=self.tls_listen, tls=True, require_certificate=self.tls_require_certificate
+            )
+        if self.listen_ws is not None:
+            found["listen_ws"] = ListenerSettings(listen=self.listen_ws, protocol="websocket")
+        if self.listen_wss is not None:
+            found["listen_wss"] = ListenerSettings(listen=self.listen_wss, protocol="websocket", tls=True)
+        return found | {f"listeners.{number}": listener for number, listener in enumerate(self.listeners)}
+
+    @property
+    def asks_for_certificates(self) -> bool:
+        """Whether devices show certificates at some listener."""
+        return any(listener.require_certificate for listener in self.all_listeners.values())
+
+    def tls_of(self, listener: ListenerSettings) -> ServerTls | None:
+        """What a listener shows and believes; None without TLS, or where a file is not named."""
+        certificate, key = listener.tls_certificate or self.tls_certificate, listener.tls_key or self.tls_key
+        authorities = listener.tls_authorities or self.tls_authorities
+        if not listener.tls or certificate is None or key is None:
+            return None
+        if not listener.require_certificate:
+            return TlsCertificate(certificate, key)
+        return None if authorities is None else TlsIdentity(certificate, key, authorities)
+
+    @field_validator("forward", "local")
+    @classmethod
+    def _filters(cls, topics: tuple[str, ...]) -> tuple[str, ...]:
+        return _check_filters(topics)
+
     @field_validator("listen")
     @classmethod
     def _listen(cls, text: str) -> str:
         return str(Address.parse(text))
 
-    @field_validator("metrics_listen", "tls_listen")
+    @field_validator("metrics_listen", "tls_listen", "listen_ws", "listen_wss", "join")
     @classmethod
     def _other_listen(cls, text: str | None) -> str | None:
         return None if text is None else str(Address.parse(text))
@@ -113,13 +274,15 @@ class EdgeSettings(LogSettings, UplinkSettings):
 
     @model_validator(mode="after")
     def _tls_has_an_identity(self) -> Self:
-        if self.tls_identity is None and self.tls_listen is not None:
-            raise ValueError("tls_listen is set: set tls_certificate, tls_key and tls_authorities")
+        for name, listener in self.all_listeners.items():
+            if listener.tls and self.tls_of(listener) is None:
+                files = ", tls_key and tls_authorities" if listener.require_certificate else " and tls_key"
+                raise ValueError(f"{name} is set: set tls_certificate{files}")
         return self
 
     @model_validator(mode="after")
     def _user_names_are_checked(self) -> Self:
-        if self.use_username_as_clientid and self.password_file is None and self.tls_listen is None:
+        if self.use_username_as_clientid and self.password_file is None and not self.asks_for_certificates:
             raise ValueError("use_username_as_clientid: no device has a user name; set password_file or tls_listen")
         return self
 

@@ -32,6 +32,7 @@ from tidegate_wire.mqtt.packets import (
     Pubrel,
 )
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
+from tidegate_wire.mqtt.states import CLIENT, State, StateMachine
 from tidegate_wire.tls import tls_failure
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -216,6 +217,7 @@ class _Connection(asyncio.Protocol):
         self.was_acknowledged = False
         """Whether the broker acknowledged anything: then it works, and the next attempt need not wait long."""
         self._link = link
+        self._machine = StateMachine(CLIENT)
         self._network = link.network
         self._decoder = Decoder(version=link.network.version, packet_bytes_max=PACKET_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
@@ -244,6 +246,7 @@ class _Connection(asyncio.Protocol):
             for packet in self._decoder.feed(data):
                 if self._ended():
                     return
+                self._machine.check(packet)
                 self._on_packet(packet)
         except (MqttError, UnexpectedAcknowledgementError) as error:
             self.abort(f"the broker broke the protocol: {error}")
@@ -276,11 +279,12 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     def _ended(self) -> bool:
-        return self.lost.is_set()
+        return self._machine.state is State.CLOSED
 
     def _end(self, reason: str) -> None:
         if self._ended():
             return
+        self._machine.enter(State.CLOSED)
         self.lost.set()
         if self._keep_alive_timer is not None:
             self._keep_alive_timer.cancel()
@@ -321,17 +325,19 @@ class _Connection(asyncio.Protocol):
         if properties.maximum_qos is not None and properties.maximum_qos < self._network.qos:
             self.abort(f"the broker takes no QoS {self._network.qos}")
             return
+        self._machine.enter(State.CONNECTED)
         self.accepted.set_result(None)
         keep_alive_s = properties.server_keep_alive_s
         self._keep_alive(self._network.keep_alive_s if keep_alive_s is None else keep_alive_s)
         self._link.on_accepted(self, properties.receive_maximum or RECEIVE_MAXIMUM_DEFAULT)
 
     def _keep_alive(self, keep_alive_s: int) -> None:
-        """PINGREQ twice in each keep-alive; a broker silent for one and a half is gone."""
+        """PINGREQ twice in each keep-alive, unless answers come anyway; a broker silent for one and a half is gone."""
         assert self._transport is not None
         loop = asyncio.get_running_loop()
         if loop.time() - self._heard_at_s > 1.5 * keep_alive_s:
             self.abort("the broker is silent")
             return
-        self._transport.write(PINGREQ)
+        if loop.time() - self._heard_at_s > keep_alive_s / 4:
+            self._transport.write(PINGREQ)
         self._keep_alive_timer = loop.call_later(keep_alive_s / 2, self._keep_alive, keep_alive_s)

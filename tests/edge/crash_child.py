@@ -24,9 +24,8 @@ async def append(log: EventLog, ledger: int, first: int) -> None:
     number = first
     while True:
         numbers = range(number, number + chance.randint(1, 300))
-        repeats = [event(n, packet_id=n % 65_535 + 1, dup=True) for n in range(max(1, number - 20), number)]
         fresh = [event(n, packet_id=n % 65_535 + 1) for n in numbers]
-        await log.append([*repeats, *fresh])
+        await log.append(fresh)
         number = numbers[-1] + 1
         os.write(ledger, f"stored {number - 1}\n".encode())
 

@@ -176,6 +176,6 @@ async def test_a_file_that_is_being_written_is_left_until_it_rests(file: Path) -
 def test_a_file_that_can_not_be_used_keeps_the_edge_from_starting(tmp_path: Path, file: Path) -> None:
     with pytest.raises(ConfigError, match=r"acl_file: .*missing can't be read: No such file"):
         access_of(file, tmp_path / "missing")
-    file.write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match=r"password_file: .* is not text in UTF-8"):
+    file.write_bytes(b"\xff\xff")
+    with pytest.raises(ConfigError, match=r"password_file: .*:1: .*UTF-8"):
         access_of(file)

@@ -13,8 +13,8 @@ from tidegate_edge.devices import DEVICES_MAX, DeviceTable
 
 def test_devices_are_counted_and_the_one_heard_last_comes_first() -> None:
     table = DeviceTable()
-    table.note([event(1, device="pump"), event(2, device="fan"), event(3, device="pump")])
-    table.note([event(4, device="valve"), event(5, device="pump")])
+    table.note(table.heard_in([event(1, device="pump"), event(2, device="fan"), event(3, device="pump")]))
+    table.note(table.heard_in([event(4, device="valve"), event(5, device="pump")]))
     latest = table.latest(2, {"pump", "fan"})
     assert [(device.name, device.events, device.connected) for device in latest] == [
         ("pump", 3, True),
@@ -27,8 +27,8 @@ def test_devices_are_counted_and_the_one_heard_last_comes_first() -> None:
 def test_the_device_that_was_heard_longest_ago_is_forgotten_first() -> None:
     table = DeviceTable()
     for number in range(DEVICES_MAX):
-        table.note([event(number, device=f"d{number}")])
-    table.note([event(0, device="d0"), event(1, device="one more")])
+        table.note(table.heard_in([event(number, device=f"d{number}")]))
+    table.note(table.heard_in([event(0, device="d0"), event(1, device="one more")]))
     assert len(table) == DEVICES_MAX
     names = [device.name for device in table.latest(DEVICES_MAX, ())]
     assert names[-1] == "d2"
@@ -38,7 +38,7 @@ def test_the_device_that_was_heard_longest_ago_is_forgotten_first() -> None:
 
 def test_a_group_of_more_devices_than_are_remembered_leaves_a_full_table() -> None:
     table = DeviceTable()
-    table.note([event(number, device=f"d{number}") for number in range(DEVICES_MAX + 100)])
+    table.note(table.heard_in([event(number, device=f"d{number}") for number in range(DEVICES_MAX + 100)]))
     assert len(table) == DEVICES_MAX
     assert table.latest(1, ())[0].name == f"d{DEVICES_MAX + 99}"
 
@@ -54,6 +54,6 @@ def test_it_says_what_a_plain_list_would(groups: list[list[str]]) -> None:
             number += 1
             events.append(event(number, device=device))
             model[device] = (model.pop(device, (0, 0))[0] + 1, events[-1].event_time_ms)
-        table.note(events)
+        table.note(table.heard_in(events))
     told = {device.name: (device.events, device.last_event_time_ms) for device in table.latest(10, ())}
     assert told == dict(model)

@@ -47,7 +47,7 @@ def wait_stored(gateway: Gateway, payload: bytes) -> None:
 def restart_edge(gateway: Gateway, device: Device) -> None:
     gateway.kill("edge")
     gateway.start("edge")
-    assert not device.connect().session_present
+    device.connect()
 
 
 def assert_downstream(gateway: Gateway, expected: list[bytes]) -> None:

@@ -306,8 +306,8 @@ async def test_mosquitto_pub_reaches_mosquitto_sub(served: Served, version: str,
     lines = [f"line {number}" for number in range(500)]
     arguments = ("-V", version, "-q", str(qos), "-t")
     async with mosquitto_sub(served, *arguments, "a/#", "-C", str(len(lines))) as subscriber:
-        broker = served.endpoint._server.broker
-        await asyncio.to_thread(wait_until, lambda: broker.has_subscribers, DEADLINE_S, "mosquitto_sub subscribes")
+        stats = served.endpoint.stats
+        await asyncio.to_thread(wait_until, lambda: stats.subscriptions_now > 0, DEADLINE_S, "mosquitto_sub subscribes")
         await mosquitto_pub(served, *arguments, "a/b", "-l", stdin="\n".join(lines).encode())
         assert subscriber.stdout is not None
         output = await asyncio.wait_for(subscriber.stdout.read(), DEADLINE_S)

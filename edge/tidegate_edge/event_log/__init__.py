@@ -5,7 +5,6 @@ from tidegate_edge.event_log.cuts import CutBatch, EncodedBatch, Refusal
 from tidegate_edge.event_log.event import Event
 from tidegate_edge.event_log.log import EventLog
 from tidegate_edge.event_log.reader import Rows
-from tidegate_edge.event_log.retained import KeepRetained
 from tidegate_edge.event_log.state import LogLimits, LogStats, StreamState, WhenFull
 
 __all__ = [
@@ -15,7 +14,6 @@ __all__ = [
     "EncodedBatch",
     "Event",
     "EventLog",
-    "KeepRetained",
     "LogLimits",
     "LogStats",
     "LoseMessage",

@@ -18,7 +18,6 @@ from typing import Any, Final, Literal
 from tidegate_edge.errors import CutConflict, EventLogFailed
 from tidegate_edge.event_log.changes import Change, Group
 from tidegate_edge.event_log.cuts import CutBatch, load_batches
-from tidegate_edge.event_log.repeats import JOURNAL_ENTRIES_MAX, RepeatWindows, entries_from_bytes
 from tidegate_edge.event_log.schema import PAGE_BYTES, table_of
 from tidegate_edge.event_log.space import Reserve, free_bytes
 from tidegate_edge.event_log.state import HeldProducer, LogLimits, LogStats, LossReason, StreamState
@@ -91,7 +90,6 @@ class Committer:
         self._streams = {name: self._load_stream(name) for name in streams}
         self._lost_events = int(self._meta["lost_events"])
         self._losses: dict[LossReason, int] = {"backlog_full": 0, "refused": 0}
-        self._repeats_left_out = 0
         self._producer: HeldProducer | None = None
         if "producer_id" in self._meta:
             self._producer = HeldProducer(
@@ -99,7 +97,6 @@ class Committer:
                 ProducerEpoch(self._meta["producer_epoch"]),
                 str(self._meta.get("producer_cluster", "")),
             )
-        self._window_counter, self._repeats = self._load_repeats()
         self._written_bytes = 0
         self._has_vacuumed = False
         self._reserve.hold()
@@ -111,7 +108,6 @@ class Committer:
             used_bytes=used_bytes(self._connection),
             lost_events=self._lost_events,
             losses=dict(self._losses),
-            repeats=self._repeats_left_out,
             producer=self._producer,
         )
 
@@ -144,12 +140,9 @@ class Committer:
                     transaction.add_note(group.note)
                 appended += 1
             transaction.finish()
-            folded = self._fold_repeats(transaction)
             self._connection.execute("COMMIT")
         except sqlite3.Error as error:
             raise self._roll_back(error) from error
-        if folded:
-            self._repeats.saved()
         self._take_over(transaction)
         return Committed(
             groups=appended,
@@ -233,7 +226,6 @@ class Committer:
             next_batch=self._next_batch,
             lost_events=self._lost_events,
             producer=self._producer,
-            repeats=self._repeats,
             limits=self.limits,
             now_ms=time.time_ns() // 1_000_000,
         )
@@ -247,11 +239,8 @@ class Committer:
         self._lost_events = transaction.lost_events
         for why, count in transaction.losses.items():
             self._losses[why] = self._losses.get(why, 0) + count
-        self._repeats_left_out += transaction.repeats_left_out
         self._producer = transaction.producer
         self._written_bytes += transaction.written_bytes
-        if transaction.entries:
-            self._repeats.add(transaction.devices, transaction.entries)
 
     def _roll_back(self, error: sqlite3.Error) -> Exception:
         try:
@@ -265,28 +254,6 @@ class Committer:
         if code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
             return Locked(str(error))
         return failure(error, self._directory)
-
-    def _fold_repeats(self, transaction: Transaction) -> bool:
-        """Once the journal is long enough, write the windows as they were before this transaction, and empty it."""
-        repeats = self._repeats
-        if repeats.journal_entries < JOURNAL_ENTRIES_MAX:
-            return False
-        execute = self._connection.execute
-        forgotten, changed = repeats.unsaved()
-        for device in forgotten:
-            execute("DELETE FROM repeat_windows WHERE device = ?", (device,))
-        for device, entries in changed:
-            self._window_counter += 1
-            execute(
-                "INSERT INTO repeat_windows VALUES (?, ?, ?) ON CONFLICT (device) DO UPDATE"
-                " SET used = excluded.used, entries = excluded.entries",
-                (device, self._window_counter, entries),
-            )
-        if transaction.entries:  # this transaction's own line, written by finish(), stays
-            execute("DELETE FROM repeat_journal WHERE number < (SELECT max(number) FROM repeat_journal)")
-        else:
-            execute("DELETE FROM repeat_journal")
-        return True
 
     def _load_stream(self, name: str) -> StreamState:
         table = table_of(name)
@@ -310,16 +277,6 @@ class Committer:
             events=events,
             uncut=events - sum(batch.record_count for batch in batches),
         )
-
-    def _load_repeats(self) -> tuple[int, RepeatWindows]:
-        repeats = RepeatWindows()
-        counter = 0
-        rows = self._connection.execute("SELECT device, used, entries FROM repeat_windows ORDER BY used")
-        for device, counter, entries in rows.fetchall():  # noqa: B007  # the last one counts
-            repeats.load(device, entries)
-        for devices, entries in self._connection.execute("SELECT devices, entries FROM repeat_journal ORDER BY number"):
-            repeats.add(devices.split("\0"), entries_from_bytes(entries))
-        return counter, repeats
 
     def _excess_pages(self) -> tuple[int, int]:
         """Free pages beyond the slack (below 0 if there are fewer), and pages in use."""

@@ -17,12 +17,10 @@ from tidegate_edge.event_log.database import Database
 from tidegate_edge.event_log.event import Event
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, open_log
 from tidegate_edge.event_log.reader import Rows, oldest_event_time_ms, read_rows
-from tidegate_edge.event_log.retained import read_retained
 from tidegate_edge.event_log.schema import table_of
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear, WearBudget
 from tidegate_edge.event_log.writer import Writer
-from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 T = TypeVar("T")
@@ -87,7 +85,7 @@ class EventLog:
         return self
 
     async def append(self, events: Sequence[Event], changes: Sequence[Change[Any]] = (), note: bytes = b"") -> None:
-        """Return once the events are on disk, in the order given; a PUBLISH sent again is not stored again.
+        """Return once the events are on disk, in the order given.
 
         Waits while the log or the disk is full. If the caller is cancelled they may be stored all the same.
 
@@ -160,18 +158,6 @@ class EventLog:
         """
         tables = [state.table for state in self.stats.streams.values() if state.events > 0]
         return await self._read(lambda connection: oldest_event_time_ms(connection, tables))
-
-    async def retained(self) -> list[ReceivedMessage]:
-        """The retained messages of the endpoint.
-
-        Raises:
-            EventLogFailed: the log can't be read.
-        """
-        now_ms = time.time_ns() // 1_000_000
-        try:
-            return await self._database.run(lambda connection: read_retained(connection, now_ms))
-        except sqlite3.Error as error:
-            raise failure(error, self._directory) from error
 
     @property
     def commits(self) -> CommitStats:

@@ -85,8 +85,6 @@ class LogStats:
     """What loss records account for since the log was made."""
     losses: Mapping[LossReason, int]
     """Events that were lost since the log was opened, by why."""
-    repeats: int
-    """Events not stored since the log was opened, because they were stored before."""
     producer: HeldProducer | None
     """The last one taken."""
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import sqlite3
-import zlib
-from array import array
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from copy import copy
@@ -14,7 +12,6 @@ from typing import Final
 
 from tidegate_edge.event_log.cuts import CutBatch
 from tidegate_edge.event_log.event import Event
-from tidegate_edge.event_log.repeats import RepeatWindows
 from tidegate_edge.event_log.schema import EVENT_COLUMNS, PAGE_BYTES
 from tidegate_edge.event_log.state import HeldProducer, LogLimits, LossReason, StreamState
 from tidegate_wire.identifiers import EventSequence
@@ -56,7 +53,6 @@ class Transaction:
         next_batch: int,
         lost_events: int,
         producer: HeldProducer | None,
-        repeats: RepeatWindows,
         limits: LogLimits,
         now_ms: int,
     ) -> None:
@@ -66,20 +62,15 @@ class Transaction:
         self.next_batch = next_batch
         self.lost_events = lost_events
         self.losses: Counter[LossReason] = Counter()
-        self.repeats_left_out = 0
         self.producer = producer
         self.made_cuts: dict[int, tuple[CutBatch, ...]] = {}
         self.settled_cuts: set[int] = set()
         self.written_bytes = _TRANSACTION_OVERHEAD_BYTES
         """An estimate of what the transaction adds to the write-ahead log."""
         self.staged: dict[str, StreamState] = {}
-        self.devices: list[str] = []
-        self.entries: array[int] = array("Q")
         self._edge = edge
         self._streams = streams
         self._cuts = cuts
-        self._repeats = repeats
-        self._pending: dict[str, dict[int, int]] | None = None
         self._shrunk: set[str] = set()
         self._lost_before = lost_events
 
@@ -95,22 +86,9 @@ class Transaction:
         return self._cuts[number]
 
     def append(self, events: Iterable[Event]) -> None:
-        """Insert events, but for those that a device sent again and that are stored."""
+        """Insert events."""
         by_stream: dict[str, list[Event]] = {}
-        devices, entries = self.devices, self.entries
-        crc32 = zlib.crc32
         for event in events:
-            packet_id = event.packet_id
-            if packet_id:
-                device = event.device
-                entry = packet_id << 32 | crc32(event.payload, crc32(event.topic.encode()))
-                if event.dup and self._is_stored(device, packet_id, entry):
-                    self.repeats_left_out += 1
-                    continue
-                devices.append(device)
-                entries.append(entry)
-                if self._pending is not None:
-                    self._sent(device)[packet_id] = entry
             rows = by_stream.get(event[_STREAM_FIELD])
             if rows is None:
                 rows = by_stream[event[_STREAM_FIELD]] = []
@@ -196,30 +174,10 @@ class Transaction:
             )
         if self.lost_events != self._lost_before:
             self.connection.execute("UPDATE meta SET value = ? WHERE key = 'lost_events'", (self.lost_events,))
-        if self.entries:
-            self.connection.execute(
-                "INSERT INTO repeat_journal (devices, entries) VALUES (?, ?)",
-                ("\0".join(self.devices), self.entries.tobytes()),
-            )
 
     def used_bytes(self) -> int:
         """Pages in use, as of this transaction."""
         return used_bytes(self.connection)
-
-    def _is_stored(self, device: str, packet_id: int, entry: int) -> bool:
-        if self._pending is None:
-            self._pending = {}
-            for earlier_device, earlier in zip(self.devices, self.entries, strict=True):
-                self._sent(earlier_device)[earlier >> 32] = earlier
-        return self._sent(device).get(packet_id) == entry
-
-    def _sent(self, device: str) -> dict[int, int]:
-        """What the device sent last under each packet identifier, this transaction included."""
-        assert self._pending is not None
-        sent = self._pending.get(device)
-        if sent is None:  # made once for each device: it may have tens of thousands
-            sent = self._pending[device] = self._repeats.last_sent(device)
-        return sent
 
     def _insert(self, state: StreamState, rows: list[Event]) -> None:
         execute = self.connection.execute

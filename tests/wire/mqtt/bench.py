@@ -10,7 +10,7 @@ from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.intake import Group
 from tidegate_wire.mqtt.limits import EndpointLimits
-from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.messages import MemoryHost, ReceivedMessage
 from tidegate_wire.mqtt.packets import (
     Connack,
     Connect,
@@ -35,7 +35,7 @@ V311, V5 = ProtocolVersion.V311, ProtocolVersion.V5
 class Bench:
     """The server, its clock, and the log of what was appended."""
 
-    def __init__(self, limits: EndpointLimits | None = None, access: Access | None = None) -> None:
+    def __init__(self, limits: EndpointLimits | None = None, access: Access | None = None, host=None) -> None:
         self.now_s = 1000.0
         self.stats = EndpointStats()
         self.appended: list[ReceivedMessage] = []
@@ -46,10 +46,11 @@ class Bench:
         self.server = Server(
             limits or EndpointLimits(),
             self.stats,
+            host or MemoryHost(None),
             make_client_id=lambda: f"made-{next(numbers)}",
             on_disconnect=lambda client_id, reason: self.gone.append((client_id, reason)),
-            access=access,
-            judge_login=None if access is None else lambda connection, login: self.logins.append((connection, login)),
+            rules={"": access},
+            judge_login=lambda connection, login: self.logins.append((connection, login)),
         )
         self.clients: list[Client] = []
 
@@ -95,7 +96,7 @@ class Bench:
             for client in self.clients:
                 if not client.socket_gone:
                     client.connection.tick(self.now_s)
-            self.server.broker.tick(self.now_s)
+            self.server.tick(self.now_s)
             self.server.flush()
 
     def take_group(self) -> Group:

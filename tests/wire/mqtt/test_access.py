@@ -7,7 +7,7 @@ import structlog
 
 from tests.wire.mqtt.bench import V5, V311, Bench, Client
 from tidegate_wire.mqtt import access as access_module
-from tidegate_wire.mqtt import refusals
+from tidegate_wire.mqtt import stats
 from tidegate_wire.mqtt.access import Login
 from tidegate_wire.mqtt.errors import ProtocolViolationError
 from tidegate_wire.mqtt.packets import (
@@ -136,12 +136,13 @@ def test_an_mqtt_5_client_is_told_which_messages_were_refused_and_goes_on() -> N
     client = bench.enter("c", V5)
     client.send(*publish_many("a", "forbidden", "b"), Publish(topic="forbidden", qos=2, packet_id=9))
     client.publish("forbidden")
+    bench.append_all()
     assert client.read() == [
+        Puback(packet_id=1),
         Puback(packet_id=2, reason_code=ReasonCode.NOT_AUTHORIZED),
+        Puback(packet_id=3),
         Pubrec(packet_id=9, reason_code=ReasonCode.NOT_AUTHORIZED),
     ]
-    bench.append_all()
-    assert client.read() == [Puback(packet_id=1), Puback(packet_id=3)]
     assert [message.topic for message in bench.appended] == ["a", "b"]
     assert bench.stats.publishes_refused == 3
     client.publish("a", qos=2, packet_id=9)  # the packet id is free
@@ -180,7 +181,7 @@ def test_rules_are_asked_once_for_each_topic_until_they_change(version: Protocol
     assert bench.rules.asked == 2
     for number in range(3 * access_module.PERMITTED_TOPICS_MAX):
         client.publish(f"t/{number}")
-    permitted = client.connection._permitted
+    permitted = client.connection._publisher._permitted
     assert permitted is not None
     assert len(permitted.known) <= access_module.PERMITTED_TOPICS_MAX
     bench.append_all()
@@ -286,12 +287,12 @@ def test_refusals_are_logged_once_a_minute_for_a_client_and_counted() -> None:
     with structlog.testing.capture_logs() as logs:
         for _ in range(100):
             noisy.publish("forbidden", qos=1)
-        for number in range(2 * refusals.LINES_MAX):
+        for number in range(2 * stats.LINES_MAX):
             bench.enter(f"c{number}", V5).publish("forbidden")
         bench.wait(61)
         noisy.publish("forbidden", qos=1)
     lines = [line for line in logs if line["event"] == "mqtt_not_authorized"]
-    assert len(lines) == refusals.LINES_MAX + 1
+    assert len(lines) == stats.LINES_MAX + 1
     assert lines[0] == {
         "event": "mqtt_not_authorized",
         "log_level": "warning",
@@ -301,4 +302,4 @@ def test_refusals_are_logged_once_a_minute_for_a_client_and_counted() -> None:
         "reason": "'forbidden' is not for this client",
         "left_out_before": 0,
     }
-    assert len(lines) + sum(line["left_out_before"] for line in lines) == 101 + 2 * refusals.LINES_MAX
+    assert len(lines) + sum(line["left_out_before"] for line in lines) == 101 + 2 * stats.LINES_MAX

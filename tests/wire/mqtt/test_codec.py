@@ -239,7 +239,7 @@ def test_a_will_for_no_topic_is_refused() -> None:
     assert caught.value.reason_code is ReasonCode.TOPIC_NAME_INVALID
 
 
-@pytest.mark.parametrize(("name", "level"), [(b"MQIsdp", 3), (b"MQTT", 3), (b"MQTT", 6)])
+@pytest.mark.parametrize(("name", "level"), [(b"MQIsdp", 2), (b"MQTT", 3), (b"MQTT", 6)])
 def test_other_protocol_levels_are_unsupported(name: bytes, level: int) -> None:
     with pytest.raises(UnsupportedVersionError) as caught:
         decode(connect_bytes(name=name, level=level), None)

@@ -93,7 +93,7 @@ def test_connects_that_cannot_be_granted_are_refused_with_their_reason() -> None
 def test_unknown_protocol_levels_are_told_so_in_the_form_they_may_know() -> None:
     bench = Bench()
     old = bench.socket(V311)
-    old.send_bytes(b"\x10\x0f\0\6MQIsdp\3\2\0\0\0\1c")
+    old.send_bytes(b"\x10\x0f\0\6MQIsdp\2\2\0\0\0\1c")
     assert old.read() == [Connack(reason_code=ConnectReturnCode.UNACCEPTABLE_PROTOCOL_VERSION)]
     new = bench.socket(V5)
     new.send_bytes(b"\x10\x0e\0\4MQTT\6\2\0\0\0\0\1c")
@@ -234,7 +234,7 @@ def test_an_mqtt_5_session_ends_when_its_expiry_is_over() -> None:
     client.drop()
     bench.wait(11)
     assert bench.stats.sessions_now == 0
-    assert not bench.server.broker.has_subscribers
+    assert not bench.stats.subscriptions_now
     assert not bench.connect("c", version=V5, clean_start=False).connack.session_present
 
 
@@ -300,7 +300,7 @@ def test_a_will_is_appended_and_delivered_when_the_network_goes() -> None:
     bench = bench_with_watcher()
     client = bench.connect("c", will=Will(topic="will", payload=b"gone", qos=1))
     client.drop()
-    assert bench.clients[0].read() == [], "not before it is safe"
+    assert bench.clients[0].inbox, "subscribers do not wait for the disk"
     assert watcher(bench) == [b"gone"]
     assert [(m.client_id, m.topic, m.qos, m.packet_id) for m in bench.appended] == [("c", "will", 1, 0)]
 

@@ -334,9 +334,9 @@ async def test_a_socket_without_connect_is_closed_in_time() -> None:
         await (await served.connect("c")).ping()
 
 
-async def test_connections_above_the_limit_are_closed() -> None:
+async def test_sockets_above_the_spare_ones_are_closed() -> None:
     log = Log()
-    async with serve(log.append, EndpointLimits(connections_max=2)) as served:
+    async with serve(log.append, EndpointLimits(connections_max=2, spare_sockets_max=0)) as served:
         first, _ = await served.connect("a"), await served.connect("b")
         third = await served.socket()
         assert await third.read_to_end() == []

@@ -316,7 +316,7 @@ def test_a_message_is_delivered_at_the_lower_qos(version: ProtocolVersion, publi
     subscriber = bench.connect("s", version=version)
     subscriber.subscribe("a/+", subscribed)
     bench.connect("p").publish("a/b", b"x", published)
-    assert subscriber.read() == [], "not before it is safe"
+    assert subscriber.inbox, "subscribers do not wait for the disk"
     bench.append_all()
     qos = min(published, subscribed)
     assert subscriber.read() == [Publish(topic="a/b", payload=b"x", qos=qos, packet_id=1 if qos else 0)]
@@ -368,7 +368,7 @@ def test_unsubscribe_ends_delivery() -> None:
     bench.connect("p").publish("a", b"x")
     bench.append_all()
     assert subscriber.read() == []
-    assert not bench.server.broker.has_subscribers
+    assert not bench.stats.subscriptions_now
     old = bench.connect("o")
     old.send(Unsubscribe(packet_id=4, topic_filters=("a",)))
     assert old.read() == [Unsuback(packet_id=4)]
@@ -494,9 +494,6 @@ def test_a_subscription_takes_effect_behind_what_the_client_published_before_it(
         Subscribe(packet_id=3, subscriptions=(Subscription(topic_filter="b", retain_handling=2),)),
         Publish(topic="live", payload=b"not heard"),
     )
-    group = bench.take_group()
-    assert (client.read(), client.reading) == ([], False)
-    bench.finish(group)
     assert client.read() == [
         Publish(topic="live", payload=b"heard"),
         Unsuback(packet_id=1, reason_codes=(ReasonCode.SUCCESS,)),
@@ -584,7 +581,7 @@ def test_members_that_leave_leave_nothing_behind() -> None:
         bench.connect(name).subscribe("$share/g/t", 1)
     for client in list(bench.clients):
         client.drop()
-    assert not bench.server.broker.has_subscribers
+    assert not bench.stats.subscriptions_now
     bench.connect("p").publish("t", b"x", 1)
     bench.append_all()
 
@@ -687,7 +684,7 @@ def test_packet_ids_wrap_and_leave_out_those_in_flight() -> None:
     subscriber.subscribe("a", 1)
     session = bench.server.broker.session("s")
     assert session is not None
-    session._last_packet_id = 65_533
+    session._next_number = 65_533
     flood(bench, 5)
     seen: list[int] = []
     while packets := [packet for packet in subscriber.read() if isinstance(packet, Publish)]:

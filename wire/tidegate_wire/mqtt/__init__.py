@@ -1,4 +1,4 @@
-"""MQTT 3.1.1 and 5: packets, sessions and topic filters (sans-IO), and the asyncio endpoint around them.
+"""MQTT 3.1, 3.1.1 and 5: packets, sessions and topic filters (sans-IO), and the asyncio endpoint around them.
 
 For a server: `MqttEndpoint`. For a client: `encode` what it sends, and a `Decoder` with its protocol version for what
 it receives; `packets`, `properties` and `reason_codes` hold the vocabulary.

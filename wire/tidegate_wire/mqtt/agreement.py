@@ -5,17 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tidegate_wire.mqtt.broker import will_message
 from tidegate_wire.mqtt.errors import ProtocolViolationError
 from tidegate_wire.mqtt.limits import EndpointLimits
-from tidegate_wire.mqtt.packets import Connack, Connect, ProtocolVersion, Will
-from tidegate_wire.mqtt.primitives import VARINT_MAX
+from tidegate_wire.mqtt.packets import Connack, Connect, ProtocolVersion
+from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
 from tidegate_wire.mqtt.properties import Properties
 from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.topics import TopicNames
-
-PACKET_BYTES_MAX = VARINT_MAX + 5
-"""What a client takes that names no Maximum Packet Size."""
+from tidegate_wire.mqtt.wills import will_message
 
 
 class Agreement(NamedTuple):
@@ -37,7 +34,7 @@ def choose_client_id(packet: Connect, limits: EndpointLimits, make_client_id: Ca
     """
     client_id = packet.client_id
     if not client_id:
-        if packet.version is ProtocolVersion.V311 and not packet.clean_start:
+        if packet.is_v31 or (packet.version is ProtocolVersion.V311 and not packet.clean_start):
             raise ProtocolViolationError("a session needs a client id", ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
         return make_client_id()
     if len(client_id.encode()) > limits.client_id_bytes_max:
@@ -47,12 +44,17 @@ def choose_client_id(packet: Connect, limits: EndpointLimits, make_client_id: Ca
     return client_id
 
 
-def check_will(will: Will, client_id: str, limits: EndpointLimits, topics: TopicNames) -> None:
+def check_will(packet: Connect, client_id: str, limits: EndpointLimits, topics: TopicNames) -> None:
     """Refuse a will that could not be published, or that is too large to be kept.
 
     Raises:
         MqttError: it is such a one.
     """
+    will = packet.will
+    if will is None:
+        return
+    if will.retain and packet.version is ProtocolVersion.V5 and not limits.retain_available:
+        raise ProtocolViolationError("a retained will, and retain_available is off", ReasonCode.RETAIN_NOT_SUPPORTED)
     topics.decode(will.topic.encode())
     size = will_message(client_id, will).content_bytes
     if size > limits.will_bytes_max:
@@ -73,7 +75,7 @@ def agree(packet: Connect, client_id: str, expiry_s: int, limits: EndpointLimits
     """The answer to a client that is taken; `present`: its session was there before."""
     keep_alive_s = packet.keep_alive_s
     if packet.version is ProtocolVersion.V311:
-        connack = Connack(session_present=present, reason_code=ConnectReturnCode.ACCEPTED)
+        connack = Connack(session_present=present and not packet.is_v31, reason_code=ConnectReturnCode.ACCEPTED)
         return Agreement(connack, keep_alive_s, limits.inflight_max, PACKET_BYTES_MAX)
     asked = packet.properties
     if not 0 < keep_alive_s <= limits.keep_alive_max_s:
@@ -83,6 +85,7 @@ def agree(packet: Connect, client_id: str, expiry_s: int, limits: EndpointLimits
         receive_maximum=limits.receive_maximum,
         maximum_packet_size=limits.packet_bytes_max,
         assigned_client_identifier=None if packet.client_id else client_id,
+        retain_available=None if limits.retain_available else 0,
         topic_alias_maximum=limits.topic_alias_maximum,
         server_keep_alive_s=None if keep_alive_s == packet.keep_alive_s else keep_alive_s,
     )

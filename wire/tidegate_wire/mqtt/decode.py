@@ -1,19 +1,23 @@
 """Bytes to packets, incrementally; and the fast way for what an endpoint mostly receives.
 
 `Decoder.next_packet` decodes any packet. `Decoder.take_publishes` takes the run of plain PUBLISH packets at the head of
-the buffer straight into `ReceivedMessage`s, and stops before whatever is not plain: a retained or QoS 2 message, a
-property, a packet that is not whole, or one that is wrong. `next_packet` is always right about that one.
+the buffer straight into `ReceivedMessage`s, and stops before whatever is not plain: DUP, retain, QoS 2, a property,
+a packet that is not whole, or one that is wrong. `next_packet` is always right about that one.
 """
 
 from __future__ import annotations
 
+import re
+import struct
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from tidegate_wire.mqtt.access import PermittedTopics
 from tidegate_wire.mqtt.errors import (
     MalformedPacketError,
     MqttError,
+    OverLimitError,
     PacketTooLargeError,
     ProtocolViolationError,
     UnsupportedVersionError,
@@ -25,6 +29,7 @@ from tidegate_wire.mqtt.packets import (
     Connack,
     Connect,
     Disconnect,
+    Oversized,
     Packet,
     Pingreq,
     Pingresp,
@@ -51,26 +56,32 @@ _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType
 
 _V5: Final = ProtocolVersion.V5
 
-_SUBSCRIPTIONS: Final = (PacketType.SUBSCRIBE, PacketType.UNSUBSCRIBE)
+_PUBACKS: Final = re.compile(rb"(?:\x40\x02(?!\0\0)..)+", re.DOTALL)
 
-_PLAIN: Final = frozenset((0x30, 0x32, 0x3A))
-"""First bytes of a PUBLISH that is not retained: QoS 0, QoS 1, QoS 1 with DUP."""
+_HEAD_BYTES: Final = 1 << 17
+"""What is looked at of a PUBLISH that is too large: the longest topic, and as much again for its properties."""
+_TOPIC_KEPT_BYTES: Final = 1_024
+"""Of a topic above a limit."""
 
 
 class Decoder:
     """Cuts one direction of one connection into packets.
 
     `version` is known to a client from the start; a server's decoder learns it from CONNECT, the only packet that it
-    takes before. Packets with a remaining length above `packet_bytes_max` are refused at their header. After an
+    takes before. Packets with a remaining length above `packet_bytes_max` are refused at their header. With
+    `skips_oversized` a PUBLISH above a limit is read past instead, and `next_received` tells of it. After an
     MqttError the connection is beyond repair, and so is its decoder.
     """
 
     __slots__ = (
         "_buffer",
+        "_is_v31",
         "_missing",
         "_offset",
         "_packet_bytes_max",
         "_partial",
+        "_skipped",
+        "_skips_oversized",
         "_topics",
         "plain_topics",
         "version",
@@ -82,6 +93,7 @@ class Decoder:
         version: ProtocolVersion | None = None,
         packet_bytes_max: int = VARINT_MAX,
         topics: TopicNames | None = None,
+        skips_oversized: bool = False,
     ) -> None:
         self.version = version
         self._packet_bytes_max = packet_bytes_max
@@ -93,6 +105,10 @@ class Decoder:
         self._partial = bytearray()
         """The head of a packet that is not whole; joined once when `_missing` more bytes are there."""
         self._missing = 0
+        self._skips_oversized = skips_oversized
+        self._skipped: Oversized | None = None
+        """The packet whose `_missing` bytes are dropped as they come."""
+        self._is_v31 = False
 
     def feed(self, data: bytes) -> list[Packet]:
         """Take bytes in and return the packets they complete.
@@ -108,7 +124,10 @@ class Decoder:
 
     def append(self, data: bytes) -> None:
         """Take bytes in without decoding them."""
-        if self._missing:
+        if self._missing and self._skipped is not None:
+            self._buffer = data[self._missing :]
+            self._missing = max(0, self._missing - len(data))
+        elif self._missing:
             if len(data) < self._missing:
                 self._partial += data
                 self._missing -= len(data)
@@ -127,13 +146,10 @@ class Decoder:
         """Bytes taken in that no packet was made of yet."""
         return len(self._buffer) - self._offset + len(self._partial)
 
-    def at_publish(self) -> bool:
-        """Whether the next packet, whole or not, is a PUBLISH."""
-        return self._offset < len(self._buffer) and self._buffer[self._offset] >> 4 == PacketType.PUBLISH
-
-    def at_subscription(self) -> bool:
-        """Whether the next packet, whole or not, is a SUBSCRIBE or an UNSUBSCRIBE."""
-        return self._offset < len(self._buffer) and self._buffer[self._offset] >> 4 in _SUBSCRIPTIONS
+    @property
+    def first_byte(self) -> int:
+        """Of the next packet, whole or not; 0 where none is at hand."""
+        return self._buffer[self._offset] if self._offset < len(self._buffer) and self._skipped is None else 0
 
     def next_packet(self) -> Packet | None:
         """The next packet, or None where it is not whole yet.
@@ -144,39 +160,56 @@ class Decoder:
             UnsupportedVersionError: CONNECT asks for another protocol.
             ProtocolViolationError: the packet says what the specification forbids.
         """
-        buffer = self._buffer
-        start = self._offset
-        available = len(buffer) - start
-        if available < 1:
+        packet = self.next_received()
+        assert not isinstance(packet, Oversized), "a decoder that skips is asked with next_received"
+        return packet
+
+    def next_received(self) -> Packet | Oversized | None:
+        """As `next_packet`, or the PUBLISH that was read past."""
+        if self._skipped is not None and not self._missing:
+            skipped, self._skipped = self._skipped, None
+            return skipped
+        buffer, start = self._buffer, self._offset
+        if start >= len(buffer):
             return None
         first_byte = buffer[start]
         self._check_first_byte(first_byte)
-        size = 0
-        body = start + 1
-        for shift in (0, 7, 14, 21):
-            if body >= len(buffer):
-                return None
-            byte = buffer[body]
-            body += 1
-            size |= (byte & 0x7F) << shift
-            if byte < 0x80:
-                if byte == 0 and shift:
-                    raise MalformedPacketError("the remaining length is longer than it need be")
-                break
-        else:
-            raise MalformedPacketError("the remaining length has more than four bytes")
-        if size > self._packet_bytes_max:
-            raise PacketTooLargeError(f"a packet of {size} bytes; at most {self._packet_bytes_max} are taken")
+        if (header := _remaining_length(buffer, start + 1)) is None:
+            return None
+        body, size = header
         end = body + size
-        if end > len(buffer):
+        is_too_large = size > self._packet_bytes_max
+        may_skip = self._skips_oversized and first_byte >> 4 == PacketType.PUBLISH
+        if is_too_large and not may_skip:
+            raise PacketTooLargeError(f"a packet of {size} bytes; at most {self._packet_bytes_max} are taken")
+        needed = min(end, body + _HEAD_BYTES) if is_too_large else end
+        if needed > len(buffer):
             self._partial += buffer[start:]
-            self._missing = end - len(buffer)
+            self._missing = needed - len(buffer)
             self._buffer = b""
             self._offset = 0
             return None
-        packet = self._decode(first_byte, Reader(buffer, body, end))
-        self._offset = end
-        return packet
+        self._offset = min(end, len(buffer))
+        if is_too_large:
+            excess = OverLimitError("larger than message_bytes_max", ReasonCode.QUOTA_EXCEEDED)
+        else:
+            try:
+                return self._decode(first_byte, Reader(buffer, body, end))
+            except OverLimitError as error:
+                if not may_skip:
+                    raise
+                excess = error
+        self._skipped = self._decode_oversized(first_byte, Reader(buffer, body, needed), end, excess)
+        self._missing = end - self._offset
+        return self.next_received()
+
+    def take_pubacks(self) -> tuple[int, ...]:
+        """The packet ids of the PUBACK packets at the head that say no more than that."""
+        run = _PUBACKS.match(self._buffer, self._offset)
+        if run is None:
+            return ()
+        self._offset = run.end()
+        return struct.unpack(f">{len(run[0]) // 2}H", run[0])[1::2]
 
     def take_publishes(  # noqa: C901, PLR0912, PLR0915 - the hot path: a call would cost as much as the rest
         self,
@@ -186,14 +219,17 @@ class Decoder:
         *,
         messages_max: int,
         bytes_max: int,
+        packet_bytes_max: int = VARINT_MAX,
     ) -> int:
         """Append the plain QoS 0 and 1 messages at the head to `messages`, and the packet ids to acknowledge (two
-        bytes each) to `packet_ids`; stops at either limit, which the last message may pass. Returns the bytes taken.
+        bytes each) to `packet_ids`; stops at either limit, which the last message may pass, and before a packet
+        above `packet_bytes_max`. Returns the bytes taken.
         """
         buffer = self._buffer
         start = offset = self._offset
         size = len(buffer)
         stop = min(size - 4, start + bytes_max)  # the shortest PUBLISH has five bytes
+        length_max = min(packet_bytes_max, self._packet_bytes_max)
         plain_topics = self.plain_topics
         known = plain_topics.known
         v5 = self.version is _V5
@@ -203,7 +239,7 @@ class Decoder:
             if offset >= stop:
                 break
             first_byte = buffer[offset]
-            if first_byte != 0x32 and first_byte not in _PLAIN:
+            if first_byte != 0x32 and first_byte != 0x30:  # noqa: PLR1714 - faster than a set
                 break
             length = buffer[offset + 1]
             if length < 0x80:
@@ -215,7 +251,7 @@ class Decoder:
                 length += (high << 7) - 0x80
                 body = offset + 3
             end = body + length
-            if end > size:
+            if end > size or length > length_max:
                 break
             topic_end = body + 2 + (buffer[body] << 8 | buffer[body + 1])
             if first_byte == 0x30:
@@ -242,8 +278,7 @@ class Decoder:
                 except MqttError:
                     break  # next_packet comes to it, in its turn
             if packet_id:
-                add_message(ReceivedMessage(client_id, topic, buffer[payload_start:end], 1, False, first_byte == 0x3A,
-                                            packet_id))  # fmt: skip
+                add_message(ReceivedMessage(client_id, topic, buffer[payload_start:end], 1, False, False, packet_id))
                 add_packet_id(buffer[topic_end : topic_end + 2])
             else:
                 add_message(ReceivedMessage(client_id, topic, buffer[payload_start:end]))
@@ -262,17 +297,19 @@ class Decoder:
                 raise MalformedPacketError("a PUBLISH of QoS 0 with DUP")
         elif kind == 0 or (kind == PacketType.AUTH and self.version is ProtocolVersion.V311):
             raise MalformedPacketError(f"0x{first_byte:02x} begins no packet")
+        elif self._is_v31 and kind in _FLAGS and first_byte & 0x07 == 0x02:
+            return  # MQTT 3.1 sets DUP on these too
         elif first_byte & 0x0F != _FLAGS.get(PacketType(kind), 0):
             raise MalformedPacketError(f"the reserved bits of {PacketType(kind).name} are wrong: 0x{first_byte:02x}")
 
     def _decode(self, first_byte: int, reader: Reader) -> Packet:
         kind = PacketType(first_byte >> 4)
         if kind is PacketType.CONNECT:
-            version = _protocol_version(reader)
-            if version is _V5:
-                self.version = version  # known before the rest is: MQTT 5 clients may be told what is wrong with it
-            connect = _decode_connect(reader, version)
-            self.version = version
+            level = _protocol_level(reader)
+            if level == _V5:
+                self.version = _V5  # known before the rest is: MQTT 5 clients may be told what is wrong with it
+            connect = _decode_connect(reader, level)
+            self.version, self._is_v31 = connect.version, connect.is_v31
             return connect
         assert self.version is not None
         v5 = self.version is _V5
@@ -301,6 +338,38 @@ class Decoder:
             properties=properties,
         )
 
+    def _decode_oversized(self, first_byte: int, reader: Reader, end: int, excess: OverLimitError) -> Oversized:
+        raw_topic = reader.binary()
+        qos = first_byte >> 1 & 0x03
+        packet_id = _packet_id(reader) if qos else 0
+        properties = NO_PROPERTIES
+        if self.version is _V5:
+            with suppress(MqttError):  # they may be what is too large
+                properties = decode_properties(reader, PacketType.PUBLISH)
+        reason_code = excess.reason_code
+        try:
+            topic = self._topics.decode(raw_topic) if raw_topic else ""
+        except OverLimitError as error:
+            topic, reason_code = raw_topic[:_TOPIC_KEPT_BYTES].decode(errors="replace"), error.reason_code
+        head = Publish(topic=topic, qos=qos, dup=bool(first_byte & 0x08), packet_id=packet_id, properties=properties)
+        return Oversized(head, end - reader.offset, str(excess), reason_code)
+
+
+def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:
+    """Where a packet's body begins, and its size; None where the length is not whole yet."""
+    size = 0
+    for shift in (0, 7, 14, 21):
+        if offset >= len(buffer):
+            return None
+        byte = buffer[offset]
+        offset += 1
+        size |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            if byte == 0 and shift:
+                raise MalformedPacketError("the remaining length is longer than it need be")
+            return offset, size
+    raise MalformedPacketError("the remaining length has more than four bytes")
+
 
 def _packet_id(reader: Reader) -> int:
     value = reader.u16()
@@ -316,18 +385,20 @@ def _reason(value: int) -> ReasonCode:
         raise MalformedPacketError(f"0x{value:02x} is not a reason code") from error
 
 
-def _protocol_version(reader: Reader) -> ProtocolVersion:
+def _protocol_level(reader: Reader) -> int:
     name = reader.binary()
     level = reader.u8()
     if name not in (b"MQTT", b"MQIsdp"):
         raise MalformedPacketError(f"CONNECT names the protocol {name[:20]!r}, not MQTT")
-    if name != b"MQTT" or level not in (4, 5):
-        raise UnsupportedVersionError(f"protocol {name.decode()} level {level}; 4 (3.1.1) and 5 are spoken", level)
-    return ProtocolVersion(level)
+    if level not in ((4, 0x84, 5) if name == b"MQTT" else (3, 0x83)):
+        raise UnsupportedVersionError(
+            f"protocol {name.decode()} level {level}; MQTT 3.1, 3.1.1 and 5 are spoken", level
+        )
+    return level
 
 
-def _decode_connect(reader: Reader, version: ProtocolVersion) -> Connect:
-    v5 = version is _V5
+def _decode_connect(reader: Reader, level: int) -> Connect:
+    v5, v31 = level == _V5, level & 0x7F == 3
     flags = reader.u8()
     has_will = bool(flags & 0x04)
     has_username, has_password = bool(flags & 0x80), bool(flags & 0x40)
@@ -338,14 +409,17 @@ def _decode_connect(reader: Reader, version: ProtocolVersion) -> Connect:
     keep_alive_s = reader.u16()
     properties = decode_properties(reader, PacketType.CONNECT) if v5 else NO_PROPERTIES
     connect = Connect(
-        version=version,
+        version=_V5 if v5 else ProtocolVersion.V311,
+        is_v31=v31,
+        is_bridge=level > 0x7F,
         clean_start=bool(flags & 0x02),
         keep_alive_s=keep_alive_s,
         properties=properties,
         client_id=reader.string(),
         will=_decode_will(reader, flags, v5) if has_will else None,
-        username=reader.string() if has_username else None,
-        password=reader.binary() if has_password else None,
+        # MQTT 3.1 lets a client announce these two and leave them out
+        username=reader.string() if has_username and (reader.remaining or not v31) else None,
+        password=reader.binary() if has_password and (reader.remaining or not v31) else None,
     )
     reader.expect_end()
     return connect

@@ -153,7 +153,8 @@ def _connect(packet: Connect, version: Version) -> bytes:
             raise ValueError("MQTT 3.1.1 has no password without a user name")
         flags |= 0x40
         body.append(encode_binary(packet.password))
-    head = b"\0\4MQTT" + bytes((version, flags)) + packet.keep_alive_s.to_bytes(2, "big")
+    name, level = (b"MQIsdp", 3) if packet.is_v31 else (b"MQTT", version)
+    head = encode_binary(name) + bytes((level | packet.is_bridge << 7, flags)) + packet.keep_alive_s.to_bytes(2, "big")
     return _framed(0x10, head, *body)
 
 

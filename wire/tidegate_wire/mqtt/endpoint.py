@@ -1,18 +1,16 @@
-"""The asyncio shell: sockets in, groups of messages out to `append`, acknowledgements back.
-
-Sessions are in memory: after a restart every CONNACK says session present = 0, and clients with a persistent session
-subscribe again. What was acknowledged to them is in the log behind `append`. So are retained messages, which the host
-program may keep and give back with `retain`.
-"""
+"""The asyncio shell: sockets in, groups of messages and pages of the journal out to the host, answers back."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import secrets
 import socket
+import time
 from collections import deque
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -24,11 +22,12 @@ from tidegate_wire.mqtt.access import Access, Login
 from tidegate_wire.mqtt.connection import ServerConnection
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.intake import Group
+from tidegate_wire.mqtt.journal import Kept, Page
 from tidegate_wire.mqtt.limits import EndpointLimits
-from tidegate_wire.mqtt.messages import Append, PublishRefused, ReceivedMessage
+from tidegate_wire.mqtt.messages import Append, Host, MemoryHost, PublishRefused, ReceivedMessage
 from tidegate_wire.mqtt.server import Server
 from tidegate_wire.mqtt.stats import EndpointStats
-from tidegate_wire.tls import TlsIdentity, peer_name
+from tidegate_wire.tls import ServerTls, peer_name
 from tidegate_wire.tls_server import TlsAcceptor
 
 log = structlog.get_logger()
@@ -37,6 +36,8 @@ _READ_BYTES_MAX: Final = 65_536
 """Bytes of one read: some 600 messages of 100 bytes, enough that the system call does not count."""
 _TICK_S: Final = 0.25
 """How often timeouts are looked at; the shortest that anyone sets is a keep-alive of 1 s, which ends after 1.5 s."""
+_RIDE_WAIT_S: Final = 1.0
+"""How long changes that nobody waits for wait for events to ride with, before they get a transaction of their own."""
 _BACKLOG: Final = 512
 """Connections the kernel holds until we accept them: a site whose devices all come back at once."""
 _CLOSE_TIMEOUT_S: Final = 5.0
@@ -44,16 +45,17 @@ _CLOSE_TIMEOUT_S: Final = 5.0
 
 
 class MqttEndpoint:
-    """An MQTT 3.1.1 and 5 server whose PUBACK waits for `append`.
+    """An MQTT 3.1, 3.1.1 and 5 server whose PUBACK waits for `append`, or that of a whole `Host`.
 
     `commit_interval_ms` is how long a group fills before it is appended, unless it is full before: it trades latency
     for fewer commits. `on_connect(client_id)` and `on_disconnect(client_id, reason)` are told of clients as they come
-    and go. `access` says who may connect, publish and hear what; without it everybody may do everything.
+    and go. `access` says who may connect, publish and hear what; without it everybody may do everything. `rules`
+    has others, by name, for listeners with their own.
     """
 
     def __init__(
         self,
-        append: Append,
+        append: Append | Host,
         *,
         limits: EndpointLimits | None = None,
         appends_in_flight_max: int = 1,
@@ -61,16 +63,22 @@ class MqttEndpoint:
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
         access: Access | None = None,
+        rules: Mapping[str, Access | None] | None = None,
     ) -> None:
         assert appends_in_flight_max >= 1, "nothing would ever be appended"
         limits = limits if limits is not None else EndpointLimits()
         self.stats = EndpointStats()
         self._limits = limits
-        self._append = append
+        self._host: Host = MemoryHost(append) if callable(append) else append
         self._appends_in_flight_max = appends_in_flight_max
         self._commit_interval_s = commit_interval_ms / 1000
-        self._in_flight: deque[tuple[Group, asyncio.Task[None]]] = deque()
+        self._appending: deque[asyncio.Task[None]] = deque()
+        self._keeping: deque[asyncio.Task[None]] = deque()
         self._start_handle: asyncio.Handle | None = None
+        self._start_at_s = 0.0
+        self._group_since_s: float | None = None
+        self._page_since_s: float | None = None
+        """When the first message, and the first change, came that the host was not given yet."""
         self._closing = False
         self._all_gone = asyncio.Event()
         self._all_gone.set()
@@ -79,27 +87,35 @@ class MqttEndpoint:
         self._acceptors: list[TlsAcceptor] = []
         self._tick_handle: asyncio.TimerHandle | None = None
         self._read_buffer = bytearray(_READ_BYTES_MAX)
-        self._access = access
         self._logins: dict[ServerConnection, asyncio.Task[None]] = {}
         """Clients that `access` looks at, until it has decided or they are gone."""
         self._server = Server(
             limits,
             self.stats,
+            self._host,
             make_client_id=lambda: f"auto-{secrets.token_hex(8)}",
             on_connect=on_connect,
             on_disconnect=on_disconnect,
-            access=access,
-            judge_login=None if access is None else self._judge_login,
+            rules={"": access, **(rules or {})},
+            judge_login=self._judge_login,
         )
 
+    def restore(self, kept: Kept) -> None:
+        """Begin with what the host has kept for an endpoint before this one."""
+        now_s = asyncio.get_running_loop().time()
+        self._server.journal.unix_offset_s = time.time() - now_s
+        self._server.restore(kept, now_s)
+
     def retain(self, messages: Iterable[ReceivedMessage]) -> None:
-        """Begin with these messages retained, as an endpoint before this one had them."""
+        """Begin with these messages retained."""
         now_s = asyncio.get_running_loop().time()
         for message in messages:
-            self._server.broker.retain(message, now_s)
+            self._server.broker.publish(replace(message, retain=True), now_s)
 
-    async def start(self, address: Address, tls: TlsIdentity | None = None) -> Address:
-        """Listen, in TLS with an identity; returns the address it really listens on (port 0 asks for a free port). An
+    async def start(
+        self, address: Address, tls: ServerTls | None = None, *, rules: str = "", websocket: bool = False
+    ) -> Address:
+        """Listen, in TLS with a certificate; returns the address it really listens on (port 0 asks for a free port). An
         endpoint may listen on several.
 
         Raises:
@@ -107,7 +123,11 @@ class MqttEndpoint:
             OSError: the address can't be listened on.
         """
         loop = asyncio.get_running_loop()
-        make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop)
+        make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules)
+        if websocket:
+            from tidegate_wire.mqtt.websocket import WebSocket  # noqa: PLC0415 - most sites start without its library
+
+            make = partial(WebSocket, make, memoryview(bytearray(_READ_BYTES_MAX)))
         if tls is not None:
             make = TlsAcceptor(
                 tls.server_context(), make, handshakes_max=self._limits.connections_max, on_refused=self._tls_refused
@@ -125,6 +145,11 @@ class MqttEndpoint:
         """The client ids that are connected now; a view."""
         return self._server.connections.keys()
 
+    def peer(self, client_id: str) -> str:
+        """HOST:PORT from which a client is connected; empty if it is not."""
+        connection = self._server.connections.get(client_id)
+        return "" if connection is None else connection.peer
+
     def publish(self, topic: str, payload: bytes, *, qos: int = 0, retain: bool = False) -> None:
         """Deliver a message of the host program to subscribers; it is not appended.
 
@@ -136,9 +161,9 @@ class MqttEndpoint:
         self._server.publish(ReceivedMessage("", topic, payload, qos, retain), now_s)
         self._server.flush()
 
-    def judge_again(self, revoked: Set[str]) -> None:
-        """The rules of `access` have changed; users in `revoked` would not be let in any more, and are closed."""
-        self._server.judge_again(revoked, asyncio.get_running_loop().time())
+    def judge_again(self, revoked: Set[str], rules: str = "") -> None:
+        """Some rules have changed; users in `revoked` would not be let in any more, and are closed."""
+        self._server.judge_again(revoked, asyncio.get_running_loop().time(), rules)
         self._end_turn()
 
     async def close(self) -> None:
@@ -155,9 +180,11 @@ class MqttEndpoint:
             protocol.pause_reading()
         deadline_s = loop.time() + _CLOSE_TIMEOUT_S
         await self._drain(deadline_s)
-        self._appends_in_flight_max = 0
         for protocol in list(self._protocols):
             protocol.connection.shut_down(loop.time())
+        self._server.write_down_shed()
+        self._start()
+        await _finish(self._keeping, loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else 0.0))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline_s):
                 await self._all_gone.wait()
@@ -172,89 +199,116 @@ class MqttEndpoint:
     async def _drain(self, deadline_s: float) -> None:
         """Append what waits; at the deadline give up and cancel."""
         loop = asyncio.get_running_loop()
-        while self._in_flight or not self._server.intake.is_empty:
-            self._start_appends()
-            tasks = [task for _, task in self._in_flight]
-            await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
-            if loop.time() >= deadline_s:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks)
-                return
-            await asyncio.sleep(0)  # lets the finished tasks' groups be released
+        while (self._appending or not self._server.intake.is_empty) and loop.time() < deadline_s:
+            self._start()
+            await asyncio.wait(self._appending, timeout=deadline_s - loop.time())
+        self._appends_in_flight_max = 0
+        await _finish(self._appending, deadline_s)
 
     # A turn: something happened, then everyone writes once
 
     def _end_turn(self) -> None:
-        if not self._server.intake.is_empty and len(self._in_flight) < self._appends_in_flight_max:
-            self._schedule_appends()
-        self._server.flush()
+        server = self._server
+        server.flush()
+        if not server.intake.is_empty or not server.journal.is_empty:
+            self._schedule()
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         now_s = loop.time()
         self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
+        self._server.journal.unix_offset_s = time.time() - now_s
         for protocol in list(self._protocols):
             protocol.connection.tick(now_s)
-        self._server.broker.tick(now_s)
+        self._server.tick(now_s)
         self._end_turn()
 
-    # Groups
+    # Groups and pages
 
-    def _schedule_appends(self) -> None:
-        """Start when all sockets that are readable now were read; or when the commit interval is over, or the group
-        is full.
+    def _schedule(self) -> None:
+        """Start when the group or the page has filled long enough; at the soonest when all sockets that are readable
+        now were read.
         """
-        loop = asyncio.get_running_loop()
-        soon = not self._commit_interval_s or self._server.intake.has_full_group
+        loop, intake, journal = asyncio.get_running_loop(), self._server.intake, self._server.journal
+        now_s, at_s = loop.time(), math.inf
+        if not intake.is_empty:
+            self._group_since_s = self._group_since_s or now_s
+            if len(self._appending) < self._appends_in_flight_max:
+                wait_s = 0.0 if intake.has_full_group else max(self._commit_interval_s, self._host.gather_s())
+                at_s = self._group_since_s + wait_s
+        if not journal.is_empty:
+            self._page_since_s = self._page_since_s or now_s
+            if not self._keeping:
+                wait_s = self._host.gather_s() if journal.is_awaited else max(_RIDE_WAIT_S, self._commit_interval_s)
+                at_s = min(at_s, self._page_since_s + wait_s)
+        if at_s == math.inf or (self._start_handle is not None and self._start_at_s <= max(at_s, now_s)):
+            return
         if self._start_handle is not None:
-            if not soon or not isinstance(self._start_handle, asyncio.TimerHandle):
-                return
             self._start_handle.cancel()
-        self._start_handle = (
-            loop.call_soon(self._start_appends)
-            if soon
-            else loop.call_later(self._commit_interval_s, self._start_appends)
-        )
+        self._start_at_s = at_s
+        self._start_handle = loop.call_soon(self._start) if at_s <= now_s else loop.call_at(at_s, self._start)
 
-    def _start_appends(self) -> None:
+    def _start(self) -> None:
+        """Give the host what waits. The page goes first: a message whose receipt is on disk is not delivered again,
+        so what it added to the queues of sessions has to be there too.
+        """
+        loop, server = asyncio.get_running_loop(), self._server
         if self._start_handle is not None:
             self._start_handle.cancel()
             self._start_handle = None
-        while len(self._in_flight) < self._appends_in_flight_max:
-            group = self._server.intake.take()
-            if group is None:
-                return
-            task = asyncio.get_running_loop().create_task(self._append_group(group))
-            self._in_flight.append((group, task))
-            task.add_done_callback(self._release_groups)
+        self._page_since_s = None
+        if not server.journal.is_empty:
+            self._keeping.append(loop.create_task(self._keep(server.journal.take())))
+        while len(self._appending) < self._appends_in_flight_max and (group := server.intake.take()) is not None:
+            self._appending.append(loop.create_task(self._append(group, [*self._keeping, *self._appending])))
+        if server.intake.is_empty:
+            self._group_since_s = None
 
-    async def _append_group(self, group: Group) -> None:
-        if group.messages:
-            await self._append(group.messages)
+    async def _keep(self, page: Page) -> None:
+        """A host that fails here has failed for good: the task stays in `_keeping`, and no more is promised."""
+        try:
+            await self._host.keep(page)
+        except TidegateError as error:
+            log.error("mqtt_state_not_kept", reason=str(error))  # noqa: TRY400 - it says itself what happened
+            return
+        self._keeping.popleft()
+        self._server.kept(page.number, asyncio.get_running_loop().time())
+        self._end_turn()
 
-    def _release_groups(self, _task: asyncio.Task[None]) -> None:
-        """Acknowledge and deliver the groups that are done, in their order."""
+    async def _append(self, group: Group, earlier: Iterable[asyncio.Task[None]]) -> None:
+        """Have a group appended, and answer it once the groups and pages before it are done."""
+        server = self._server
+        error: BaseException | None = None
+        try:
+            if group.messages or group.receipts:
+                await self._host.append(group.messages, group.receipts)
+        except (Exception, asyncio.CancelledError) as raised:
+            error = raised
+        if not isinstance(error, asyncio.CancelledError) and (pending := [task for task in earlier if not task.done()]):
+            await asyncio.wait(pending)
+        if error is None and self._keeping and self._keeping[0].done():
+            error = TidegateError("what the messages changed in sessions was not kept")
+        self._appending.popleft()
         now_s = asyncio.get_running_loop().time()
-        while self._in_flight and self._in_flight[0][1].done():
-            group, task = self._in_flight.popleft()
-            error = asyncio.CancelledError() if task.cancelled() else task.exception()
-            if error is None:
-                self._server.appended(group, now_s)
-            elif isinstance(error, PublishRefused):
-                log.warning("mqtt_publish_refused", client_ids=sorted(error.client_ids), reason=str(error))
-                self._server.refused(group, error.client_ids, now_s)
-            else:
-                trace = None if isinstance(error, TidegateError) else error  # those say themselves what happened
-                log.error("mqtt_append_failed", messages=len(group.messages), reason=str(error), exc_info=trace)
-                self._server.failed(group, now_s)
+        if error is None:
+            server.appended(group, now_s)
+        elif isinstance(error, PublishRefused):
+            log.warning("mqtt_publish_refused", client_ids=sorted(error.client_ids), reason=str(error))
+            server.refused(group, error.client_ids, now_s)
+        else:
+            trace = None if isinstance(error, TidegateError | asyncio.CancelledError) else error
+            log.error("mqtt_append_failed", messages=len(group.messages), reason=str(error), exc_info=trace)
+            server.failed(group, now_s)
         self._end_turn()
 
     # Connections
 
     def _connected(self, protocol: _ClientProtocol) -> bool:
         """Take a new connection, unless there are too many."""
-        if len(self._protocols) >= self._limits.connections_max:
+        if len(self._protocols) >= self._limits.connections_max + self._limits.spare_sockets_max:
             self.stats.connections_refused += 1
+            reason = f"server busy: connections_max is {self._limits.connections_max}"
+            now_s = asyncio.get_running_loop().time()
+            self._server.warnings.add("mqtt_server_busy", "", now_s, peer=protocol.connection.peer, reason=reason)
             return False
         self._protocols.add(protocol)
         self._all_gone.clear()
@@ -266,10 +320,11 @@ class MqttEndpoint:
         self._logins[connection] = asyncio.get_running_loop().create_task(self._log_in(connection, login))
 
     async def _log_in(self, connection: ServerConnection, login: Login) -> None:
-        assert self._access is not None
+        access = self._server.rules[connection.rules]
+        assert access is not None
         loop = asyncio.get_running_loop()
         try:
-            client = await self._access.admit(login)
+            client = await access.admit(login)
         except MqttError as error:
             connection.turn_away(error, loop.time())
         else:
@@ -280,7 +335,7 @@ class MqttEndpoint:
 
     def _tls_refused(self, peer: str, reason: str) -> None:
         self.stats.connections_refused += 1
-        log.info("mqtt_tls_refused", peer=peer, reason=reason)
+        log.warning("mqtt_tls_refused", peer=peer, reason=reason)
 
     def _disconnected(self, protocol: _ClientProtocol) -> None:
         self._protocols.discard(protocol)
@@ -292,13 +347,23 @@ class MqttEndpoint:
             self._all_gone.set()
 
 
+async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> None:
+    """Wait for tasks; at the deadline cancel them."""
+    if pending := set(tasks):
+        _, pending = await asyncio.wait(pending, timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
+    for task in pending:
+        task.cancel()
+    await asyncio.gather(*pending, return_exceptions=True)
+
+
 class _ClientProtocol(asyncio.BufferedProtocol):
     """One socket. All of them read into one buffer: what was read is handled before anyone reads again."""
 
     connection: ServerConnection
 
-    def __init__(self, endpoint: MqttEndpoint, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, endpoint: MqttEndpoint, loop: asyncio.AbstractEventLoop, rules: str) -> None:
         self._endpoint = endpoint
+        self._rules = rules
         self._loop = loop
         self._view = memoryview(endpoint._read_buffer)
         self._transport: asyncio.Transport | None = None
@@ -309,7 +374,11 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         limits = self._endpoint._limits
         peer = transport.get_extra_info("peername")
         self.connection = self._endpoint._server.accept(
-            self, peer=str(peer and Address(*peer[:2])), peer_name=peer_name(transport), now_s=self._loop.time()
+            self,
+            peer=str(peer and Address(*peer[:2])),
+            peer_name=peer_name(transport),
+            rules=self._rules,
+            now_s=self._loop.time(),
         )
         if not self._endpoint._connected(self):
             transport.abort()

@@ -6,6 +6,7 @@ TidegateError
     +-- PacketTooLargeError            0x95, its length is above the limit
     +-- UnsupportedVersionError        0x84, CONNECT asks for a protocol that is not spoken here
     +-- ProtocolViolationError         0x82 or the code given: a packet that may not come here and now
+        +-- OverLimitError             the code given: MQTT allows it, a limit of ours does not
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class PacketTooLargeError(MqttError):
 
 
 class UnsupportedVersionError(MqttError):
-    """CONNECT asks for a protocol level other than 4 (3.1.1) and 5."""
+    """CONNECT asks for a protocol level other than 3 (3.1), 4 (3.1.1) and 5."""
 
     def __init__(self, message: str, level: int) -> None:
         super().__init__(message, ReasonCode.UNSUPPORTED_PROTOCOL_VERSION)
@@ -49,3 +50,7 @@ class ProtocolViolationError(MqttError):
 
     def __init__(self, message: str, reason_code: ReasonCode = ReasonCode.PROTOCOL_ERROR) -> None:
         super().__init__(message, reason_code)
+
+
+class OverLimitError(ProtocolViolationError):
+    """MQTT allows it, a limit of ours does not."""

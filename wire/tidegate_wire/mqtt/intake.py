@@ -8,49 +8,41 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence, Set
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
+from tidegate_wire.mqtt.journal import Row
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.stats import EndpointStats
 
+if TYPE_CHECKING:
+    from tidegate_wire.mqtt.publisher import Publisher
+
 MESSAGE_OVERHEAD_BYTES: Final = 250
 """What a held message takes in memory beside its packet's bytes (measured: 210 to 245)."""
+ANSWER_OVERHEAD_BYTES: Final = 50
+"""The same, of an acknowledgement that waits."""
 
 
 class Acks:
     """What one connection is owed when a group is safe."""
 
-    __slots__ = ("pubacks", "pubrecs", "repeated")
+    __slots__ = ("packets", "position", "pubacks", "pubrecs")
 
-    def __init__(self, pubacks: list[bytes] | None = None) -> None:
-        self.pubacks: list[bytes] = [] if pubacks is None else pubacks
-        """Packet ids, two bytes each, in the order received."""
+    def __init__(self) -> None:
+        self.packets: list[bytes] = []
+        """PUBACK and PUBREC, in the order in which their messages came."""
+        self.pubacks = 0
         self.pubrecs: list[int] = []
-        """Packet ids of QoS 2 messages of this group."""
-        self.repeated: list[int] = []
-        """Packet ids of QoS 2 messages of an earlier group that were sent again."""
-
-
-class Publisher(Protocol):
-    """A connection, as the intake sees it; compared by identity."""
-
-    client_id: str
-
-    def acknowledge(self, acks: Acks) -> None:
-        """Everything in `acks` is safe."""
-
-    def abandon(self, acks: Acks, now_s: float) -> None:
-        """Nothing in `acks` is safe: close without acknowledging."""
-
-    def resume(self, now_s: float) -> None:
-        """Something was appended, and there is room: go on reading."""
+        """Packet ids of the QoS 2 messages."""
+        self.position = 0
+        """How far they reach in the client's window of repeats."""
 
 
 class Group:
     """The messages of one call of `append`."""
 
-    __slots__ = ("acks", "has_retained", "held_bytes", "messages", "packet_bytes")
+    __slots__ = ("acks", "held_bytes", "messages", "packet_bytes", "receipts")
 
     def __init__(self) -> None:
         self.messages: list[ReceivedMessage] = []
@@ -58,7 +50,8 @@ class Group:
         """Every connection with a message in this group, also if it is owed nothing (QoS 0)."""
         self.packet_bytes = 0
         self.held_bytes = 0
-        self.has_retained = False
+        self.receipts: list[tuple[Row, Row]] = []
+        """What says on disk that these messages are stored."""
 
     def __bool__(self) -> bool:
         return bool(self.messages or self.acks)
@@ -98,6 +91,11 @@ class Intake:
         return self._stats.held_bytes >= self._limits.held_bytes_max
 
     @property
+    def is_overfull(self) -> bool:
+        """Whether even those must pause who have little in it, and are read on while the host has no room."""
+        return self._stats.held_bytes >= 2 * self._limits.held_bytes_max
+
+    @property
     def is_empty(self) -> bool:
         """Whether nothing waits for `append`."""
         return not self._filling and not self._full
@@ -105,7 +103,7 @@ class Intake:
     @property
     def has_full_group(self) -> bool:
         """Whether a group waits that will not grow any more."""
-        return bool(self._full)
+        return bool(self._full) or self.is_full
 
     def open_group(self) -> Group:
         """The group that fills, with room for one message at least."""
@@ -116,26 +114,18 @@ class Intake:
             group = self._filling = Group()
         return group
 
-    def count(self, group: Group, messages: int, packet_bytes: int) -> None:
-        """Account for messages that were added to `group`."""
-        held = packet_bytes + messages * MESSAGE_OVERHEAD_BYTES
+    def add(self, group: Group, messages: Sequence[ReceivedMessage], packet_bytes: int) -> None:
+        """Add messages to the group that fills."""
+        held = packet_bytes + len(messages) * MESSAGE_OVERHEAD_BYTES
+        group.messages += messages
         group.packet_bytes += packet_bytes
         group.held_bytes += held
-        stats = self._stats
-        stats.held_bytes += held
-        stats.messages_received += messages
+        self._stats.held_bytes += held
 
-    def add(self, message: ReceivedMessage) -> Group:
-        """Add one message; returns the group it is in."""
-        group = self.open_group()
-        group.messages.append(message)
-        group.has_retained |= message.retain
-        self.count(group, 1, message.content_bytes)
-        return group
-
-    def holds(self, publisher: Publisher) -> bool:
-        """Whether a message of `publisher` is not appended yet."""
-        return any(publisher in group.acks for group in (*self._appending, *self._full, self._filling))
+    def hold(self, group: Group, answer_bytes: int) -> None:
+        """Account for acknowledgements that wait for `group`."""
+        group.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
+        self._stats.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
 
     def pause(self, publisher: Publisher) -> None:
         """`publisher` stops until something was appended and there is room."""
@@ -175,7 +165,11 @@ class Intake:
         stats.held_bytes -= group.held_bytes
         stats.messages_unappended += len(group.messages)
         client_ids = {publisher.client_id for publisher in group.acks}
-        self._abandon(client_ids, (*self._full, self._filling), list(group.acks.items()), now_s)
+        abandoned = list(group.acks.items())
+        for later in self._appending:  # it may be about to answer a repeat of what was not stored
+            theirs = [publisher for publisher in later.acks if publisher.client_id in client_ids]
+            abandoned += [(publisher, Acks()) for publisher in theirs]
+        self._abandon(client_ids, (*self._full, self._filling), abandoned, now_s)
 
     def refused(self, group: Group, client_ids: Set[str], now_s: float) -> None:
         """Take out of `group`, and of what waits, all that some clients sent, and close them."""
@@ -188,6 +182,8 @@ class Intake:
         stats = self._stats
         for group in groups:
             dropped, held = group.drop_clients(client_ids)
+            if dropped:
+                group.receipts.clear()  # in doubt a message is stored twice
             stats.messages_unappended += dropped
             stats.held_bytes -= held
             theirs = [publisher for publisher in group.acks if publisher.client_id in client_ids]
@@ -195,10 +191,10 @@ class Intake:
         for publisher, acks in abandoned:
             publisher.abandon(acks, now_s)
 
-    def resume_paused(self, now_s: float) -> None:
-        """Let paused publishers go on, the one that waits longest first, while there is room."""
+    def resume_paused(self, now_s: float, *, is_stalled: bool = False) -> None:
+        """Let paused publishers go on, the one that waits longest first, while there is room or none will come."""
         for publisher in list(self._paused):
-            if self.is_full:
+            if self.is_full and not is_stalled:
                 return
             if publisher in self._paused:
                 del self._paused[publisher]

@@ -17,12 +17,16 @@ class EndpointLimits:
     """
 
     connections_max: int = 1_000
-    """Sockets at once: the devices of a large site."""
+    """Clients at once: the devices of a large site."""
+    spare_sockets_max: int = 128
+    """Sockets above that, for clients that are told that the server is busy, or take over their own connection."""
     connect_timeout_ms: int = 10_000
     """From accept to CONNECT; longer is a port scanner or a slow loris. A radio with a 2 s round trip fits well."""
     packet_bytes_max: int = 1_048_576
     """Remaining length of a packet; announced to MQTT 5 clients as Maximum Packet Size. Kafka takes records of about
     1 MB by default, so that a larger event could not leave the edge."""
+    payload_bytes_max: int = 268_435_455
+    """Of a message; by default only its packet counts."""
     client_id_bytes_max: int = 256
     """MQTT 3.1.1 asks servers for at least 23; device ids made of a UUID and a path fit into 256."""
     topic_bytes_max: int = 1_024
@@ -76,8 +80,12 @@ class EndpointLimits:
     linger_timeout_ms: int = 1_000
     """How long a connection that we close with a word is read on, so that the word is not lost to a reset: a client
     that is still sending learns why."""
+    retain_available: bool = True
+    """Without it MQTT 5 clients are told so; of others a retained message is taken as an ordinary one."""
+    retained_queued_max: int = 1_000_000
+    """Retained messages that wait for new subscribers, all together, some 250 bytes each. They fill no queue."""
     retained_messages_max: int = 10_000
-    """Retained messages; a new topic beyond it is not retained, and counted."""
+    """Retained messages; a new topic beyond it is not retained, and is logged and counted."""
     retained_bytes_max: int = 16_777_216
     """Topic and payload bytes of all retained messages."""
 

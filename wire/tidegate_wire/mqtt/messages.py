@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Sequence, Set
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final, Protocol
+
+if TYPE_CHECKING:
+    from tidegate_wire.mqtt.journal import Page, Row
 
 _USER_PROPERTY_OVERHEAD_BYTES: Final = 200
 """What a user property takes in memory beside its text (measured: 175; a tuple and two strings)."""
@@ -23,7 +27,7 @@ class ReceivedMessage:
     qos: int = 0
     retain: bool = False
     dup: bool = False
-    """The client says that it sent this before. Whether it was stored then is for `append` to find out."""
+    """The client says that it sent this before."""
     packet_id: int = 0
     """1 to 65535, chosen by the client; 0 for QoS 0."""
     user_properties: tuple[tuple[str, str], ...] = ()
@@ -34,6 +38,17 @@ class ReceivedMessage:
     payload_format_indicator: int | None = None
     """0: bytes, 1: the payload is UTF-8."""
     message_expiry_interval_s: int | None = None
+
+    @property
+    def has_properties(self) -> bool:
+        """Whether MQTT 5 says anything of it but when it expires."""
+        return (
+            bool(self.user_properties)
+            or self.content_type is not None
+            or self.response_topic is not None
+            or self.correlation_data is not None
+            or self.payload_format_indicator is not None
+        )
 
     @property
     def content_bytes(self) -> int:
@@ -61,3 +76,73 @@ Append = Callable[[Sequence[ReceivedMessage]], Awaitable[None]]
 While it waits, nothing is acknowledged. If it raises `PublishRefused`, the clients that it names are closed without
 acknowledgement; if it raises anything else, all clients of the group.
 """
+
+
+class Host(Protocol):
+    """The program behind an endpoint. What it is given reaches its disk in the order of the calls, except that a page
+    may overtake a group.
+    """
+
+    is_durable: bool
+    """Whether it keeps pages and receipts. If not, nothing outlives a restart, no repeat is left out, and a client that
+    publishes more than is taken is closed."""
+
+    @property
+    def has_room(self) -> bool:
+        """False while `append` waits for what may take weeks."""
+
+    @property
+    def can_keep(self) -> bool:
+        """False while even `keep` waits for room: clients are then served from memory."""
+
+    @property
+    def event_bytes_max(self) -> int:
+        """The most `event_bytes` that fit through all that follows."""
+
+    def event_bytes(self, message: ReceivedMessage) -> int:
+        """A message's size on its further way: without properties, topic and payload above that of an empty one."""
+
+    def events_among(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        """Those that are to be appended, by their topics; the others stay local."""
+
+    def gather_s(self) -> float:
+        """How long a group or a page is to fill, to spare the disk."""
+
+    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
+        """As `Append`. Receipts are changes, as on a page, that are to be kept if and only if the messages are."""
+
+    async def keep(self, page: Page) -> None:
+        """Return when the page is on disk."""
+
+
+class MemoryHost:
+    """The `Host` of a program that takes messages and keeps nothing of the broker."""
+
+    is_durable = False
+    has_room = True
+    can_keep = True
+    event_bytes_max = sys.maxsize
+
+    def __init__(self, append: Append) -> None:
+        self._append = append
+
+    def event_bytes(self, message: ReceivedMessage) -> int:
+        """See `Host`."""
+        return message.content_bytes
+
+    def events_among(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        """All of them."""
+        return messages
+
+    def gather_s(self) -> float:
+        """There is no disk to spare."""
+        return 0.0
+
+    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
+        """See `Host`."""
+        assert not receipts
+        await self._append(messages)
+
+    async def keep(self, page: Page) -> None:
+        """See `Host`."""
+        assert not page.changes

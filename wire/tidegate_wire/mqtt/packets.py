@@ -43,6 +43,10 @@ class Connect:
     username: str | None = None
     password: bytes | None = None
     properties: Properties = NO_PROPERTIES
+    is_v31: bool = False
+    """MQTT 3.1, which calls itself MQIsdp. Its other packets are those of 3.1.1, and so is `version`."""
+    is_bridge: bool = False
+    """Another broker, which says so with the highest bit of the protocol level (mosquitto's `try_private`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +71,18 @@ class Publish:
     packet_id: int = 0
     """0 for QoS 0."""
     properties: Properties = NO_PROPERTIES
+
+
+@dataclass(frozen=True, slots=True)
+class Oversized:
+    """A PUBLISH above a limit, which was read past."""
+
+    head: Publish
+    """Perhaps without its payload, its properties, and the end of its topic."""
+    size_bytes: int
+    """Of its payload."""
+    reason: str
+    reason_code: ReasonCode
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,9 @@ from tidegate_wire.mqtt.errors import MalformedPacketError
 VARINT_MAX: Final = 268_435_455
 """The largest variable byte integer: four bytes of seven bits."""
 
+PACKET_BYTES_MAX: Final = VARINT_MAX + 5
+"""The largest packet that MQTT can say."""
+
 _U16_MAX: Final = 65_535
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Any, Final, NamedTuple
 
-from tidegate_wire.mqtt.errors import MalformedPacketError, ProtocolViolationError
+from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError
 from tidegate_wire.mqtt.primitives import Reader, encode_binary, encode_string, encode_varint
 from tidegate_wire.mqtt.reason_codes import ReasonCode
 
@@ -168,7 +168,7 @@ def decode_properties(reader: Reader, packet: int) -> Properties:
             fields[entry.name] = value
     reader.end = outer_end
     if len(fields.get("user_properties", ())) > USER_PROPERTIES_MAX:
-        raise ProtocolViolationError(f"more than {USER_PROPERTIES_MAX} user properties", ReasonCode.QUOTA_EXCEEDED)
+        raise OverLimitError(f"more than {USER_PROPERTIES_MAX} user properties", ReasonCode.QUOTA_EXCEEDED)
     for name in ("user_properties", "subscription_identifiers"):
         if name in fields:
             fields[name] = tuple(fields[name])

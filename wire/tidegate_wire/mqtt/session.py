@@ -2,164 +2,202 @@
 
 It may outlive its connection (MQTT 5, section 4.1). Messages for a subscriber wait here while its window is full, its
 socket does not take more, or it is away; the queue is bounded, and what does not fit is dropped and counted.
+
+A message gets its number, and with it its packet id, when it is queued. So sending it changes nothing on disk, and
+after a restart it goes out under the same id.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
-from typing import Final, Protocol
+from typing import Final, NamedTuple
 
 from tidegate_wire.mqtt.access import Access, Client
-from tidegate_wire.mqtt.encode import publish_parts
+from tidegate_wire.mqtt.encode import encode, publish_parts
 from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.journal import Journal, Row
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import ReceivedMessage
-from tidegate_wire.mqtt.packets import PACKET_ID_MAX, ProtocolVersion, Will
+from tidegate_wire.mqtt.output import Output
+from tidegate_wire.mqtt.packets import PACKET_ID_MAX, ProtocolVersion, Pubrel, Will
+from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 from tidegate_wire.mqtt.reason_codes import ReasonCode
-from tidegate_wire.mqtt.stats import EndpointStats
+from tidegate_wire.mqtt.stats import EndpointStats, Warnings
 from tidegate_wire.mqtt.subscriptions import Grant
 
 QUEUED_OVERHEAD_BYTES: Final = 300
 """What a queued message takes in memory beside topic and payload (measured: 290)."""
 
+_V5: Final = ProtocolVersion.V5
+_DUP: Final = 0x08
+_U32_MAX: Final = 0xFFFF_FFFF
+_RELEASED: Final = (None,) * 9
+"""The row of a delivery whose PUBREC came."""
 
-class Outlet(Protocol):
-    """The connection of a session, as the session sees it."""
 
-    version: ProtocolVersion
-    send_window: int
-    """QoS 1 and 2 messages that may be unacknowledged: the client's Receive Maximum, or our own limit."""
-    packet_bytes_max: int
-    """The client's Maximum Packet Size."""
+class Shared(NamedTuple):
+    """What all parts of one broker keep to and report to."""
 
-    @property
-    def writable(self) -> bool:
-        """Whether the socket takes more."""
-
-    def send(self, data: bytes) -> None:
-        """Write, with all else of this turn, when the turn ends."""
+    limits: EndpointLimits
+    stats: EndpointStats
+    journal: Journal
+    warnings: Warnings
 
 
 class Qos2(Enum):
     """Where an inbound QoS 2 message stands between PUBLISH and PUBREL."""
 
+    DELIVERED = auto()
+    """Subscribers have it, but it was not stored: when it comes again it is only appended."""
     APPENDING = auto()
     """Not safe yet; PUBREC is not sent."""
     STORED = auto()
     """PUBREC is sent; a PUBLISH with this packet id is a repetition."""
 
 
-@dataclass(frozen=True, slots=True)
 class Delivery:
-    """A message on its way to one subscriber at QoS 1 or 2."""
+    """A message on its way to subscribers; one for all that get it alike, so that it is encoded once."""
 
-    message: ReceivedMessage
-    qos: int
-    retain: bool
-    identifiers: tuple[int, ...]
-    expires_at_s: float | None
+    __slots__ = ("_parts", "expires_at_s", "identifiers", "message", "page", "qos", "retain", "size_bytes")
 
-    @property
-    def size_bytes(self) -> int:
-        """What it counts against the limits of the queue."""
-        return self.message.content_bytes + QUEUED_OVERHEAD_BYTES
+    def __init__(
+        self, message: ReceivedMessage, qos: int, retain: bool, identifiers: tuple[int, ...], expires_at_s: float | None
+    ) -> None:
+        self.message = message
+        self.qos = qos
+        self.retain = retain
+        self.identifiers = identifiers
+        self.expires_at_s = expires_at_s
+        self.size_bytes = message.content_bytes + QUEUED_OVERHEAD_BYTES if qos else 0
+        """What it counts against the limits of a queue; 0 for a retained message, which is in memory anyway."""
+        self.page = 0
+        """Of the journal, on which it was queued."""
+        self._parts: tuple[ProtocolVersion, bytes, bytes] | None = None
 
-
-@dataclass(slots=True)
-class QueueBudget:
-    """What all sessions of an endpoint hold in their queues."""
-
-    bytes_max: int
-    bytes_held: int = 0
-
-
-def encode_delivery(
-    message: ReceivedMessage,
-    version: ProtocolVersion,
-    *,
-    first_byte: int,
-    identifiers: tuple[int, ...],
-    expiry_interval_s: int | None,
-) -> tuple[bytes, bytes]:
-    """The PUBLISH for a subscriber, in the two parts between which a packet id stands."""
-    properties = NO_PROPERTIES
-    if version is ProtocolVersion.V5 and (identifiers or expiry_interval_s is not None or _has_properties(message)):
-        properties = Properties(
-            payload_format_indicator=message.payload_format_indicator,
-            message_expiry_interval_s=expiry_interval_s,
-            content_type=message.content_type,
-            response_topic=message.response_topic,
-            correlation_data=message.correlation_data,
-            subscription_identifiers=identifiers,
-            user_properties=message.user_properties,
+    def parts(self, version: ProtocolVersion, now_s: float) -> tuple[ProtocolVersion, bytes, bytes]:
+        """The version, and its PUBLISH in the two parts between which a packet id stands."""
+        parts = self._parts
+        if parts is not None and parts[0] is version and self.expires_at_s is None:
+            return parts
+        message, properties = self.message, NO_PROPERTIES
+        if version is _V5 and (self.identifiers or self.expires_at_s is not None or message.has_properties):
+            expiry_s = None if self.expires_at_s is None else max(1, round(self.expires_at_s - now_s))
+            properties = Properties(
+                payload_format_indicator=message.payload_format_indicator,
+                message_expiry_interval_s=expiry_s and min(expiry_s, _U32_MAX),
+                content_type=message.content_type,
+                response_topic=message.response_topic,
+                correlation_data=message.correlation_data,
+                subscription_identifiers=self.identifiers,
+                user_properties=message.user_properties,
+            )
+        first_byte = 0x30 | self.qos << 1 | self.retain
+        head, tail = publish_parts(
+            message.topic, message.payload, first_byte=first_byte, properties=properties, version=version
         )
-    return publish_parts(message.topic, message.payload, first_byte=first_byte, properties=properties, version=version)
-
-
-def _has_properties(message: ReceivedMessage) -> bool:
-    return (
-        bool(message.user_properties)
-        or message.content_type is not None
-        or message.response_topic is not None
-        or message.correlation_data is not None
-        or message.payload_format_indicator is not None
-    )
+        parts = self._parts = version, head, tail
+        return parts
 
 
 class Session:
-    """Compared by identity. `outlet` is None while the client is away."""
+    """Compared by identity. `output` is None while the client is away."""
 
-    def __init__(
-        self,
-        client: Client,
-        limits: EndpointLimits,
-        stats: EndpointStats,
-        budget: QueueBudget,
-        access: Access | None = None,
-    ) -> None:
+    def __init__(self, number: int, client: Client, rules: str, access: Access | None, shared: Shared) -> None:
+        self.number = number
+        """Its key on disk; a client's next session has another."""
         self.client = client
         self.client_id = client.client_id
-        self._access = access
+        self.rules = rules
+        self.access = access
         self.subscriptions: dict[str, Grant] = {}
-        self._qos2: dict[int, Qos2] = {}
         self.expiry_interval_s = 0
-        self.ends_at_s: float | None = None
-        """When it expires; None while it is connected."""
+        self.is_kept = False
+        """Whether it is in the journal."""
         self.will: Will | None = None
-        self.will_due_s: float | None = None
-        """When its will is to be published; None where no will waits."""
-        self.outlet: Outlet | None = None
-        self._limits = limits
-        self._stats = stats
-        self._budget = budget
-        self._queue: deque[Delivery] = deque()
-        self._inflight: dict[int, Delivery | None] = {}
-        """In the order sent, until PUBACK or PUBCOMP; None once PUBREC came."""
-        self._to_resend: deque[int] = deque()
+        self.output: Output | None = None
+        self._limits, self._stats, self._journal, self._warnings = shared
+        self._qos2: dict[int, Qos2] = {}
+        self._queue: deque[tuple[int, Delivery]] = deque()
+        """Each behind its number."""
+        self._inflight: dict[int, tuple[int, Delivery | None]] = {}
+        """By packet id in the order sent, until PUBACK or PUBCOMP; None once PUBREC came."""
+        self._to_resend: dict[int, None] = {}
         """Packet ids in flight that this connection has not been sent yet."""
-        self._last_packet_id = 0
+        self._next_number = 0
         self._bytes = 0
+        self._retained_queued = 0
 
     @property
     def is_connected(self) -> bool:
         """Whether a message would go out now."""
-        return self.outlet is not None and self.outlet.writable
+        return self.output is not None and self.output.writable
 
     def may_publish(self, topic: str) -> bool:
         """Whether the client may publish there."""
-        return self._access is None or self._access.may_publish(self.client, topic)
+        return self.access is None or self.access.may_publish(self.client, topic)
 
     def may_hear(self, topic: str) -> bool:
         """Whether the client may be sent what is published there."""
-        return self._access is None or self._access.may_hear(self.client, topic)
+        return self.access is None or self.access.may_hear(self.client, topic)
 
-    @property
-    def queued(self) -> int:
-        """Messages that wait, sent ones not counted."""
-        return len(self._queue)
+    # Coming and going
+
+    def attach(self, output: Output, expiry_interval_s: int) -> None:
+        """A connection begins; `send_queued` first sends what was not acknowledged, in its order and with DUP."""
+        self.output = output
+        self.expiry_interval_s = expiry_interval_s
+        self._to_resend = dict.fromkeys(self._inflight)
+        self.is_kept |= self._journal.is_durable and expiry_interval_s > 0
+        self._write(None, None)
+
+    def detach(self, ends_at_s: float) -> None:
+        """The connection is gone, and the session stays."""
+        self.output = None
+        self._write(ends_at_s, max((number for number, _ in self._inflight.values()), default=-1))
+
+    def discard(self) -> None:
+        """Give back what queue and packet ids hold: the session ends."""
+        self.output = None
+        for packet_id in list(self._qos2):
+            self.set_qos2(packet_id, None)
+        for number, delivery in (*self._inflight.values(), *self._queue):
+            self._drop(number, delivery)
+        self._queue.clear()
+        self._inflight.clear()
+        if self.is_kept:
+            self._journal.delete(("sessions", self.number))
+        self.is_kept = False
+
+    def restore_delivery(self, row: Row, last_sent: int | None) -> None:
+        """Take up a row of `deliveries`. Without `last_sent` the client was connected, and may have had a window."""
+        _, number, qos, retain, identifiers, *columns = row
+        self._next_number = number + 1
+        packet_id = number % PACKET_ID_MAX + 1
+        if qos is None:
+            self._inflight[packet_id] = (number, None)
+            return
+        message, expires_at_s = self._journal.message(columns, retain=bool(retain))
+        delivery = Delivery(message, qos, bool(retain), tuple(map(int, identifiers.split())), expires_at_s)
+        self._bytes += delivery.size_bytes
+        self._stats.queued_bytes += delivery.size_bytes
+        self._stats.queued_now += 1
+        was_sent = len(self._inflight) < self._limits.inflight_max if last_sent is None else number <= last_sent
+        if was_sent and not self._queue and packet_id not in self._inflight:
+            self._inflight[packet_id] = (number, delivery)
+        elif self.may_hear(message.topic):
+            self._queue.append((number, delivery))
+        else:
+            self._drop(number, delivery)
+
+    def _write(self, ends_at_s: float | None, last_sent: int | None) -> None:
+        if self.is_kept:
+            row = (*self.client, self.rules, self.expiry_interval_s, self._journal.unix_ms(ends_at_s), last_sent)
+            self._journal.put(("sessions", self.number), row)
+
+    # What the client sends at QoS 2
 
     @property
     def qos2_count(self) -> int:
@@ -170,151 +208,193 @@ class Session:
         """Where the client's QoS 2 message stands; None if there is none with this packet id."""
         return self._qos2.get(packet_id)
 
-    def begin_qos2(self, packet_id: int) -> None:
-        """The client sent a QoS 2 message under a packet id that was free."""
-        assert packet_id not in self._qos2, packet_id
-        self._qos2[packet_id] = Qos2.APPENDING
-        self._stats.qos2_now += 1
+    def set_qos2(self, packet_id: int, state: Qos2 | None) -> None:
+        """Say where it stands; None frees the packet id."""
+        before = self._qos2.pop(packet_id, None)
+        self._stats.qos2_now += (state is not None) - (before is not None)
+        if state is not None:
+            self._qos2[packet_id] = state
+        if self.is_kept and state is not before:
+            key = ("qos2_received", self.number, packet_id)
+            if state is None:
+                self._journal.delete(key)
+            else:
+                self._journal.put(key, (state is Qos2.STORED,))
 
-    def store_qos2(self, packet_id: int) -> None:
-        """It is safe. A session that ended meanwhile does not remember it."""
-        if packet_id in self._qos2:
+    def qos2_receipt(self, packet_id: int) -> tuple[Row, Row]:
+        """The change to keep in the transaction that stores the message."""
+        return ("qos2_received", self.number, packet_id), (True,)
+
+    def qos2_appended(self, packet_id: int) -> None:
+        """It is safe, and so is its receipt. A session that ended meanwhile does not remember it."""
+        if self._qos2.get(packet_id) is Qos2.APPENDING:
             self._qos2[packet_id] = Qos2.STORED
 
-    def end_qos2(self, packet_id: int) -> None:
-        """PUBREL came, or the message was not stored: the packet id is free."""
-        if self._qos2.pop(packet_id, None) is not None:
-            self._stats.qos2_now -= 1
+    # What the client is sent
 
-    def deliver_qos0(self, data: bytes) -> None:
-        """Send an encoded PUBLISH if the client takes it, or drop it."""
-        outlet = self.outlet
-        if outlet is None:
+    @property
+    def queued(self) -> int:
+        """Messages that wait, sent ones not counted."""
+        return len(self._queue)
+
+    def deliver_qos0(self, packets: Sequence[bytes], *, is_retained: bool = False) -> None:
+        """Send encoded PUBLISH packets if the client takes them, or drop them; retained ones it has just asked for."""
+        output = self.output
+        assert output is not None
+        if not output.writable and not is_retained:
+            self._stats.qos0_dropped += len(packets)
             return
-        if not outlet.writable:
-            self._stats.qos0_dropped += 1
-        elif len(data) <= outlet.packet_bytes_max:
-            outlet.send(data)
-            self._stats.messages_delivered += 1
+        if output.packet_bytes_max < PACKET_BYTES_MAX:
+            packets = [packet for packet in packets if len(packet) <= output.packet_bytes_max]
+        output.send(b"".join(packets))
+        self._stats.messages_delivered += len(packets)
 
-    def deliver(self, delivery: Delivery, now_s: float, *, queued_max: int) -> None:
-        """Send at QoS 1 or 2, or queue it behind what waits, at most `queued_max` messages."""
-        size = delivery.size_bytes
-        budget = self._budget
-        if (
-            len(self._queue) >= queued_max
-            or self._bytes + size > self._limits.queued_bytes_max
-            or budget.bytes_held + size > budget.bytes_max
-        ):
+    def deliver(self, deliveries: Sequence[Delivery], now_s: float) -> None:
+        """Send at QoS 1 or 2, or queue behind what waits."""
+        size = sum([delivery.size_bytes for delivery in deliveries])
+        limit = self._limit_met(len(deliveries), size)
+        if limit is None:
+            self._enqueue(deliveries, size)
+            self.send_queued(now_s)
+        elif len(deliveries) > 1:
+            for delivery in deliveries:
+                self.deliver([delivery], now_s)
+        else:
             self._stats.queue_dropped += 1
-            return
-        self._bytes += size
-        budget.bytes_held += size
-        self._queue.append(delivery)
+            self._warnings.add("mqtt_queue_full", self.client_id, now_s, topic=deliveries[0].message.topic, limit=limit)
+
+    def acknowledge(self, packet_ids: Iterable[int], now_s: float) -> None:
+        """The client's PUBACKs: QoS 1 messages are delivered, and the window has room."""
+        inflight = self._inflight
+        for packet_id in packet_ids:
+            number, delivery = inflight.get(packet_id, (0, None))
+            if delivery is not None and delivery.qos == 1:
+                del inflight[packet_id]
+                self._to_resend.pop(packet_id, None)  # it may answer what the connection before this one sent
+                self._drop(number, delivery)
         self.send_queued(now_s)
 
-    def acknowledge(self, packet_id: int, now_s: float) -> None:
-        """The client's PUBACK: a QoS 1 message is delivered, and the window has room."""
-        delivery = self._inflight.get(packet_id)
-        if delivery is not None and delivery.qos == 1:
-            self._release(delivery)
-            self._forget(packet_id, now_s)
-
-    def receive(self, packet_id: int, reason: ReasonCode, now_s: float) -> ReasonCode | None:
-        """The client's PUBREC: it has a QoS 2 message, or refuses it. The reason to answer in PUBREL; None for none."""
-        if packet_id not in self._inflight:
-            return None if reason.is_error else ReasonCode.PACKET_IDENTIFIER_NOT_FOUND
-        delivery = self._inflight[packet_id]
+    def receive(self, packet_id: int, reason: ReasonCode, now_s: float) -> None:
+        """The client's PUBREC: it has a QoS 2 message, or refuses it. After PUBREL it would take the message for a new
+        one, so by then the disk must know that it is not to be sent again.
+        """
+        output = self.output
+        assert output is not None
+        number, delivery = self._inflight.get(packet_id, (0, None))
         if delivery is not None:
             if delivery.qos != 2:
                 raise ProtocolViolationError(f"PUBREC for packet id {packet_id}, which was sent with QoS 1")
-            self._release(delivery)
-            self._inflight[packet_id] = None
+            self._drop(number, delivery)
+            self._inflight[packet_id] = (number, None)
+            if self.is_kept:
+                self._journal.put(("deliveries", self.number, number), _RELEASED)
+                output.wait_for_journal()
         if reason.is_error:
-            self._forget(packet_id, now_s)
-            return None
-        return ReasonCode.SUCCESS
+            self.complete(packet_id, now_s)
+            return
+        is_unknown = packet_id not in self._inflight and output.version is _V5
+        code = ReasonCode.PACKET_IDENTIFIER_NOT_FOUND if is_unknown else ReasonCode.SUCCESS
+        output.send(encode(Pubrel(packet_id=packet_id, reason_code=code), output.version))
 
     def complete(self, packet_id: int, now_s: float) -> None:
         """The client's PUBCOMP: a QoS 2 message is delivered, and the window has room."""
-        if packet_id in self._inflight and self._inflight[packet_id] is None:
-            self._forget(packet_id, now_s)
+        if packet_id in self._inflight and self._inflight[packet_id][1] is None:
+            self._drop(*self._inflight.pop(packet_id))
+            self._to_resend.pop(packet_id, None)
+            self.send_queued(now_s)
 
     def send_queued(self, now_s: float) -> None:
         """Send what waits, as far as window and socket allow."""
-        outlet = self.outlet
-        if outlet is None:
+        output, queue, inflight = self.output, self._queue, self._inflight
+        if output is None or not output.writable or not (queue or self._to_resend):
             return
-        while self._to_resend and self._unacknowledged < outlet.send_window and outlet.writable:
-            packet_id = self._to_resend.popleft()
-            delivery = self._inflight[packet_id]
-            if delivery is None:
-                outlet.send(b"\x62\x02" + packet_id.to_bytes(2, "big"))  # PUBREL
-            else:
-                self._send(outlet, packet_id, delivery, now_s, dup=True)
-        while self._queue and self._unacknowledged < outlet.send_window and outlet.writable:
-            queued = self._queue.popleft()
-            if queued.expires_at_s is not None and queued.expires_at_s <= now_s:
-                self._release(queued)
+        parts = self._resend(output, now_s) if self._to_resend else []
+        room = 0 if self._to_resend else output.send_window - len(inflight)
+        version, before = output.version, len(inflight)
+        while queue and room > 0:
+            number, delivery = entry = queue[0]
+            packet_id = number % PACKET_ID_MAX + 1
+            if packet_id in inflight:
+                break
+            queue.popleft()
+            _, head, tail = delivery.parts(version, now_s)
+            if delivery.expires_at_s is not None and delivery.expires_at_s <= now_s:
                 self._stats.queue_expired += 1
+                self._drop(number, delivery)
+            elif len(head) + 2 + len(tail) > output.packet_bytes_max:
+                self._drop(number, delivery)  # counts as delivered (MQTT 5, section 3.1.2.11.4)
+            else:
+                if delivery.qos == 2 and self.is_kept:  # after a crash it would go out again under another id
+                    output.wait_for_journal(delivery.page)
+                inflight[packet_id] = entry
+                parts += (head, packet_id.to_bytes(2), tail)
+                room -= 1
+        if parts:
+            self._stats.messages_delivered += len(inflight) - before
+            output.send(b"".join(parts))
+
+    def _resend(self, output: Output, now_s: float) -> list[bytes]:
+        parts: list[bytes] = []
+        for packet_id in list(self._to_resend):
+            if len(self._inflight) - len(self._to_resend) >= output.send_window:
+                break
+            del self._to_resend[packet_id]
+            _, delivery = self._inflight[packet_id]
+            if delivery is None:
+                parts.append(encode(Pubrel(packet_id=packet_id), output.version))
                 continue
-            packet_id = self._free_packet_id()
-            self._inflight[packet_id] = queued
-            self._send(outlet, packet_id, queued, now_s, dup=False)
+            _, head, tail = delivery.parts(output.version, now_s)
+            if len(head) + 2 + len(tail) > output.packet_bytes_max:
+                self._drop(*self._inflight.pop(packet_id))
+            else:
+                parts += (bytes([head[0] | _DUP]), head[1:], packet_id.to_bytes(2), tail)
+                self._stats.messages_delivered += 1
+        return parts
 
-    def resume(self, now_s: float) -> None:
-        """On a new connection: what was not acknowledged again, in its order and with DUP, then what waits."""
-        self._to_resend = deque(self._inflight)
-        self.send_queued(now_s)
+    def _limit_met(self, count: int, size: int) -> str | None:
+        """The limit that leaves no room for so many messages more, as an edge's settings call it."""
+        limits, stats = self._limits, self._stats
+        if not size:
+            is_full = stats.retained_queued_now + count > limits.retained_queued_max
+            return "retained messages that wait for all subscribers" if is_full else None
+        if max(0, len(self._queue) - self._retained_queued) + count > limits.queued_messages_max:
+            return "queue_messages_max"
+        if self._bytes + size > limits.queued_bytes_max and (self._bytes or count > 1):
+            return "queue_bytes_max"
+        has_share = self.output is not None and self._bytes + size <= limits.outbound_bytes_max
+        if stats.queued_bytes + size > limits.queued_bytes_total_max and not has_share:  # the absent starve nobody
+            return "queue_bytes_total_max"
+        return None
 
-    def discard(self) -> None:
-        """Give back what queue and packet ids hold: the session ends."""
-        self._stats.qos2_now -= len(self._qos2)
-        self._qos2.clear()
-        self._budget.bytes_held -= self._bytes
-        self._bytes = 0
-        self._queue.clear()
-        self._inflight.clear()
-        self._to_resend.clear()
+    def _enqueue(self, deliveries: Sequence[Delivery], size: int) -> None:
+        stats, journal = self._stats, self._journal
+        self._bytes += size
+        stats.queued_bytes += size
+        stats.queued_now += len(deliveries)
+        if not size:
+            self._retained_queued += len(deliveries)
+            stats.retained_queued_now += len(deliveries)
+        number = self._next_number
+        for delivery in deliveries:
+            while number % PACKET_ID_MAX + 1 in self._inflight:
+                number += 1
+            self._queue.append((number, delivery))
+            if self.is_kept:
+                delivery.page = journal.page
+                grant = (delivery.qos, delivery.retain, " ".join(map(str, delivery.identifiers)))
+                row = grant + journal.message_row(delivery.message, delivery.expires_at_s)
+                journal.put(("deliveries", self.number, number), row, is_new=True)
+            number += 1
+        self._next_number = number
 
-    @property
-    def _unacknowledged(self) -> int:
-        return len(self._inflight) - len(self._to_resend)
-
-    def _send(self, outlet: Outlet, packet_id: int, delivery: Delivery, now_s: float, *, dup: bool) -> None:
-        expiry_s = None if delivery.expires_at_s is None else max(1, round(delivery.expires_at_s - now_s))
-        head, tail = encode_delivery(
-            delivery.message,
-            outlet.version,
-            first_byte=0x30 | dup << 3 | delivery.qos << 1 | delivery.retain,
-            identifiers=delivery.identifiers,
-            expiry_interval_s=expiry_s,
-        )
-        if len(head) + 2 + len(tail) > outlet.packet_bytes_max:
-            # MQTT 5, section 3.1.2.11.4: what the client can't take counts as delivered
-            del self._inflight[packet_id]
-            self._release(delivery)
-            return
-        outlet.send(head + packet_id.to_bytes(2, "big") + tail)
-        self._stats.messages_delivered += 1
-
-    def _forget(self, packet_id: int, now_s: float) -> None:
-        """The packet id is free again, and the window has room."""
-        del self._inflight[packet_id]
-        if packet_id in self._to_resend:
-            self._to_resend.remove(packet_id)  # the client answers what the connection before this one sent
-        self.send_queued(now_s)
-
-    def _release(self, delivery: Delivery) -> None:
-        size = delivery.size_bytes
-        self._bytes -= size
-        self._budget.bytes_held -= size
-
-    def _free_packet_id(self) -> int:
-        assert len(self._inflight) < PACKET_ID_MAX, "the window is smaller than the number of packet ids"
-        packet_id = self._last_packet_id
-        while True:
-            packet_id = packet_id % PACKET_ID_MAX + 1
-            if packet_id not in self._inflight:
-                self._last_packet_id = packet_id
-                return packet_id
+    def _drop(self, number: int, delivery: Delivery | None) -> None:
+        if self.is_kept:
+            self._journal.delete(("deliveries", self.number, number))
+        if delivery is not None:
+            stats, size = self._stats, delivery.size_bytes
+            self._bytes -= size
+            stats.queued_bytes -= size
+            stats.queued_now -= 1
+            if not size:
+                self._retained_queued -= 1
+                stats.retained_queued_now -= 1

@@ -1,16 +1,26 @@
-"""What an endpoint has counted since it was made."""
+"""What an endpoint has counted since it was made, and what it warns of."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+PERIOD_S: Final = 60.0
+LINES_MAX: Final = 20
+"""Of one kind of warning in a period; a client has one."""
+
+log = structlog.get_logger()
 
 
 @dataclass(slots=True)
 class EndpointStats:
-    """Counters only rise; gauges (`*_now`, `held_bytes`) rise and fall."""
+    """Counters only rise; gauges (`*_now`, `held_bytes`, `queued_bytes`) rise and fall."""
 
     connections_now: int = 0
     connections_accepted: int = 0
+    clients_admitted: int = 0
     connections_refused: int = 0
     """Over `connections_max`, without a certificate that is believed, or answered with a CONNACK that refuses."""
     logins_refused: int = 0
@@ -22,13 +32,27 @@ class EndpointStats:
     keep_alive_timeouts: int = 0
     connect_timeouts: int = 0
     takeovers: int = 0
+    client_id_conflicts: int = 0
+    """Takeovers that followed others of the same client id so soon that two clients seem to have it."""
+    oversized: int = 0
+    """Messages above a limit of size: refused, or written down as lost."""
+    messages_shed: int = 0
+    """QoS 0 messages and wills that were delivered, and written down as lost: neither host nor intake had room."""
     write_stalls: int = 0
     """Connections closed because their client did not read."""
     sessions_now: int = 0
+    subscriptions_now: int = 0
+    queued_now: int = 0
+    """QoS 1 and 2 messages that subscribers have not acknowledged, sent or not."""
+    queued_bytes: int = 0
+    retained_queued_now: int = 0
+    """Of those, the retained ones for new subscriptions; they are not in `queued_bytes`."""
+    sessions_expired: int = 0
     sessions_evicted: int = 0
     """Sessions dropped for `sessions_max`, with their queues."""
     messages_received: int = 0
     bytes_received: int = 0
+    bytes_sent: int = 0
     groups_appended: int = 0
     messages_appended: int = 0
     append_failures: int = 0
@@ -38,7 +62,7 @@ class EndpointStats:
     acks_sent: int = 0
     """PUBACK and PUBREC."""
     duplicates_answered: int = 0
-    """QoS 2 PUBLISH packets sent again, answered and not appended again."""
+    """PUBLISH packets sent again, answered and not appended again."""
     qos2_now: int = 0
     """QoS 2 messages between PUBLISH and PUBREL."""
     held_bytes: int = 0
@@ -56,3 +80,30 @@ class EndpointStats:
     retained_now: int = 0
     retained_dropped: int = 0
     """Messages not retained because the store is full; they were delivered all the same."""
+
+
+@dataclass(slots=True)
+class _Period:
+    ends_s: float = 0.0
+    logged: set[str] = field(default_factory=set)
+    left_out: int = 0
+
+
+class Warnings:
+    """The log of what clients meet: a device that tries for ever, or a stranger who guesses, does not flood it."""
+
+    def __init__(self) -> None:
+        self._periods: dict[str, _Period] = {}
+
+    def add(self, event: str, client_id: str, now_s: float, **fields: object) -> None:
+        """Log a warning, with the number of those of its kind that were left out before it; or leave it out."""
+        period = self._periods.get(event) or self._periods.setdefault(event, _Period())
+        if now_s >= period.ends_s:
+            period.ends_s = now_s + PERIOD_S
+            period.logged.clear()
+        if client_id in period.logged or len(period.logged) >= LINES_MAX:
+            period.left_out += 1
+            return
+        period.logged.add(client_id)
+        log.warning(event, client_id=client_id, **fields, left_out_before=period.left_out)
+        period.left_out = 0

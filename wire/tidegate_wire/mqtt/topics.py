@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from tidegate_wire.mqtt.errors import MalformedPacketError, ProtocolViolationError
+from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError
 from tidegate_wire.mqtt.primitives import decode_utf8
 from tidegate_wire.mqtt.reason_codes import ReasonCode
 
@@ -48,15 +48,11 @@ class TopicNames:
         if name is not None:
             return name
         if len(raw) > self._bytes_max:
-            raise ProtocolViolationError(
-                f"a topic name of {len(raw)} bytes; at most {self._bytes_max} are taken", ReasonCode.TOPIC_NAME_INVALID
-            )
+            raise OverLimitError(f"a topic name of more than {self._bytes_max} bytes", ReasonCode.TOPIC_NAME_INVALID)
         name = decode_utf8(raw)
         check_topic_name(name)
         if name.count("/") >= self._levels_max:
-            raise ProtocolViolationError(
-                f"a topic name of more than {self._levels_max} levels", ReasonCode.TOPIC_NAME_INVALID
-            )
+            raise OverLimitError(f"a topic name of more than {self._levels_max} levels", ReasonCode.TOPIC_NAME_INVALID)
         if len(self.known) >= _CACHED_NAMES_MAX:
             self.known.clear()
         self.known[raw] = name

@@ -1,0 +1,177 @@
+"""What of a broker outlives a restart, as rows of tables, and the changes to them that are not on disk yet.
+
+The broker acts at once and writes here what it changed. The host takes the changes a page at a time and keeps each
+page whole or not at all. A packet that promises a change (CONNACK, SUBACK, the steps of QoS 2) waits for its page;
+changes that nobody waits for ride with the next events.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from tidegate_wire.mqtt.messages import ReceivedMessage
+
+Row = tuple[Any, ...]
+"""Of numbers, text, bytes and None."""
+Changes = dict[Row, Row | None]
+"""By a table's name followed by the key of a row: its other columns, or None where the row goes."""
+Kept = Mapping[str, Sequence[Row]]
+"""The rows of each table, in the order of their keys."""
+
+_MESSAGE: Final = "topic, device, qos, payload, expires_ms, properties"
+TABLES: Final[dict[str, tuple[str, str]]] = {
+    "retained": ("topic", _MESSAGE.removeprefix("topic, ")),
+    "wills": ("client_id", f"username, rules, wait_s, due_ms, retain, expiry_interval_s, {_MESSAGE}"),
+    "sessions": ("session", "client_id, username, rules, expiry_interval_s, ends_ms, last_sent"),
+    "subscriptions": ("session, topic_filter", "qos, no_local, retain_as_published, identifier"),
+    "deliveries": ("session, number", f"granted_qos, retain, identifiers, {_MESSAGE}"),
+    "qos2_received": ("session, packet_id", "is_stored"),
+    "repeats": ("device", "start, went_on, is_doubted, position, entries"),
+}
+"""Key, and the other columns. A change takes the place of its row; but see `repeats.merge_rows`."""
+
+NO_ROOM: Final = "backlog full: no room for a message of QoS 0 or a will"
+"""The reason of every loss that is not one of size."""
+LOSSES_MAX: Final = 100
+"""Devices and topics that one page tells apart; further losses are counted without them."""
+
+
+class Loss(NamedTuple):
+    """Messages that were given up although their client was not told."""
+
+    client_id: str
+    topic: str
+    reason: str
+    messages: int
+    size_bytes: int
+
+
+class Losses:
+    """Sums losses up by client, topic and reason."""
+
+    def __init__(self) -> None:
+        self._sums: dict[tuple[str, str, str], tuple[int, int]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._sums)
+
+    def add(self, loss: Loss) -> None:
+        """Count it in."""
+        key = loss[:3]
+        if key not in self._sums and len(self._sums) >= LOSSES_MAX:
+            key = ("", "", loss.reason)
+        messages, size_bytes = self._sums.get(key, (0, 0))
+        self._sums[key] = (messages + loss.messages, size_bytes + loss.size_bytes)
+
+    def take(self) -> list[Loss]:
+        """The sums, which begin anew."""
+        sums, self._sums = self._sums, {}
+        return [Loss(*key, *counts) for key, counts in sums.items()]
+
+
+class Page(NamedTuple):
+    """What the host is to keep in one transaction."""
+
+    number: int
+    changes: Changes
+    losses: Sequence[Loss]
+
+
+class Journal:
+    """The page that fills. One that is not `is_durable` stays empty, and nothing waits for it."""
+
+    def __init__(self, *, is_durable: bool) -> None:
+        self.is_durable = is_durable
+        self.page = 1
+        """The number of the page that fills."""
+        self.kept = 0
+        """The last page that is on disk."""
+        self.is_awaited = False
+        """Whether the page that fills is to be kept without waiting for events to ride with."""
+        self.writes = 0
+        """Rises with each change: whoever compares it knows whether a step changed anything."""
+        self.unix_offset_s = 0.0
+        """Unix time less the monotonic time that the broker is given."""
+        self._changes: Changes = {}
+        self._added: set[Row] = set()
+        self._losses = Losses()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the page that fills says nothing yet."""
+        return not (self._changes or self.is_awaited or self._losses)
+
+    @property
+    def last_written(self) -> int:
+        """The page with which all changes so far are on disk."""
+        return self.page - 1 if self.is_empty else self.page
+
+    def put(self, key: Row, row: Row, *, is_new: bool = False) -> None:
+        """Set a row. One that `is_new` and is deleted on the same page never reaches the disk."""
+        if self.is_durable:
+            self.writes += 1
+            if is_new and key not in self._changes:
+                self._added.add(key)
+            self._changes[key] = row
+
+    def delete(self, key: Row) -> None:
+        """Remove a row."""
+        if self.is_durable:
+            self.writes += 1
+            if key in self._added:
+                self._added.remove(key)
+                del self._changes[key]
+            else:
+                self._changes[key] = None
+
+    def lose(self, loss: Loss) -> None:
+        """Have a loss written down."""
+        if self.is_durable:
+            self.writes += 1
+            self._losses.add(loss)
+
+    def take(self) -> Page:
+        """The page that fills; the next one begins."""
+        page = Page(self.page, self._changes, self._losses.take())
+        self._changes = {}
+        self._added.clear()
+        self.page += 1
+        self.is_awaited = False
+        return page
+
+    def unix_ms(self, time_s: float | None) -> int | None:
+        """A time of the broker, as it is kept."""
+        return None if time_s is None else round(1000 * (time_s + self.unix_offset_s))
+
+    def time_s(self, unix_ms: int | None) -> float | None:
+        """A time that was kept, as the broker counts."""
+        return None if unix_ms is None else unix_ms / 1000 - self.unix_offset_s
+
+    def message_row(self, message: ReceivedMessage, expires_at_s: float | None) -> Row:
+        """The columns of a message."""
+        properties = _properties_json(message) if message.has_properties else None
+        return message.topic, message.client_id, message.qos, message.payload, self.unix_ms(expires_at_s), properties
+
+    def message(self, row: Sequence[Any], *, retain: bool) -> tuple[ReceivedMessage, float | None]:
+        """The message that `message_row` was given, and when it expires."""
+        topic, device, qos, payload, expires_ms, properties = row
+        fields = json.loads(properties) if properties else {}
+        if "user_properties" in fields:
+            fields["user_properties"] = tuple((name, value) for name, value in fields["user_properties"])
+        if "correlation_data" in fields:
+            fields["correlation_data"] = bytes.fromhex(fields["correlation_data"])
+        return ReceivedMessage(device, topic, payload, qos, retain, **fields), self.time_s(expires_ms)
+
+
+def _properties_json(message: ReceivedMessage) -> str:
+    correlation_data = message.correlation_data
+    fields = {
+        "user_properties": message.user_properties,
+        "content_type": message.content_type,
+        "response_topic": message.response_topic,
+        "correlation_data": None if correlation_data is None else correlation_data.hex(),
+        "payload_format_indicator": message.payload_format_indicator,
+    }
+    return json.dumps({name: value for name, value in fields.items() if value not in (None, ())}, ensure_ascii=False)

@@ -1,0 +1,81 @@
+"""The states of an MQTT connection, the server's beside the client's, and what may come in each.
+
+    server    AWAITING_CONNECT --> AUTHENTICATING --> CONNECTED --> REFUSING
+    client    AWAITING_CONNACK ---------------------> CONNECTED
+
+Every state leads to CLOSED too. In a state in which nothing may come the socket is not read: what a client sent behind
+its CONNECT waits until it is let in. A full socket or intake pauses reading as well, but changes no state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from tidegate_wire.mqtt import packets
+from tidegate_wire.mqtt.errors import ProtocolViolationError
+
+
+class State(Enum):
+    """Where one end of a connection stands."""
+
+    AWAITING_CONNECT = auto()
+    AWAITING_CONNACK = auto()
+    AUTHENTICATING = auto()
+    """CONNECT came, and its login is looked at."""
+    CONNECTED = auto()
+    REFUSING = auto()
+    """The client sent what MQTT 3.1.1 has no refusal for: what came before is acknowledged, then it is closed."""
+    CLOSED = auto()
+
+
+class Rule(NamedTuple):
+    """One row of a table of states."""
+
+    may_come: tuple[type[packets.Packet | packets.Oversized], ...]
+    leads_to: State | None = None
+
+
+_MESSAGES: Final = (packets.Publish, packets.Puback, packets.Pubrec, packets.Pubrel, packets.Pubcomp)
+_REQUESTS: Final = (packets.Subscribe, packets.Unsubscribe, packets.Pingreq)
+_ANSWERS: Final = (packets.Suback, packets.Unsuback, packets.Pingresp)
+
+SERVER: Final = {
+    State.AWAITING_CONNECT: Rule((packets.Connect,), State.AUTHENTICATING),
+    State.AUTHENTICATING: Rule((), State.CONNECTED),
+    State.CONNECTED: Rule((*_MESSAGES, packets.Oversized, *_REQUESTS, packets.Disconnect), State.REFUSING),
+    State.REFUSING: Rule(()),
+    State.CLOSED: Rule(()),
+}
+CLIENT: Final = {
+    State.AWAITING_CONNACK: Rule((packets.Connack,), State.CONNECTED),
+    State.CONNECTED: Rule((*_MESSAGES, *_ANSWERS, packets.Disconnect)),
+    State.CLOSED: Rule(()),
+}
+
+
+class StateMachine:
+    """One end of a connection, held to its table, `SERVER` or `CLIENT`; it begins in the first row."""
+
+    __slots__ = ("_table", "may_come", "state")
+
+    def __init__(self, table: Mapping[State, Rule]) -> None:
+        self._table = table
+        self.state = next(iter(table))
+        self.may_come = table[self.state].may_come
+
+    def check(self, packet: packets.Packet | packets.Oversized) -> None:
+        """Refuse a packet of the other end that may not come now.
+
+        Raises:
+            ProtocolViolationError: it is such a one.
+        """
+        if type(packet) not in self.may_come:
+            raise ProtocolViolationError(f"{type(packet).__name__.upper()} may not come when {self.state.name}")
+
+    def enter(self, state: State) -> None:
+        """Go on to the next state, or close."""
+        assert state in (self._table[self.state].leads_to, State.CLOSED), (self.state, state)
+        self.state = state
+        self.may_come = self._table[state].may_come

@@ -1,0 +1,142 @@
+"""MQTT over WebSocket (MQTT 5, section 6), for browsers: a layer between a socket and the protocol that speaks MQTT.
+
+That protocol has the connection from its first byte on, so its limits of number and time hold for the handshake too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, cast
+
+from wsproto import ConnectionType, WSConnection, events
+from wsproto.connection import ConnectionState
+from wsproto.frame_protocol import CloseReason
+from wsproto.utilities import RemoteProtocolError
+
+SUBPROTOCOLS: Final = ("mqtt", "mqttv3.1")
+
+
+class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
+    """One connection: to its socket a protocol, and to the protocol that `make` makes a transport. All connections of a
+    listener read into one `buffer`.
+    """
+
+    def __init__(self, make: Callable[[], asyncio.BufferedProtocol], buffer: memoryview) -> None:
+        super().__init__()
+        self._inside = make()
+        self._buffer = buffer
+        self._frames = WSConnection(ConnectionType.SERVER)
+        self._socket: asyncio.Transport
+
+    # The socket's protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Hand the connection on at once."""
+        self._socket = cast("asyncio.Transport", transport)
+        self._inside.connection_made(self)
+
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
+        """Where the socket is read to."""
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Handle frames as far as they have come: a large one is never held whole."""
+        try:
+            self._frames.receive_data(bytes(self._buffer[:nbytes]))
+        except RemoteProtocolError as error:
+            self._reject(str(error))
+            return
+        except UnicodeError:
+            self._reject("a header is not ASCII")
+            return
+        for event in self._frames.events():
+            if self._socket.is_closing():
+                return
+            self._handle(event)
+
+    def pause_writing(self) -> None:
+        """Tell the protocol inside."""
+        self._inside.pause_writing()
+
+    def resume_writing(self) -> None:
+        """Tell the protocol inside."""
+        self._inside.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Tell the protocol inside."""
+        self._inside.connection_lost(exc)
+
+    def _handle(self, event: events.Event) -> None:
+        match event:
+            case events.BytesMessage():
+                rest = memoryview(event.data)
+                while rest:
+                    buffer = memoryview(self._inside.get_buffer(len(rest)))
+                    count = min(len(buffer), len(rest))
+                    buffer[:count], rest = rest[:count], rest[count:]
+                    self._inside.buffer_updated(count)
+            case events.Request():
+                name = next((name for name in SUBPROTOCOLS if name in event.subprotocols), None)
+                if name is None and event.subprotocols:
+                    self._reject("ask for the sub-protocol mqtt")
+                else:
+                    self._send(events.AcceptConnection(subprotocol=name))
+            case events.Ping() if self._frames.state is ConnectionState.OPEN:
+                self._send(event.response())
+            case events.TextMessage():
+                self._say_goodbye(CloseReason.UNSUPPORTED_DATA)
+                self._socket.close()
+            case events.CloseConnection():
+                self._say_goodbye(event.code)
+                self._socket.close()
+
+    def _reject(self, reason: str) -> None:
+        text = f"This is MQTT over WebSocket: {reason}\n".encode()
+        head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nSec-WebSocket-Version: 13\r\n"
+        self._socket.write(head + b"Connection: close\r\nContent-Length: %d\r\n\r\n" % len(text) + text)
+        self._socket.close()
+
+    def _say_goodbye(self, code: int = CloseReason.NORMAL_CLOSURE) -> None:
+        if self._frames.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING):
+            self._send(events.CloseConnection(code))
+
+    def _send(self, event: events.Event) -> None:
+        if not self._socket.is_closing():
+            self._socket.write(self._frames.send(event))
+
+    # The transport of the protocol inside
+
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
+        """Send as one binary message."""
+        if data and self._frames.state is ConnectionState.OPEN:
+            self._send(events.BytesMessage(bytes(data)))
+
+    def write_eof(self) -> None:
+        """Begin the closing handshake; the socket is closed when the client has answered."""
+        self._say_goodbye()
+
+    def close(self) -> None:
+        """Say goodbye, and close."""
+        self._say_goodbye()
+        self._socket.close()
+
+    def abort(self) -> None:
+        """As the socket does."""
+        self._socket.abort()
+
+    def pause_reading(self) -> None:
+        """As the socket does; what was read already is still handed on."""
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        """As the socket does."""
+        self._socket.resume_reading()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """As the socket does."""
+        self._socket.set_write_buffer_limits(high, low)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """As the socket does."""
+        return self._socket.get_extra_info(name, default)
