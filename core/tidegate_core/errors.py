@@ -30,6 +30,7 @@ TidegateError
 # ruff: noqa: N818  # named for what happened, as peers and operators speak of it
 from __future__ import annotations
 
+from pathlib import Path
 from typing import ClassVar
 
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
@@ -59,6 +60,11 @@ class PartitionDamaged(StorageError):
     """Bytes that were synced once are gone or changed. Nothing was deleted; the message says where to look."""
 
     exit_code = 5
+
+    def __init__(self, message: str, *, hint: str = "", segment: Path | None = None) -> None:
+        super().__init__(message, hint=hint)
+        self.segment = segment
+        """The file in which records are damaged, or should be."""
 
 
 class PartitionClosed(StorageError):

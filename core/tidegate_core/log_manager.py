@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import itertools
+import json
 import re
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +22,7 @@ import structlog
 from tidegate_core.data_dir import DataDir, RunningClock
 from tidegate_core.errors import PartitionDamaged, PartitionError, PartitionExists, StorageError
 from tidegate_core.log.config import LogConfig
+from tidegate_core.log.damage import DAMAGED_SUFFIX
 from tidegate_core.log.files import DELETED_SUFFIX, DamagedFile, OpenFiles, storage_error, sync_directory
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.identity import (
@@ -36,7 +38,7 @@ from tidegate_core.log.segment import SEGMENT_SUFFIX, LogPosition
 from tidegate_core.opening import create_partition, open_partition
 from tidegate_core.partition import Partition
 from tidegate_core.storage import Storage
-from tidegate_core.upkeep import compact_partition, keep_in_bounds
+from tidegate_core.upkeep import compact_partition, keep_in_bounds, mend_partition
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.observability.histogram import Distribution
 
@@ -55,8 +57,11 @@ NAME_BYTES_MAX: Final = 200
 SCAN_BYTES_MAX: Final = 512 * 1024 * 1024
 """What a start after a crash reads of all partitions together, about: half a second of CRCs, or what the disk takes."""
 
-DAMAGED_SUFFIX: Final = ".damaged"
-"""Of a partition's directory that was set aside until there is a whole copy of it again."""
+MENDING_PAUSE_S: Final = 0.5
+"""After a look for what needs mending: readers of a damaged place ask again and again."""
+
+DAMAGE_TOLD_BYTES_MAX: Final = 30_000
+"""Of `describe_damage`: a string of the Kafka protocol has at most 32,767."""
 
 _logger = structlog.get_logger()
 
@@ -253,6 +258,30 @@ class LogManager:
         """How long syncs took, one for each partition that had something to sync."""
         return self._flusher.seconds.distribution()
 
+    def describe_damage(self) -> str:
+        """What is damaged here, or was, the worst first: JSON, for the node's setting `tidegate.damage`."""
+        told, room = [], DAMAGE_TOLD_BYTES_MAX
+        for topic, index, offset, lost, path, problem in sorted(self._damage(), key=lambda one: (not one[5], -one[3])):
+            place = {"stream": topic, "partition": index, "first_offset": offset, "lost_records": lost}
+            entry = json.dumps(place | {"path": str(path), "problem": problem})
+            room -= len(entry) + 1
+            if room < 0:
+                break
+            told.append(entry)
+        return f"[{','.join(told)}]"
+
+    def _damage(self) -> Iterator[tuple[str, int, int, int, Path, str]]:
+        for (topic, index), error in self._unopened.items():
+            yield topic, index, -1, 0, self._data_dir.path / f"{topic}-{index}", str(error)
+        for (topic, index), partition in self._partitions.items():
+            problem = partition.log.damage or partition.failure
+            if problem is not None and len(partition.voters) == 1:
+                yield topic, index, -1, 0, partition.log.directory, str(problem)
+            if partition.set_aside:
+                partition.note_set_aside()
+            for set_aside in partition.set_aside:
+                yield topic, index, *set_aside, ""
+
     def configure(self, topic: str, config: LogConfig) -> None:
         """Use `config` for all partitions of `topic` from now on."""
         for (name, _), partition in self._partitions.items():
@@ -373,7 +402,7 @@ class LogManager:
     async def _run_upkeep(self) -> None:
         ends: dict[Partition, LogPosition] = {}
         while True:
-            await asyncio.sleep(self._upkeep_interval_s)
+            await self._mend_until(self._loop.time() + self._upkeep_interval_s)
             await self._loop.run_in_executor(self._janitor, self.clock.save)
             for partition in list(self._partitions.values()):
                 if partition.failure is not None:
@@ -387,6 +416,24 @@ class LogManager:
                     _logger.warning("upkeep_failed", topic=partition.topic, partition=partition.index, error=str(error))
                 await asyncio.sleep(0)
             ends = {partition: partition.log.end for partition in self._partitions.values()}
+
+    async def _mend_until(self, deadline_s: float) -> None:
+        """Between two rounds of upkeep, mend damage as it is found; what could not be waits for the next round."""
+        needs_mending, given_up = self._storage.needs_mending, set()
+        while self._loop.time() < deadline_s:
+            needs_mending.clear()
+            for partition in [one for one in self._partitions.values() if one.is_damaged and one not in given_up]:
+                try:
+                    await mend_partition(partition, self._files, self.clock.now_ms())
+                except (OSError, PartitionError) as error:
+                    given_up.add(partition)
+                    _logger.error("damage_not_mended", path=str(partition.log.directory), error=str(error))  # noqa: TRY400
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    await asyncio.sleep(MENDING_PAUSE_S)
+                    await needs_mending.wait()
+            except TimeoutError:
+                return
 
 
 async def _tell_how_far(opened: Mapping[tuple[str, int], Partition], total: int) -> None:

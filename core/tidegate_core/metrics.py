@@ -53,6 +53,11 @@ PARTITION_REPLICAS_BEHIND: Final = gauge(
     "Replicas that have not had everything for 10 s; shown by the leader.",
     *_PARTITION,
 )
+PARTITION_LOST_RECORDS: Final = gauge(
+    "tidegate_core_partition_lost_records",
+    "Records that damage took from a partition without other replicas, until what was set aside is removed.",
+    *_PARTITION,
+)
 LEADERLESS_PARTITIONS: Final = gauge(
     "tidegate_core_leaderless_partitions", "Partitions of the cluster of which this node knows no leader."
 )
@@ -101,7 +106,7 @@ SCRUBBED: Final = counter(
 )
 SCRUB_PASSES: Final = counter("tidegate_core_scrub_passes_total", "Times that everything on this node was read again.")
 SCRUB_DAMAGE: Final = counter(
-    "tidegate_core_scrub_damage_total", "Damaged segments that this found; they are repaired from other nodes."
+    "tidegate_core_scrub_damage_total", "Damaged segments that this found; they are fetched anew, or mended."
 )
 DISK_FREE: Final = gauge("tidegate_core_disk_free_bytes", "Free space on the file system of the data directory.")
 DISK_SIZE: Final = gauge("tidegate_core_disk_size_bytes", "Size of the file system of the data directory.")
@@ -126,6 +131,7 @@ METRICS: Final = (
     PARTITION_IS_LEADER,
     PARTITION_LEADER_EPOCH,
     PARTITION_REPLICAS_BEHIND,
+    PARTITION_LOST_RECORDS,
     LEADERLESS_PARTITIONS,
     FAILED_PARTITIONS,
     REPLICAS,
@@ -280,6 +286,7 @@ async def _of_partitions(node: Node) -> list[Reading]:
             PARTITION_SIZE,
             PARTITION_IS_LEADER,
             PARTITION_LEADER_EPOCH,
+            PARTITION_LOST_RECORDS,
         )
     }
     columns = list(values.values())
@@ -299,6 +306,7 @@ async def _of_partitions(node: Node) -> list[Reading]:
             partition.size_bytes,
             replica.is_leader,
             replica.epoch,
+            sum(one.lost_records for one in partition.set_aside),
         )
         for column, value in zip(columns, row, strict=True):
             column.append((labels, float(value)))

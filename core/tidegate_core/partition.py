@@ -27,6 +27,7 @@ from tidegate_core.errors import (
 from tidegate_core.log.admission import check_new_batch, check_replicated_batches
 from tidegate_core.log.client_offsets import ClientOffsets, empty_batches
 from tidegate_core.log.control import ControlRecord, read_voters
+from tidegate_core.log.damage import SetAside, find_set_aside
 from tidegate_core.log.files import storage_error
 from tidegate_core.log.history import offset_for_time, offset_of_latest_time, rebuild_producers, take_snapshot
 from tidegate_core.log.identity import PartitionIdentity, write_identity
@@ -50,8 +51,10 @@ class Partition:
     __slots__ = (
         "_committed_waits",
         "_high_watermark",
+        "_lost_to",
         "_read_waits",
         "_running_ms",
+        "_storage",
         "_syncing",
         "failure",
         "identity",
@@ -68,6 +71,7 @@ class Partition:
         "on_failed",
         "on_synced",
         "producers",
+        "set_aside",
         "topic",
     )
 
@@ -101,7 +105,12 @@ class Partition:
         """Called when `synced_offset` moved."""
         self.on_failed: Callable[[Partition], None] = _ignore
         """Called when `failure` is set, and when a shared partition can't be read."""
+        self.set_aside: list[SetAside] = []
+        """Damage that was mended, until somebody removes its files."""
+        self._lost_to = 0
+        self.note_set_aside()
         self.news = storage.news
+        self._storage = storage
         self._running_ms = storage.running_ms
         self._high_watermark = HighWatermark(log)
         self._syncing = Syncing(
@@ -169,6 +178,14 @@ class Partition:
         return len(self.voters) == 1 and not self.identity.is_shared
 
     @property
+    def is_only_copy(self) -> bool:
+        """Whether no other node can give back what is damaged here."""
+        offset, voters = self.log.voter_sets.latest
+        if voters != (self._storage.node_id,):
+            return False
+        return not self.identity.is_shared or (self.is_leader and offset < self._high_watermark.offset)
+
+    @property
     def is_damaged(self) -> bool:
         """Whether bytes that were on disk are gone or changed."""
         return self.log.damage is not None
@@ -203,7 +220,7 @@ class Partition:
         header = check_new_batch(batch, log.config, now_ms)
         running_ms = self._running_ms()
         if header.producer_id >= 0:
-            written = self.producers.check(header, running_ms, may_resume=may_resume)
+            written = self.producers.check(header, running_ms, may_resume=may_resume, lost_to=self._lost_to)
             if written is not None:
                 return duplicate_of(written, self.leader_epoch, log)
         base_offset = log.log_end_offset
@@ -293,13 +310,14 @@ class Partition:
 
     def _share(self) -> None:
         """Other nodes have a say from here on: written down before, since the records that say so may be deleted."""
-        if not self.identity.is_shared:
-            identity = replace(self.identity, was_shared=True)
-            try:
+        try:
+            self.log.synced_end.remove()
+            if not self.identity.is_shared:
+                identity = replace(self.identity, was_shared=True)
                 write_identity(self.log.directory, identity)
-            except OSError as error:
-                raise storage_error(error, f"{self.log.directory} can't be written") from error
-            self.identity = identity
+                self.identity = identity
+        except OSError as error:
+            raise storage_error(error, f"{self.log.directory} can't be written") from error
 
     def _write(self, batches: memoryview, headers: Sequence[BatchHeader], running_ms: int) -> None:
         log = self.log
@@ -522,20 +540,30 @@ class Partition:
 
     @contextmanager
     def _watched(self) -> Iterator[None]:
-        """What can't be read here can be fetched from another node: tell the owner, who will see to that."""
+        """What can't be read here is fetched from another node, or mended: tell those who see to that."""
         try:
             yield
         except (PartitionDamaged, StorageFailed) as error:
-            if self.identity.is_shared:
+            if self.identity.is_shared or isinstance(error, PartitionDamaged):
                 self.found_damaged(error)
             raise
 
     def found_damaged(self, error: StorageError) -> None:
         """Somebody who looked did not find what was written; another node may have it."""
-        self.log.note_damage(PartitionDamaged(str(error), hint=error.hint))
-        if self.identity.is_shared:
+        segment = error.segment if isinstance(error, PartitionDamaged) else None
+        self.log.note_damage(PartitionDamaged(str(error), hint=error.hint, segment=segment))
+        if self.is_only_copy:
+            self._storage.needs_mending.set()
+        elif self.identity.is_shared:
             self.news.failed(self)
             self.on_failed(self)
+
+    def note_set_aside(self) -> None:
+        """Look at what is set aside now."""
+        self.set_aside = find_set_aside(self.log.directory)
+        for first_offset, lost_records, _ in self.set_aside:
+            if lost_records:
+                self._lost_to = max(self._lost_to, self.client_offsets.to_log(first_offset + lost_records))
 
     def end_offset_for_epoch(self, epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset]:
         """The largest epoch at or below `epoch` and where it ends (KIP-101, KIP-279); (-1, -1) if there is none."""
@@ -585,7 +613,7 @@ class Partition:
         self.log.close()
 
     def swap_in(self, new: Segment, bases: Sequence[Offset]) -> bool:
-        """Let a compacted segment take the place of others; see `Log.swap_in`."""
+        """Let a compacted or mended segment take the place of others; see `Log.swap_in`."""
         self._high_watermark.forget_position()
         return self.log.swap_in(new, bases)
 
@@ -605,6 +633,8 @@ class Partition:
         return partial(write_snapshot, directory, end, self.producers.copy(), committed=self.high_watermark)
 
     def _synced(self) -> None:
+        if self.is_only_copy:
+            self.log.synced_end.note(self.synced_offset)
         self.news.synced(self)
         self.on_synced(self)
 

@@ -72,3 +72,5 @@ class Storage(Generic[P]):
     running_ms: Callable[[], int]
     """The time by which segments and producers age: it does not jump when the date is set."""
     news: Mailbox[P] = field(default_factory=Mailbox)
+    needs_mending: asyncio.Event = field(default_factory=asyncio.Event)
+    """Damage was found in a partition that no other node has."""

@@ -1,19 +1,26 @@
-"""What is done to a partition now and then: roll, let go what is old, forget producers, compact."""
+"""What is done to a partition now and then: roll, let go what is old, forget producers, compact, mend."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from typing import Final
 
 import structlog
 
-from tidegate_core.errors import PartitionDamaged
-from tidegate_core.log.compaction import CleanedSegment, CompactionStopped, Compactor, plan_compaction
+from tidegate_core.errors import PartitionDamaged, StorageError
+from tidegate_core.log.compaction import CompactionStopped, Compactor, plan_compaction
+from tidegate_core.log.damage import Mending
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.history import retention_start
+from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.segment import Segment, segment_path
-from tidegate_core.log.swap import load_state, save_state
+from tidegate_core.log.swap import CleanedSegment, load_state, save_state
 from tidegate_core.partition import Partition
+
+CHECKPOINT_POLL_S: Final = 0.05
+CHECKPOINT_WAIT_S: Final = 30.0
+"""How a mending waits for the checkpoint behind its segment; a full disk may never write it."""
 
 _logger = structlog.get_logger()
 
@@ -31,6 +38,8 @@ def keep_in_bounds(partition: Partition, now_ms: int, producer_expiration_ms: in
         partition.delete_before(start)
         _logger.info("retention_applied", topic=partition.topic, partition=partition.index, log_start_offset=start)
     partition.remove_deleted()
+    if partition.set_aside:
+        partition.note_set_aside()
     partition.producers.expire(now_ms - producer_expiration_ms)
 
 
@@ -68,12 +77,7 @@ async def compact_partition(partition: Partition, files: OpenFiles, now_ms: int)
     state = replace(load_state(log.directory), tombstones_removed_to=compactor.tombstones_removed_to)
     save_state(log.directory, state)
     for new in cleaned:
-        try:
-            is_swapped = partition.swap_in(_as_segment(partition, files, new), new.bases)
-        except OSError:
-            partition.close()  # which files stand where is not known; the next start finishes the swap
-            raise
-        if not is_swapped:
+        if not _swap_in(partition, files, new, is_dense=False):
             return
     save_state(log.directory, state.after_round(compactor.cleaned_to, log.config.delete_retention_ms, now_ms))
     _logger.info(
@@ -98,8 +102,53 @@ async def _run(compactor: Compactor) -> list[CleanedSegment]:
         raise
 
 
-def _as_segment(partition: Partition, files: OpenFiles, new: CleanedSegment) -> Segment:
-    return Segment(
+async def mend_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
+    """Mend the segment of an only copy in which damage was found, in a thread; appends and other reads go on.
+
+    Raises:
+        PartitionError, OSError: it was not done; the next time may do.
+    """
+    log = partition.log
+    if log.damage is None or log.damage.segment is None or partition.failure is not None or not partition.is_only_copy:
+        return
+    segment = next((one for one in log.segments if one.path == log.damage.segment), None)
+    if segment is not None and segment.size_bytes:
+        if not segment.is_sealed:
+            log.roll(now_ms)
+        await _settled(partition, segment)
+        end = next(one.base_offset for one in log.segments if one.base_offset > segment.base_offset)
+        mending = Mending(
+            directory=log.directory,
+            base_offset=segment.base_offset,
+            end_offset=end,
+            is_last=False,
+            is_dense=segment.is_dense,
+            epochs=log.epochs.before(end),
+            client_offsets=log.client_offsets.before(end),
+            may_lose=partition.topic != METADATA_TOPIC,
+        )
+        new = await asyncio.to_thread(mending.run, segment.last_append_ms) if segment in log.segments else None
+        if partition.is_closed or not partition.is_only_copy:
+            return
+        if new is not None:
+            _swap_in(partition, files, new, is_dense=segment.is_dense)
+        partition.note_set_aside()
+    log.damage = None
+
+
+async def _settled(partition: Partition, segment: Segment) -> None:
+    for _ in range(int(CHECKPOINT_WAIT_S / CHECKPOINT_POLL_S)):
+        if partition.failure is not None:
+            raise partition.failure.with_traceback(None)
+        if partition.log.is_settled(segment):
+            return
+        partition.request_checkpoint()
+        await asyncio.sleep(CHECKPOINT_POLL_S)
+    raise StorageError(f"{partition.log.directory}: no checkpoint can be written")
+
+
+def _swap_in(partition: Partition, files: OpenFiles, new: CleanedSegment, *, is_dense: bool) -> bool:
+    segment = Segment(
         segment_path(partition.log.directory, new.bases[0]),
         files,
         base_offset=new.bases[0],
@@ -108,5 +157,10 @@ def _as_segment(partition: Partition, files: OpenFiles, new: CleanedSegment) -> 
         index=new.index,
         last_append_ms=new.last_append_ms,
         trusted_from=0,
-        is_dense=False,
+        is_dense=is_dense,
     )
+    try:
+        return partition.swap_in(segment, new.bases)
+    except OSError:
+        partition.close()  # which files stand where is not known; the next start finishes the swap
+        raise

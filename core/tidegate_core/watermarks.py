@@ -81,6 +81,7 @@ class HighWatermark:
 
     def forget_position(self) -> None:
         """Segments were replaced."""
+        self.ends.clear()
         self._position = None
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
+from tidegate.damage import Damage
 from tidegate_wire.ledger import LedgerEntry
 
 EXAMPLES_MAX: Final = 10
@@ -117,6 +118,8 @@ class Verdict:
     lost_examples: tuple[LostEvent, ...] = ()
     duplicated_examples: tuple[DuplicatedEvent, ...] = ()
     out_of_order_examples: tuple[MisplacedEvent, ...] = ()
+    damage: tuple[Damage, ...] = ()
+    """What the core says its disks did to the streams that were read."""
 
     @property
     def holds(self) -> bool:
@@ -142,6 +145,7 @@ class Verification:
 
     def __init__(self) -> None:
         self._devices: dict[str, _Device] = {}
+        self.damage: tuple[Damage, ...] = ()
         self._duplicated = 0
         self._out_of_order = 0
         self._not_in_ledger = 0
@@ -213,6 +217,7 @@ class Verification:
             lost_examples=tuple(lost_examples),
             duplicated_examples=tuple(self._duplicated_examples),
             out_of_order_examples=tuple(self._out_of_order_examples),
+            damage=self.damage,
         )
 
 

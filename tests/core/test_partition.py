@@ -12,6 +12,7 @@ import pytest
 from tests.core.log.support import (
     NOW_MS,
     append,
+    checkpoint,
     commit,
     hear,
     make_batch,
@@ -312,6 +313,7 @@ async def test_end_offset_for_epoch_as_kafka_answers_it(tmp_path: Path) -> None:
         assert partition.end_offset_for_epoch(LeaderEpoch(4)) == (2, 10)
         assert partition.end_offset_for_epoch(LeaderEpoch(5)) == (5, 20)
         assert partition.end_offset_for_epoch(LeaderEpoch(6)) == (-1, -1)
+        await checkpoint(partition)
     async with opened(tmp_path / "p") as partition:
         assert partition.leader_epoch == 5
         assert partition.end_offset_for_epoch(LeaderEpoch(3)) == (2, 10)

@@ -147,6 +147,28 @@ def test_unknown_producer_begins_at_0() -> None:
         states.check(header(1), NOW_MS + GAP_PATIENCE_MS)
 
 
+def test_a_forgotten_producer_goes_on_with_the_first_batch_that_it_still_has() -> None:
+    states = ProducerStates()
+    for sequence in (21, 20, 21, 21, 20, 21):
+        with pytest.raises(EarlierBatchMissing):
+            states.check(header(sequence), NOW_MS, may_resume=True)
+    for offset, sequence in enumerate((20, 21)):
+        assert states.check(header(sequence), NOW_MS, may_resume=True) is None
+        states.record(header(sequence, offset=offset), NOW_MS)
+    with pytest.raises(EarlierBatchMissing):
+        states.check(header(19), NOW_MS, may_resume=True)
+    with pytest.raises(UnknownProducer):  # never "stored already"
+        states.check(header(19), NOW_MS + GAP_PATIENCE_MS, may_resume=True)
+
+
+def test_no_batch_overtakes_a_first_one_that_found_no_room() -> None:
+    states = ProducerStates()
+    states.not_written(header(0), NOW_MS)
+    for _ in range(10):
+        with pytest.raises(EarlierBatchMissing):
+            states.check(header(1), NOW_MS, may_resume=True)
+
+
 def test_sequence_wraps_to_0_after_the_largest() -> None:
     states = ProducerStates()
     states.record(header(SEQUENCE_MAX - 1, count=2), NOW_MS)

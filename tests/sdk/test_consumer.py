@@ -314,7 +314,7 @@ def flip_a_bit(directory: Path, near: bytes) -> None:
 
 async def test_a_flipped_bit_on_the_core_is_found(tmp_path: Path) -> None:
     arguments = ["core", "--node-id", "1", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
-    with TidegatePart(arguments, tmp_path) as part:
+    with TidegatePart([*arguments, "--scrub-bytes-per-second", "0"], tmp_path) as part:  # or the core finds it first
         core = Core(part.wait_ready()["listen"])
         stream = core.new_stream(partitions=1)
         core.produce(stream, 10, partitions=1)

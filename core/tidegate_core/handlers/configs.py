@@ -172,6 +172,7 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "group.max.size": (str(settings.group_members_max), _Type.LONG),
         "group.min.session.timeout.ms": (str(settings.group_session_timeout_min_ms), _Type.LONG),
         "group.max.session.timeout.ms": (str(settings.group_session_timeout_max_ms), _Type.LONG),
+        "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
     }
     return [
         {

@@ -11,22 +11,29 @@
 
 A missing or damaged file costs a full scan of the log, and never a record. It holds its content twice: who voted can't
 be read from anywhere else once the records that say so were deleted.
+
+A log that no other node has keeps the file `synced` too: the offset up to which it may have been acknowledged. That
+tells damage at its end from a write that a crash cut short.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from tidegate_core.log.files import DamagedFile, replace_file, seal_twice, unseal, unseal_either
+from tidegate_core.log.files import DamagedFile, replace_file, seal, seal_twice, sync_directory, unseal, unseal_either
 from tidegate_core.log.segment import OFFSET_ZERO, LogPosition
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
 CHECKPOINT_NAME: Final = "checkpoint"
+SYNCED_NAME: Final = "synced"
+_SYNCED_KIND: Final = b"TGSYNCD1"
 _KIND: Final = b"TGCHECK2"
 _KIND_ONCE: Final = b"TGCHECK1"
 """Before there were voters: the content stood there once."""
@@ -187,3 +194,36 @@ class CheckpointWriter:
     def _write(self, content: Checkpoint) -> None:
         replace_file(self._path, content.encode(), durable=True)
         self._content = content
+
+
+class SyncedEnd:
+    """The file `synced`. Written after each sync and not synced itself: it may say too little, never too much."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / SYNCED_NAME
+
+    def load(self) -> Offset | None:
+        """What it says; None if it is not there, or not whole."""
+        try:
+            return Offset(int(unseal(_SYNCED_KIND, self._path.read_bytes())))
+        except (OSError, ValueError):
+            return None
+
+    def note(self, offset: Offset) -> None:
+        """Everything before `offset` is on disk."""
+        with suppress(OSError):
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)
+            try:
+                os.pwrite(descriptor, seal(_SYNCED_KIND, b"%020d\n" % offset), 0)
+            finally:
+                os.close(descriptor)
+
+    def remove(self) -> None:
+        """Other nodes have a say in where the log ends from now on.
+
+        Raises:
+            OSError: the file may still be there.
+        """
+        if self._path.exists():
+            self._path.unlink()
+            sync_directory(self._path.parent)

@@ -19,7 +19,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -27,10 +27,9 @@ import cramjam
 from crc32c import crc32c
 
 from tidegate_core.log.control import LeaderEpochs
-from tidegate_core.log.files import write_all
 from tidegate_core.log.log import Log
-from tidegate_core.log.segment import OFFSET_DELTA_MAX, Segment, SparseIndex, crc_fits, read_forward
-from tidegate_core.log.swap import CompactionState, cleaned_path, load_state
+from tidegate_core.log.segment import OFFSET_DELTA_MAX, Segment, crc_fits, read_forward
+from tidegate_core.log.swap import CleanedSegment, CompactionState, cleaned_path, load_state
 from tidegate_wire.identifiers import Offset, ProducerId
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, MalformedRecords
 from tidegate_wire.records.compression import compress_zstd, decompress
@@ -66,18 +65,6 @@ class CompactionPlan:
     last_offsets: dict[ProducerId, Offset]
     """Of each producer's last batch."""
     keys_max: int = KEYS_MAX
-
-
-@dataclass(slots=True)
-class CleanedSegment:
-    """A new segment, synced, and the ones whose place it takes."""
-
-    bases: list[Offset]
-    end_offset: Offset
-    last_append_ms: int
-    index: SparseIndex = field(default_factory=SparseIndex)
-    size_bytes: int = 0
-    removed_records: int = 0
 
 
 def plan_compaction(
@@ -198,9 +185,7 @@ class Compactor:
                 for header, batch in self._batches(segment):
                     kept = self._clean_batch(header, batch, new)
                     if kept is not None:
-                        write_all(descriptor, kept, new.size_bytes)
-                        new.index.add(BatchHeader.parse(kept), new.size_bytes)
-                        new.size_bytes += len(kept)
+                        new.append(descriptor, kept)
             if not new.removed_records and len(group) == 1:
                 path.unlink()
                 return None

@@ -1,130 +1,299 @@
-"""Reads a segment piece by piece, past the page cache, and says whether it is what was written.
+"""Mends a segment that no other node has, so that damage costs the batches it hit and no more (docs/damage.md).
 
-For a thread of its own: nothing here looks at a segment that the log's owner may change meanwhile.
+The segment is written anew, to be swapped in as a compacted one is. Whole batches are copied. One that is damaged only
+where no CRC reaches (offset, length, epoch, magic) gets these fields back from its neighbours. What is no batch any
+more is set aside as `<first offset>-<records lost>.damaged`, and an empty batch takes its offsets, so that readers pass
+over them and none is given out again.
 """
 
 from __future__ import annotations
 
-import errno
 import os
-from dataclasses import dataclass
+import re
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from tidegate_core.errors import PartitionDamaged
+import structlog
+from crc32c import crc32c
+
+from tidegate_core.log.client_offsets import ClientOffsets, empty_batches
 from tidegate_core.log.control import LeaderEpochs
-from tidegate_core.log.segment import Segment, crc_fits
-from tidegate_wire.identifiers import Offset
-from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
+from tidegate_core.log.files import DamagedFile, replace_file
+from tidegate_core.log.segment import (
+    CHUNK_BYTES,
+    DAMAGE_HINT,
+    INDEX_SUFFIX,
+    OFFSET_DELTA_MAX,
+    SparseIndex,
+    damaged_at,
+    segment_path,
+)
+from tidegate_core.log.swap import CleanedSegment, cleaned_path
+from tidegate_wire.identifiers import LeaderEpoch, Offset
+from tidegate_wire.records import HEADER_BYTES, BatchHeader, iter_batches
+from tidegate_wire.records.header import CRC_OFFSET, CRC_START, HEADER, LENGTH_PREFIX_BYTES, MAGIC
 
-PIECE_BYTES: Final = 256 * 1024
-"""Read and checked at once, one batch excepted: about a millisecond of a disk, so that nobody waits behind it."""
+DAMAGED_SUFFIX: Final = ".damaged"
+"""Of what was set aside: bytes of a segment, or a whole replica until there is a new copy of it."""
+
+SECTOR_BYTES: Final = 512
+"""What a disk writes whole or not at all."""
+
+CORRECTED_BYTES_MAX: Final = 64 * 1024
+"""In a batch up to this size a flipped bit is looked for; other damage looks like one in 1 of 8,000 such batches."""
+
+_BATCH_HEAD: Final = re.compile(rb"(?s)\x02(?<=\x00.{7}[\x00-\x7f].{7}\x02)(?=.{4}\x00)")
+"""What may be a magic byte: offset, length and epoch before it, CRC and attributes behind."""
+_MAGIC_AT: Final = 16
+_CRC_POLYNOMIAL: Final = 0x82F63B78
+_SET_ASIDE: Final = re.compile(r"([0-9]{20})-([0-9]+)" + re.escape(DAMAGED_SUFFIX))
+
+_logger = structlog.get_logger()
+
+
+class SetAside(NamedTuple):
+    """Damaged bytes, in a file of their own."""
+
+    first_offset: Offset
+    """As clients know it."""
+    lost_records: int
+    """So many offsets from there on; 0 where the batch could be put right."""
+    path: Path
+
+
+def find_set_aside(directory: Path) -> list[SetAside]:
+    """What was set aside of the log in `directory`, and nobody has removed; in the order of the log."""
+    matches = ((_SET_ASIDE.fullmatch(path.name), path) for path in directory.glob(f"*{DAMAGED_SUFFIX}"))
+    return sorted(SetAside(Offset(int(match[1])), int(match[2]), path) for match, path in matches if match)
+
+
+class SuspectFile:
+    """A segment's file, of which no byte is believed. Every method may raise OSError."""
+
+    def __init__(self, path: Path) -> None:
+        self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if path.exists() else None
+        self.size_bytes = 0 if self._descriptor is None else os.fstat(self._descriptor).st_size
+
+    def close(self) -> None:
+        """Once, at the end."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+
+    def read(self, start: int, end: int) -> bytes:
+        """The bytes between two positions, as far as there are any."""
+        return b"" if self._descriptor is None else os.pread(self._descriptor, end - start, start)
+
+    def header_at(self, position: int) -> BatchHeader | None:
+        """What stands there, read as a header."""
+        data = self.read(position, position + HEADER_BYTES)
+        return BatchHeader._make(HEADER.unpack(data)) if len(data) == HEADER_BYTES else None
+
+    def whole_at(self, position: int, end: int | None = None) -> BatchHeader | None:
+        """The batch there, if its CRC fits; it ends at `end`, or else where it says."""
+        header = self.header_at(position)
+        if header is None:
+            return None
+        end = position + header.size_bytes if end is None else end
+        if not position + HEADER_BYTES <= end <= self.size_bytes or header.last_offset_delta < 0:
+            return None
+        crc = 0
+        for at in range(position + CRC_START, end, CHUNK_BYTES):
+            crc = crc32c(self.read(at, min(at + CHUNK_BYTES, end)), crc)
+        return header._replace(batch_length=end - position - LENGTH_PREFIX_BYTES) if crc == header.crc else None
+
+    def next_whole(self, position: int, offsets: range) -> int:
+        """Where the first whole batch after `position` stands that begins within `offsets`; else the file's end."""
+        for start in range(position + 1, self.size_bytes, CHUNK_BYTES):
+            for match in _BATCH_HEAD.finditer(self.read(start, start + CHUNK_BYTES + HEADER_BYTES)):
+                at = start + match.start() - _MAGIC_AT
+                header = self.header_at(at)
+                if header is not None and header.base_offset in offsets and self.whole_at(at):
+                    return at
+        return self.size_bytes
+
+    def offsets_written(self, position: int) -> int:
+        """Of the damaged batches from there on that nothing is missing of, not even a sector that was never written."""
+        count = 0
+        while (header := self.header_at(position)) and header.magic == MAGIC:
+            if not HEADER_BYTES <= header.size_bytes <= self.size_bytes - position:
+                break
+            batch = self.read(position, position + header.size_bytes)
+            sectors = range(-position % SECTOR_BYTES, len(batch), SECTOR_BYTES)
+            if (corrected := _without_flipped_bit(batch)) is not None:
+                header = BatchHeader.parse(corrected)
+            elif not all(any(batch[at : at + SECTOR_BYTES]) for at in sectors):
+                break
+            said = header.last_offset_delta + 1, header.record_count
+            count += said[0] if said[0] == said[1] > 0 else max(one for one in (1, *said) if one <= len(batch))
+            position += len(batch)
+        return count
+
+
+def _without_flipped_bit(batch: bytes) -> bytes | None:
+    """The batch with the one bit turned back that makes its CRC fit; None if there is none."""
+    if not HEADER_BYTES <= len(batch) <= CORRECTED_BYTES_MAX:
+        return None
+    crc = crc32c(batch[CRC_START:])
+    difference = crc ^ int.from_bytes(batch[CRC_OFFSET:CRC_START])
+    if difference.bit_count() == 1:
+        return batch[:CRC_OFFSET] + crc.to_bytes(4) + batch[CRC_START:]
+    effect = 1  # a CRC is linear: what a bit does to it depends only on how far from the end it stands
+    for bit in reversed(range(CRC_START * 8, len(batch) * 8)):
+        effect = effect >> 1 ^ (_CRC_POLYNOMIAL if effect & 1 else 0)
+        if effect == difference:
+            at = bit // 8
+            return batch[:at] + bytes([batch[at] ^ 1 << bit % 8]) + batch[at + 1 :]
+    return None
 
 
 @dataclass(slots=True, kw_only=True)
-class SegmentCheck:
-    """One pass through a segment; `piece` goes on with it until `is_done`."""
+class Mending:
+    """One segment's; `run` may be called in a thread."""
 
-    path: Path
-    size_bytes: int
+    directory: Path
+    base_offset: Offset
     end_offset: Offset
+    """Where the next segment begins; of the last one, up to where it is known to have been on disk."""
+    is_last: bool
     is_dense: bool
     epochs: LeaderEpochs
-    """Of the log's batches, a copy: no CRC covers them, and other nodes believe what they say."""
-    next_offset: Offset
-    position: int = 0
-    batches: int = 0
-    """In the last piece."""
+    client_offsets: ClientOffsets
+    may_lose: bool
+    """False for a log that means nothing with a record missing; there a single flipped bit is turned back."""
+    _found: list[tuple[int, int, int, int]] = field(default_factory=list)
+    """Damage: from and to which byte, from and to which offset."""
 
-    @classmethod
-    def of(cls, segment: Segment, epochs: LeaderEpochs) -> SegmentCheck:
-        """For a segment as it is now: what is appended later is left for the next time."""
-        return cls(
-            path=segment.path,
-            size_bytes=segment.size_bytes,
-            end_offset=segment.end_offset,
-            is_dense=segment.is_dense,
-            epochs=epochs.before(segment.end_offset),
-            next_offset=segment.base_offset,
-        )
-
-    @property
-    def is_done(self) -> bool:
-        """Whether all of it was checked."""
-        return self.position >= self.size_bytes
-
-    def piece(self) -> int:
-        """Check the next batches; returns how many bytes they have.
+    def run(self, last_append_ms: int) -> CleanedSegment | None:
+        """Set the damage aside, and write the segment that takes this one's place; None if nothing is wrong with it.
 
         Raises:
-            PartitionDamaged: they are not what was written.
-            OSError: the file can't be read.
+            PartitionDamaged: records are lost, and none may be.
+            OSError: a file can't be read or written; the segment is as it was.
         """
-        descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+        new = CleanedSegment([self.base_offset], self.end_offset, last_append_ms)
+        path = cleaned_path(self.directory, self.base_offset)
         try:
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)  # read ahead, it would stay in the page cache
-            before = self.position
-            self._check(descriptor)
-            return self.position - before
-        finally:
-            os.close(descriptor)
-
-    def _check(self, descriptor: int) -> None:
-        start, self.batches = self.position, 0
-        data = read_uncached(descriptor, min(PIECE_BYTES, self.size_bytes - start), start)
-        at = 0
-        while start + at < self.size_bytes and (at == 0 or len(data) - at >= HEADER_BYTES):
-            try:
-                header = BatchHeader.parse(data, at)
-            except BatchError as error:
-                raise self._damaged(start + at, str(error)) from error
-            after = at + header.size_bytes
-            if after > len(data):
-                if at > 0:
-                    break
-                data = read_uncached(descriptor, min(after, self.size_bytes - start), start)
-            self._check_batch(header, memoryview(data)[at:after], start + at)
-            at = after
-            self.batches += 1
-            self.position, self.next_offset = start + at, Offset(header.last_offset + 1)
-        if self.is_done and self.is_dense and self.next_offset != self.end_offset:
-            raise self._damaged(self.position, f"it ends at offset {self.next_offset}, not at {self.end_offset}")
-
-    def _check_batch(self, header: BatchHeader, batch: memoryview, position: int) -> None:
-        base_offset = header.base_offset
-        follows = base_offset == self.next_offset if self.is_dense else base_offset >= self.next_offset
-        if not follows or header.last_offset >= self.end_offset:
-            raise self._damaged(position, f"a batch of offset {base_offset} does not belong there")
-        if len(batch) < header.size_bytes or not crc_fits(header, batch):
-            raise self._damaged(position, "the CRC of the batch does not fit")
-        expected = self.epochs.at(base_offset)
-        if expected is not None and header.leader_epoch != expected:
-            raise self._damaged(position, f"a batch of epoch {header.leader_epoch}, not of {expected}")
-
-    def _damaged(self, position: int, what: str) -> PartitionDamaged:
-        return PartitionDamaged(
-            f"{self.path}, byte {position}: {what}",
-            hint="a replicated partition is fetched anew from its leader; else restore the file from a copy",
-        )
-
-
-def read_uncached(descriptor: int, size: int, position: int) -> bytes:
-    """Read without pushing anything out of the page cache: what was not in it is let go again.
-
-    Raises:
-        OSError: the file can't be read.
-    """
-    buffer = bytearray(size)
-    try:
-        cached = os.preadv(descriptor, [buffer], position, os.RWF_NOWAIT)
-    except BlockingIOError:
-        cached = 0
-    except OSError as error:
-        if error.errno != errno.EOPNOTSUPP:
+            with closing(SuspectFile(self._path)) as file:
+                _write(path, self._batches(file), new)
+                for found in self._found:
+                    self._set_aside(file, *found)
+        except BaseException:
+            path.unlink(missing_ok=True)
             raise
-        return os.pread(descriptor, size, position)  # a file system that can't tell what it caches
-    if cached == size:
-        return bytes(buffer)
-    data = os.pread(descriptor, size, position)
-    os.posix_fadvise(descriptor, position + cached, size - cached, os.POSIX_FADV_DONTNEED)
-    return data
+        if not self._found:
+            path.unlink()
+        return new if self._found else None
+
+    @property
+    def _path(self) -> Path:
+        return segment_path(self.directory, self.base_offset)
+
+    @property
+    def _offset_limit(self) -> int:
+        return max(self.base_offset + OFFSET_DELTA_MAX, self.end_offset) if self.is_last else self.end_offset
+
+    def _batches(self, file: SuspectFile) -> Iterator[bytes]:
+        """Those of the new segment."""
+        position, good_to, offset, epoch = 0, 0, int(self.base_offset), LeaderEpoch(0)
+        while position < file.size_bytes:
+            start = position
+            batch, position = self._batch_at(file, start, offset)
+            if batch is None:
+                continue
+            header = BatchHeader._make(HEADER.unpack_from(batch))
+            base = self._base_of(header, file.whole_at(position), offset, is_adjacent=good_to == start)
+            if base is None:
+                continue
+            if good_to < start or (self.is_dense and base > offset):
+                yield self._lost(good_to, start, offset, base, epoch)
+            epoch = self._epoch_at(base, max(epoch, header.leader_epoch) if header.is_control else epoch)
+            head = HEADER.pack(base, len(batch) - LENGTH_PREFIX_BYTES, epoch, MAGIC, *header[4:])
+            batch = head + batch[HEADER_BYTES:]
+            if batch != file.read(start, position):
+                self._found.append((start, position, base, base))
+            yield batch
+            good_to, offset = position, base + header.last_offset_delta + 1
+        end = max(self.end_offset, offset + file.offsets_written(good_to) if self.is_last else 0)
+        has_rest = good_to < file.size_bytes
+        is_missing = end > offset and (self.is_dense or has_rest or self._was_longer(file))
+        if is_missing or (has_rest and not (self.is_last and self._found)):
+            yield self._lost(good_to, file.size_bytes, offset, end, epoch)
+
+    def _batch_at(self, file: SuspectFile, start: int, offset: int) -> tuple[bytes | None, int]:
+        """The batch there if its records are whole, and where to go on."""
+        header = file.header_at(start)
+        if header is None:
+            return None, file.size_bytes
+        said = start + max(header.size_bytes, HEADER_BYTES)
+        if file.whole_at(start):
+            return file.read(start, said), said
+        found = file.next_whole(start, range(offset, self._offset_limit))
+        if file.whole_at(start, found):
+            return file.read(start, found), found
+        if not self.may_lose and said <= found:
+            return _without_flipped_bit(file.read(start, said)), said
+        # Its own length counts where the rest agrees with it: a payload may hold what looks like a batch.
+        after = file.header_at(said)
+        agrees = said == file.size_bytes if after is None else after.base_offset == header.last_offset + 1
+        return None, said if agrees else found
+
+    def _base_of(self, header: BatchHeader, after: BatchHeader | None, offset: int, *, is_adjacent: bool) -> int | None:
+        """Where a whole batch belongs that stands behind `offset` and before `after`; None if nowhere."""
+        said, span, limit = header.base_offset, header.last_offset_delta + 1, self._offset_limit
+        if offset + span > limit:
+            return None
+        is_confirmed = after is not None and after.base_offset == said + span
+        if said == offset or is_confirmed:
+            return said if offset <= said <= limit - span else None
+        if self.is_dense and is_adjacent:
+            is_next = after is not None and after.base_offset == offset + span
+            return offset if is_next or offset + span <= self.end_offset or _is_one_bit_off(said, offset) else None
+        if after is not None and offset + span <= after.base_offset < limit:
+            limit = after.base_offset
+        if offset <= said <= limit - span:
+            return said
+        # Between gaps the latest place is the safe one: a reader may get it again, and none passes it by.
+        likely = [said % 2**64 ^ 1 << bit for bit in range(64)]
+        return max((base for base in likely if offset <= base <= limit - span), default=None)
+
+    def _epoch_at(self, offset: int, at_least: LeaderEpoch) -> LeaderEpoch:
+        known = self.epochs.at(Offset(offset)) or LeaderEpoch(0)
+        return max(known, at_least) if self.is_last and known == self.epochs.latest else known
+
+    def _was_longer(self, file: SuspectFile) -> bool:
+        """Where gaps are allowed, only the index can tell that batches at the end are gone, or the next file."""
+        with suppress(OSError, DamagedFile):
+            summary, _ = SparseIndex.decode(self._path.with_suffix(INDEX_SUFFIX).read_bytes())
+            return self.is_last or summary.size_bytes > file.size_bytes or summary.end_offset < self.end_offset
+        return self.is_last or not self._path.exists()
+
+    def _lost(self, start: int, end: int, first: int, after: int, epoch: LeaderEpoch) -> bytes:
+        if after > first and not self.may_lose:
+            raise damaged_at(self._path, start, f"offsets {first} to {after - 1} are lost")
+        self._found.append((start, end, first, after))
+        return empty_batches(first, after, self._epoch_at(first, epoch))
+
+    def _set_aside(self, file: SuspectFile, start: int, end: int, first: int, after: int) -> None:
+        first = self.client_offsets.from_log(first)
+        lost = self.client_offsets.from_log(after) - first
+        path = self.directory / f"{first:020d}-{lost}{DAMAGED_SUFFIX}"
+        replace_file(path, file.read(start, end), durable=True)
+        _logger.error("damage_set_aside", path=str(path), first_offset=first, lost_records=lost, hint=DAMAGE_HINT)
+
+
+def _is_one_bit_off(one: int, other: int) -> bool:
+    return ((one ^ other) % 2**64).bit_count() == 1
+
+
+def _write(path: Path, pieces: Iterator[bytes], new: CleanedSegment) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
+    try:
+        for piece in pieces:
+            for batch in iter_batches(piece):
+                new.append(descriptor, batch)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -44,6 +44,10 @@ class PartitionIdentity:
         """Whether another node has, or once had, a say in it."""
         return self.was_shared or self.stands_in or len(self.voters) > 1
 
+    def is_alone_with(self, node_id: NodeId) -> bool:
+        """Whether that node has it, and no other ever had."""
+        return self.voters == (node_id,) and not self.is_shared
+
 
 def write_identity(directory: Path, identity: PartitionIdentity) -> None:
     """Write the file; the caller syncs the directory.

@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 
 from tidegate_core.errors import OffsetOutOfRange, PartitionDamaged, StorageFailed
-from tidegate_core.log.checkpoint import Checkpoint, CheckpointWriter
+from tidegate_core.log.checkpoint import Checkpoint, CheckpointWriter, SyncedEnd
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import LeaderEpochs, VoterSets
@@ -82,6 +82,7 @@ class Log:
         self._files = files
         self._discard = discard
         self._checkpoint = CheckpointWriter(directory, checkpoint)
+        self.synced_end = SyncedEnd(directory)
         self._unindexed: list[Segment] = []
         """Sealed since the last checkpoint."""
         self._directory_dirty = False
@@ -129,6 +130,11 @@ class Log:
         """Everything before is on disk, in the checkpoint, and its producers are in a snapshot."""
         point = self._checkpoint.recovery_point
         return point.offset if point is not None else Offset(0)
+
+    def is_settled(self, segment: Segment) -> bool:
+        """Whether a segment is closed and behind the checkpoint: nothing is written to it, or of it, any more."""
+        point = self._checkpoint.recovery_point
+        return point is not None and point.segment_base > segment.base_offset
 
     def use_files(self, files: OpenFiles) -> None:
         """Have files opened by `files` from now on: another thread owns the log."""
@@ -449,6 +455,7 @@ class Log:
         self._checkpoint.void()  # else one that is on its way might write a snapshot, or an index, of what is cut
         try:
             end = segment.position_after(offset)
+            self.synced_end.remove()
             remove_snapshots(self.directory, end.offset)
             segment.index_path.unlink(missing_ok=True)  # it may say that the segment is complete
             content = Checkpoint(

@@ -4,37 +4,35 @@ Before the recovery point everything was synced and checked, so only the files' 
 indexes say. After it, the pages are first written out and dropped from the page cache, so that what is checked is what
 the disk holds: after a failed sync the cache may show bytes that will never be there.
 
-A tail is torn if no whole batch follows the first bad byte: then it was never synced, hence never acknowledged, and is
-cut. Anything else is damage: bytes that may have been acknowledged are gone or changed, and nothing is cut. Damage
-before the recovery point is an error for whoever reads there. Damage after it means that the log's end is not known:
-the log takes no appends until a person decides.
+A tail is torn if it is not known to have been synced, part of it was never written, and no whole batch follows: then it
+was never acknowledged, and is cut. Anything else is damage, and nothing is cut. Damage before the recovery point is an
+error for whoever reads there. Damage after it means that the log's end is not known, so it takes no appends. Either
+lasts until the log is mended (`damage`) or fetched anew.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
-import re
-import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
 
 import structlog
 
 from tidegate_core.errors import CorruptBatchRefused, PartitionDamaged
-from tidegate_core.log.checkpoint import CHECKPOINT_NAME, Checkpoint, load_checkpoint
+from tidegate_core.log.checkpoint import CHECKPOINT_NAME, Checkpoint, SyncedEnd, load_checkpoint
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import LeaderEpochs, VoterSets, begins_epoch, read_hidden, read_voters
+from tidegate_core.log.damage import SuspectFile
 from tidegate_core.log.files import DELETED_SUFFIX, PARTIAL_SUFFIX, DamagedFile, OpenFiles, replace_file, sync_directory
 from tidegate_core.log.identity import PartitionIdentity
 from tidegate_core.log.log import Log
 from tidegate_core.log.segment import (
-    CHUNK_BYTES,
+    DAMAGE_HINT,
     INDEX_SUFFIX,
     OFFSET_MAX,
     SEGMENT_SUFFIX,
@@ -44,21 +42,12 @@ from tidegate_core.log.segment import (
     SparseIndex,
     crc_fits,
     read_forward,
+    segment_bases,
     segment_path,
 )
 from tidegate_core.log.swap import COMPACTION_NAME, finish_swaps
-from tidegate_wire.identifiers import NodeId, Offset
-from tidegate_wire.records import HEADER_BYTES, BatchHeader
-from tidegate_wire.records.header import HEADER
-
-_DAMAGE_HINT: Final = "nothing was deleted; restore the directory from a copy, or delete the topic"
-
-_BATCH_HEAD: Final = rb"(?s)(?=%b.{5}[\x00-\x7f].{7}\x02)"
-"""Where a batch may begin: the high bytes of its offset, five more, a length that is not negative, epoch, magic."""
-_OFFSET_HIGH_BYTES: Final = 3
-
-SECTOR_BYTES: Final = 512
-"""What a disk writes whole or not at all."""
+from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.records import BatchHeader
 
 _logger = structlog.get_logger()
 
@@ -71,7 +60,10 @@ class _Scan:
     files: OpenFiles
     checkpoint: Checkpoint
     is_shared: bool
-    """Another node can give back what is damaged here, so no damage is taken for a torn tail."""
+    synced_offset: Offset
+    """What the file `synced` says."""
+    is_alone: bool
+    checks_all: bool
     replay_from: Offset
     batch_found: Callable[[BatchHeader], None]
     is_dense: bool
@@ -91,9 +83,13 @@ class _Scan:
         point = self.checkpoint.recovery_point
         return point.offset if point is not None else Offset(0)
 
+    @property
+    def on_disk_to(self) -> Offset:
+        return max(self.recovery_offset, self.synced_offset)
+
     def mark_damaged(self, path: Path, what: str) -> None:
         """Bytes before the recovery point are gone or changed."""
-        error = PartitionDamaged(f"{path}: {what}", hint=_DAMAGE_HINT)
+        error = PartitionDamaged(f"{path}: {what}", hint=DAMAGE_HINT, segment=path)
         _logger.error("log_damaged", path=str(path), problem=what)
         self.damage = self.damage or error
 
@@ -145,10 +141,13 @@ def open_log(
     identity: PartitionIdentity,
     replay_from: Offset,
     batch_found: Callable[[BatchHeader], None],
+    is_alone: bool = False,
+    checks_all: bool = False,
 ) -> Log:
     """Open the log in `directory`. Everything it holds is on disk when this returns.
 
-    `batch_found` is called in order for each batch that begins at or after `replay_from`.
+    `batch_found` is called in order for each batch that begins at or after `replay_from`. With `checks_all`, what
+    lies before the recovery point is checked too. `is_alone`: this node wrote all of it, and held no election.
 
     Raises:
         OSError: the directory can't be read, or its tail not be made safe.
@@ -160,6 +159,9 @@ def open_log(
         files=files,
         checkpoint=checkpoint,
         is_shared=identity.is_shared,
+        synced_offset=SyncedEnd(directory).load() or Offset(0),
+        is_alone=is_alone,
+        checks_all=checks_all,
         replay_from=replay_from,
         batch_found=batch_found,
         is_dense=not config.compacts and not (directory / COMPACTION_NAME).exists(),
@@ -169,10 +171,11 @@ def open_log(
         now_ms=now_ms,
         compacted_to=checkpoint.compacted_to,
     )
+    is_dense = scan.is_dense
     _open_segments(scan)
     _check_extent(scan)
     if not scan.segments:
-        base = max(scan.recovery_offset, checkpoint.log_start_offset)
+        base = max(scan.on_disk_to, checkpoint.log_start_offset)
         path = segment_path(directory, base)
         scan.segments.append(Segment.create(path, base, files, now_ms, is_dense=scan.is_dense))
         sync_directory(directory)
@@ -181,9 +184,8 @@ def open_log(
     active = scan.segments[-1]
     for segment in scan.segments[:-1]:
         segment.is_sealed = True
-    if identity.is_shared:
-        for segment in scan.segments:
-            segment.epochs = scan.epochs
+    for segment in scan.segments:
+        segment.epochs = scan.epochs
     point = checkpoint.recovery_point
     if point is None or point.segment_base != active.base_offset:
         checkpoint = replace(checkpoint, segment_created_ms=0)
@@ -197,7 +199,7 @@ def open_log(
         client_offsets=scan.client_offsets,
         checkpoint=replace(checkpoint, compacted_to=scan.compacted_to),
         discard=discard,
-        is_dense=scan.is_dense,
+        is_dense=is_dense,
         damage=scan.damage,
         failure=scan.failure,
     )
@@ -248,14 +250,15 @@ def _read_checkpoint(directory: Path) -> Checkpoint:
 
 
 def _open_segments(scan: _Scan) -> None:
-    bases = sorted(int(path.stem) for path in scan.directory.glob(f"*{SEGMENT_SUFFIX}") if path.stem.isdigit())
-    scan_from = min(scan.recovery_offset, scan.replay_from)
+    bases = segment_bases(scan.directory)
+    scan_from = Offset(0) if scan.checks_all else min(scan.recovery_offset, scan.replay_from)
     while bases:
         base = Offset(bases.pop(0))
         if bases and bases[0] <= scan_from:
             scan.segments.append(_open_sealed(scan, base, Offset(bases[0])))
             continue
         next_base = Offset(bases[0]) if bases else None
+        scan.is_dense |= next_base is None and scan.is_alone  # the last one was neither compacted nor copied
         are_later_empty = not any(segment_path(scan.directory, later).stat().st_size for later in bases)
         segment = _scan_segment(scan, base, scan_from, next_base, may_cut=are_later_empty)
         scan.segments.append(segment)
@@ -270,17 +273,17 @@ def _open_segments(scan: _Scan) -> None:
 def _check_extent(scan: _Scan) -> None:
     """Compare where the log begins and ends with what the checkpoint knows."""
     start = scan.checkpoint.log_start_offset
-    if scan.segments and scan.segments[0].base_offset > start:
+    knows_start = scan.checkpoint.recovery_point is not None or scan.is_shared
+    if knows_start and scan.segments and scan.segments[0].base_offset > start:
         mark = scan.mark_failed if scan.is_shared else scan.mark_damaged  # who votes may have stood there
         mark(
-            scan.directory,
+            segment_path(scan.directory, start),
             f"the log begins at offset {scan.segments[0].base_offset} instead of {start}: a file is gone",
         )
     end_offset = scan.segments[-1].end_offset if scan.segments else 0
-    if end_offset < scan.recovery_offset and scan.failure is None:
-        scan.mark_failed(
-            scan.directory, f"the log ends at offset {end_offset}, but was on disk up to {scan.recovery_offset}"
-        )
+    if end_offset < scan.on_disk_to and scan.failure is None:
+        path = scan.segments[-1].path if scan.segments else segment_path(scan.directory, start)
+        scan.mark_failed(path, f"the log ends at offset {end_offset}, but was on disk up to {scan.on_disk_to}")
 
 
 def _open_sealed(scan: _Scan, base: Offset, next_base: Offset) -> Segment:
@@ -350,11 +353,14 @@ def _judge_tail(scan: _Scan, path: Path, end: LogPosition, size_bytes: int, *, m
     """What stands behind `end` is no batch: cut it if it was never synced, else say that the log's end is not known."""
     if scan.failure is not None:
         return
-    if end.offset < scan.recovery_offset:
+    with closing(SuspectFile(path)) as file:
+        is_followed = file.next_whole(end.byte, range(end.offset + 1, OFFSET_MAX)) < size_bytes
+        was_written = file.whole_at(end.byte, size_bytes) is not None or file.offsets_written(end.byte) > 0
+    if end.offset < scan.on_disk_to:
         scan.mark_failed(path, f"byte {end.byte}: offset {end.offset} was on disk, and is not a whole batch any more")
-    elif not may_cut or _holds_batch_after(path, end, size_bytes):
+    elif not may_cut or is_followed:
         scan.mark_failed(path, f"byte {end.byte}: offset {end.offset} is not a whole batch, but more batches follow it")
-    elif scan.is_shared and _is_whole_but_changed(path, end, size_bytes):
+    elif was_written:
         scan.mark_failed(path, f"byte {end.byte}: a batch of offset {end.offset} with another CRC")
     else:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -436,7 +442,7 @@ def _check_batches(scan: _Scan, index: SparseIndex, good: LogPosition, next_base
 def _take_note(scan: _Scan, base: Offset, position: int, header: BatchHeader, batch: memoryview) -> bool:
     """Note epoch and voters of a batch whose CRC fits; False if they are not what was written: that is no torn tail."""
     offset = header.base_offset
-    problem = _epoch_problem(scan, header, batch) if scan.is_shared else ""
+    problem = _epoch_problem(scan, header, batch) if scan.is_shared or scan.is_alone else ""
     if header.is_control and not problem:
         try:
             voters = read_voters(batch)
@@ -459,6 +465,8 @@ def _epoch_problem(scan: _Scan, header: BatchHeader, batch: memoryview) -> str:
     Before the recovery point the checkpoint knows it; behind, each epoch begins with the record that says so.
     """
     epoch, latest = header.leader_epoch, scan.epochs.latest
+    if latest is None and scan.is_alone:
+        latest = LeaderEpoch(0)
     if header.base_offset < scan.recovery_offset:
         expected = scan.epochs.at(header.base_offset)
         return f"epoch {epoch} instead of {expected}" if expected not in (None, epoch) else ""
@@ -469,41 +477,3 @@ def _epoch_problem(scan: _Scan, header: BatchHeader, batch: memoryview) -> str:
     except CorruptBatchRefused as error:
         return str(error)
     return "" if is_begun else f"epoch {epoch} was not begun after {latest}"
-
-
-def _is_whole_but_changed(path: Path, end: LogPosition, size_bytes: int) -> bool:
-    """Whether at `end` stands a batch that nothing is missing of, not even a sector that was never written."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        tail = os.pread(descriptor, size_bytes - end.byte, end.byte)
-    finally:
-        os.close(descriptor)
-    if len(tail) < HEADER_BYTES:
-        return False
-    header = BatchHeader._make(HEADER.unpack_from(tail))
-    if crc_fits(header, tail):  # what the CRC does not cover was changed, its length maybe
-        return True
-    if not HEADER_BYTES <= header.size_bytes <= len(tail):
-        return False
-    batch = tail[: header.size_bytes]
-    first = -end.byte % SECTOR_BYTES
-    return all(any(batch[at : at + SECTOR_BYTES]) for at in range(first, len(batch), SECTOR_BYTES))
-
-
-def _holds_batch_after(path: Path, end: LogPosition, size_bytes: int) -> bool:
-    """Whether anywhere behind `end` a whole batch stands that belongs into this log."""
-    high = struct.pack(">q", end.offset)[:_OFFSET_HIGH_BYTES]
-    batch_head = re.compile(_BATCH_HEAD % re.escape(high))
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        position = end.byte + 1
-        while position < size_bytes:
-            chunk = os.pread(descriptor, CHUNK_BYTES + HEADER_BYTES, position)
-            for match in batch_head.finditer(chunk):
-                found = next(read_forward(descriptor, position + match.start(), size_bytes), None)
-                if found is not None and found[1].base_offset > end.offset and crc_fits(found[1], found[2]):
-                    return True
-            position += CHUNK_BYTES
-    finally:
-        os.close(descriptor)
-    return False

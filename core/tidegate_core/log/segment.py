@@ -47,6 +47,8 @@ INDEX_SUFFIX: Final = ".index"
 OFFSET_DELTA_MAX: Final = 2**31 - 1
 """A segment holds offsets up to this far from its base, as in Kafka."""
 
+DAMAGE_HINT: Final = "nothing was deleted; docs/damage.md says what the core does about it, and what you can"
+
 OFFSET_ZERO: Final = Offset(0)
 OFFSET_MAX: Final = Offset(2**63 - 1)
 
@@ -215,6 +217,16 @@ def read_forward(descriptor: int, start: int, end: int) -> Iterator[tuple[int, B
         yield position, header, memoryview(chunk)[at : at + needed]
         position += needed
         needed = HEADER_BYTES
+
+
+def damaged_at(path: Path, position: int, what: str) -> PartitionDamaged:
+    """The error for bytes at `position` of a segment that are not what was written."""
+    return PartitionDamaged(f"{path}, byte {position}: {what}", hint=DAMAGE_HINT, segment=path)
+
+
+def segment_bases(directory: Path) -> list[Offset]:
+    """The offsets at which the segments in `directory` begin, in order."""
+    return sorted(Offset(int(path.stem)) for path in directory.glob(f"*{SEGMENT_SUFFIX}") if path.stem.isdigit())
 
 
 def crc_fits(header: BatchHeader, batch: memoryview | bytes) -> bool:
@@ -567,7 +579,4 @@ class Segment:
 
     def damaged(self, position: int, what: str) -> PartitionDamaged:
         """The error for bytes at `position` that are not what was written."""
-        return PartitionDamaged(
-            f"{self.path}, byte {position}: {what}",
-            hint="nothing was deleted; restore the file from a copy, or read on at a later offset",
-        )
+        return damaged_at(self.path, position, what)

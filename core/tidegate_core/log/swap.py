@@ -1,4 +1,4 @@
-"""Puts a compacted segment in the place of the segments it was made from, so that a crash leaves the old or the new.
+"""Puts a compacted or mended segment in the place of those it was made from, so that a crash leaves the old or the new.
 
 1. The new segment is written to `<base>.cleaned` and synced.
 2. The file `<base>.swap`, synced too, says which segments it replaces: from here on the new one counts.
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -32,9 +32,11 @@ from tidegate_core.log.files import (
     sync_directory,
     unseal,
     unseal_either,
+    write_all,
 )
-from tidegate_core.log.segment import INDEX_SUFFIX, OFFSET_ZERO, segment_path
+from tidegate_core.log.segment import INDEX_SUFFIX, OFFSET_ZERO, SparseIndex, segment_path
 from tidegate_wire.identifiers import Offset
+from tidegate_wire.records import BatchHeader
 
 CLEANED_SUFFIX: Final = ".cleaned"
 SWAP_SUFFIX: Final = ".swap"
@@ -51,6 +53,28 @@ _KIND_ONCE: Final = b"TGCOMPA1"
 """Before it said which tombstones are gone: the content stood there once."""
 
 _logger = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class CleanedSegment:
+    """A new segment, synced, and the ones whose place it takes."""
+
+    bases: list[Offset]
+    end_offset: Offset
+    last_append_ms: int
+    index: SparseIndex = field(default_factory=SparseIndex)
+    size_bytes: int = 0
+    removed_records: int = 0
+
+    def append(self, descriptor: int, batch: bytes | memoryview) -> None:
+        """Write its next batch.
+
+        Raises:
+            OSError: the file can't be written.
+        """
+        write_all(descriptor, batch, self.size_bytes)
+        self.index.add(BatchHeader.parse(batch), self.size_bytes)
+        self.size_bytes += len(batch)
 
 
 def cleaned_path(directory: Path, base_offset: int) -> Path:

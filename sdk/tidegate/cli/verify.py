@@ -13,8 +13,9 @@ from tidegate.cli.progress import Show, progress_shown
 from tidegate.cli.running import run_until_stopped
 from tidegate.cli.text import printable
 from tidegate.cli.tls_options import Authorities, Certificate, Key, tls_identity
+from tidegate.damage import Damage, read_damage
 from tidegate.verification import Verdict, Verification
-from tidegate_wire.errors import ConfigError, IntegrityError
+from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 from tidegate_wire.ledger import LedgerError, read_ledger
 
 if TYPE_CHECKING:
@@ -105,6 +106,9 @@ async def _read_streams(
 
     count, total = 0, None
     async with Consumer(*streams, core=core, until_end=True, timeout_s=timeout_s, tls=tls) as consumer:
+        for damage in await _damage_of(streams, core, tls):
+            if damage.problem:
+                say(f"note: reading waits where {printable(str(damage))}")
         async for events in consumer.batches():
             for event in events:
                 verification.add_read(event.payload, event.stream, event.partition, event.offset)
@@ -114,7 +118,19 @@ async def _read_streams(
             show(f"reading {', '.join(streams)}", count, total)
         if consumer.expired_events:
             say(f"note: retention deleted {consumer.expired_events:,} events while they were being read")
+    verification.damage = await _damage_of(streams, core, tls)  # reading may have brought it to light
     return True
+
+
+async def _damage_of(streams: tuple[str, ...], core: str, tls: TlsIdentity | None) -> tuple[Damage, ...]:
+    from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as the consumer
+
+    async with KafkaAdmin(core, tls=tls) as admin:
+        try:
+            nodes = (await admin.describe_cluster()).nodes
+        except TidegateError:  # the comparison stands without it
+            return ()
+        return tuple(damage for damage in await read_damage(admin, nodes) if damage.stream in streams)
 
 
 def _report(verdict: Verdict) -> str:
@@ -140,6 +156,7 @@ def _report(verdict: Verdict) -> str:
         f" {event.offset}, after #{event.after_sequence} at offset {event.after_offset}"
         for event in verdict.out_of_order_examples
     ]
+    lines += [f"damage: {printable(str(damage))} (docs/damage.md)" for damage in verdict.damage]
     if verdict.holds:
         lines.append("Every acknowledged event was read exactly once, in order.")
     return "\n".join(lines)

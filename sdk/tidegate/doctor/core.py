@@ -8,10 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from tidegate.damage import Damage, read_damage
 from tidegate.doctor.findings import EXIT_REFUSED, EXIT_SETTINGS, EXIT_UNREACHABLE, Finding, failed, ok, warning
 from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable
-from tidegate_wire.errors import TidegateError
+from tidegate_wire.errors import IntegrityError, TidegateError
 from tidegate_wire.tls import TlsIdentity
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 
@@ -44,6 +45,7 @@ class CoreReach:
     """As ACLs name us."""
     producer_expiration_ms: int | None = None
     """After how long without a batch a producer is forgotten; None: the cluster has no such setting."""
+    damage: tuple[Damage, ...] = ()
 
 
 async def measure_core(core: str, tls: TlsIdentity | None = None, *, part: str | None = None) -> CoreReach:
@@ -59,6 +61,8 @@ async def measure_core(core: str, tls: TlsIdentity | None = None, *, part: str |
         answers = await asyncio.gather(*(admin.probe(node) for node in nodes), return_exceptions=True)
         allowed = await admin.allowed(_BRIDGE_STREAMS if part == "bridge" else ())
         expiration_ms = await _producer_expiration_ms(admin, nodes)
+        heard = [node for node, answer in zip(nodes, answers, strict=True) if not isinstance(answer, BaseException)]
+        damage = await read_damage(admin, heard)
     silent = {}
     for node, answer in zip(nodes, answers, strict=True):
         if isinstance(answer, CoreUnreachable):
@@ -74,6 +78,7 @@ async def measure_core(core: str, tls: TlsIdentity | None = None, *, part: str |
         part=part,
         user="NAME" if tls is None else tls.name() or "ANONYMOUS",
         producer_expiration_ms=expiration_ms,
+        damage=tuple(damage),
     )
 
 
@@ -104,6 +109,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
     partitions = [(topic.name, part) for topic in cluster.topics.values() for part in topic.partitions]
     found = [ok(check, f"answers in {reach.took_ms:.0f} ms: nodes {', '.join(map(str, sorted(cluster.nodes)))}")]
     found += _judge_access(reach)
+    found += _judge_damage(reach)
     if reach.silent_nodes:
         node, why = next(iter(reach.silent_nodes.items()))
         found.append(
@@ -160,6 +166,20 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             )
         )
     return found
+
+
+def _judge_damage(reach: CoreReach) -> list[Finding]:
+    """One line, of the worst place. A bridge can run whatever the core has lost."""
+    if not reach.damage:
+        return []
+    worst = max(reach.damage, key=lambda damage: (bool(damage.problem), damage.lost_records))
+    others = len(reach.damage) - 1
+    words = f"{worst}; {others} more damaged" if others else str(worst)
+    then = "see" if worst.problem else f"remove {worst.path} there; see"
+    remedy = f"check the disk of node {worst.node}, then {then} docs/damage.md"
+    if worst.is_loss and reach.part != "bridge":
+        return [failed("damage", words, remedy, IntegrityError.exit_code)]
+    return [warning("damage", words, remedy)]
 
 
 def _judge_access(reach: CoreReach) -> list[Finding]:

@@ -15,7 +15,6 @@ from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.snapshots import write_snapshot
 from tidegate_wire.identifiers import Offset, ProducerId
-from tidegate_wire.records import BatchHeader
 
 SMALL = LogConfig(segment_bytes=1500)
 BATCHES = 12
@@ -49,6 +48,7 @@ async def test_torn_tail_is_cut_wherever_it_was_torn(tmp_path: Path) -> None:
     async with opened(directory) as partition:
         for number in range(3):
             await commit(partition, make_batch(values(2, start=2 * number), producer=(5, 1, 2 * number)))
+        partition.log.synced_end.note(Offset(4))  # the last sync never ended
         ends = [0]
         for number in range(3):
             ends.append(ends[-1] + len(make_batch(values(2, start=2 * number))))
@@ -81,33 +81,6 @@ async def test_garbage_after_the_last_batch_is_cut(filled: Path, garbage: bytes)
         assert partition.failure is None
         assert partition.log_end_offset == 2 * BATCHES
         assert len(read_all(partition)) == 2 * BATCHES
-
-
-async def test_flipped_bit_in_the_last_batch_is_a_torn_tail(filled: Path) -> None:
-    """It can't be told from a write that the crash cut: no batch follows it, and the recovery point is before it."""
-    path = segments(filled)[-1]
-    flip(path, path.stat().st_size - 1)
-    async with opened(filled, SMALL) as partition:
-        assert partition.failure is None
-        assert partition.log_end_offset == 2 * BATCHES - 2
-
-
-async def test_flipped_bit_with_batches_behind_it_is_damage_and_nothing_is_cut(tmp_path: Path) -> None:
-    directory = tmp_path / "p"
-    batch = make_batch(values(2, 50))
-    async with opened(directory) as partition:
-        for _ in range(5):
-            await commit(partition, batch)
-    (path,) = segments(directory)
-    flip(path, 2 * len(batch) + len(batch) // 2)
-    before = path.read_bytes()
-    async with opened(directory) as partition:
-        assert isinstance(partition.failure, PartitionDamaged)
-        with pytest.raises(PartitionDamaged):
-            append(partition, batch)
-        assert [record.offset for record in read_all(partition)] == [0, 1, 2, 3]
-        assert (partition.log_end_offset, partition.high_watermark) == (4, 4)
-    assert path.read_bytes() == before
 
 
 async def test_flipped_bit_before_the_recovery_point_is_found_by_the_reader(filled: Path) -> None:
@@ -163,49 +136,6 @@ async def test_derived_files_are_built_again(filled: Path, suffix: str, what: st
         assert await commit(partition, make_batch(values(1), producer=(5, 1, 2 * BATCHES))) == 2 * BATCHES
 
 
-async def test_shortened_sealed_segment_is_damage(filled: Path) -> None:
-    path = segments(filled)[0]
-    size = len(make_batch(values(2, 150)))
-    os.truncate(path, path.stat().st_size - size)
-    async with opened(filled, SMALL) as partition:
-        assert partition.log.damage is not None
-        assert partition.failure is None
-        lost = BatchHeader.parse(segments(filled)[1].read_bytes()).base_offset - 1
-        with pytest.raises(PartitionDamaged):
-            partition.read(Offset(lost), 1000)
-        assert records_in(partition.read(Offset(lost + 1), 1).buffers)
-
-
-@pytest.mark.parametrize("at", [0, 1])
-async def test_missing_segment_before_the_recovery_point_is_damage(filled: Path, at: int) -> None:
-    path = segments(filled)[at]
-    first_after = int(segments(filled)[at + 1].stem)
-    path.unlink()
-    async with opened(filled, SMALL) as partition:
-        assert partition.log.damage is not None
-        if at:
-            with pytest.raises(PartitionDamaged):
-                partition.read(Offset(int(path.stem)), 1000)
-        assert records_in(partition.read(Offset(first_after), 1).buffers)[0].offset == first_after
-
-
-async def test_missing_active_segment_is_damage_and_its_offsets_are_not_given_again(filled: Path) -> None:
-    async with opened(filled, SMALL) as partition:
-        await checkpoint(partition)
-    segments(filled)[-1].unlink()
-    async with opened(filled, SMALL) as partition:
-        assert isinstance(partition.failure, PartitionDamaged)
-        with pytest.raises(PartitionDamaged):
-            append(partition, make_batch(values(1)))
-
-
-async def test_all_segments_missing_is_damage(filled: Path) -> None:
-    for path in segments(filled):
-        path.unlink()
-    async with opened(filled, SMALL) as partition:
-        assert isinstance(partition.failure, PartitionDamaged)
-
-
 async def test_roll_whose_old_segment_never_reached_the_disk(tmp_path: Path) -> None:
     """A power cut took the end of a closed segment, and all of the new one but its name."""
     directory = tmp_path / "p"
@@ -214,7 +144,7 @@ async def test_roll_whose_old_segment_never_reached_the_disk(tmp_path: Path) -> 
             append(partition, make_batch(values(2, 150, start=2 * number)))
         await partition.committed(Offset(16))
     first, *others = segments(directory)
-    for path in directory.glob("checkpoint"):
+    for path in (directory / "checkpoint", directory / "synced"):
         path.unlink()
     for path in directory.glob("*.index"):
         path.unlink()

@@ -117,7 +117,7 @@ async def test_a_follower_that_is_behind_the_log_begins_with_the_leaders_snapsho
         follower.metadata.on_high_watermark()
         assert follower.metadata.applied_offset == 10
         follower.partition.append_as_follower(
-            memoryview(b"".join(leader.partition.read_for_replica(Offset(10), 2**20))), 1
+            memoryview(b"".join(leader.partition.read_for_replica(Offset(10), 2**20)))
         )
         await follower.partition.synced(Offset(12))
         follower.commit()
@@ -181,14 +181,14 @@ async def test_a_log_without_the_snapshot_it_needs_is_damage(tmp_path: Path) -> 
                 assert majority.partition.failure is not None
 
 
-async def test_a_flipped_bit_is_found_by_a_node_alone_before_it_serves(tmp_path: Path) -> None:
+async def test_a_changed_byte_is_found_by_a_node_alone_before_it_serves(tmp_path: Path) -> None:
     async with metadata_of(tmp_path, voters=(ONE,)) as majority:
         majority.elect(0)
         for number in range(3):
             await write(majority, topic(number).to_record())
     (segment,) = (tmp_path / f"{METADATA_TOPIC}-0").glob("*.log")
     content = bytearray(segment.read_bytes())
-    content[len(content) // 2] ^= 1
+    content[len(content) // 2] ^= 0xFF
     segment.write_bytes(content)
     with pytest.raises(PartitionDamaged):
         async with metadata_of(tmp_path, voters=(ONE,)):

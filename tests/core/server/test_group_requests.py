@@ -320,22 +320,21 @@ async def test_the_offsets_topic_can_be_read_like_any_other(tmp_path: Path) -> N
         assert value[:10] == b"\0\4" + (5).to_bytes(8, "big")
 
 
-async def test_a_damaged_partition_of_the_offsets_topic_takes_down_its_groups_only(tmp_path: Path) -> None:
+async def test_damage_in_the_offsets_topic_costs_the_commit_that_it_hit(tmp_path: Path) -> None:
     async with running_core(tmp_path, offsets_partitions=2) as address, RawClient.connect(address) as client:
         await client.create_topic("t")
         await coordinated(client, "a", "b")
         for group_id in ("a", "b"):
             await commit(client, 5, group_id=group_id)
+            await commit(client, 6, group_id=group_id)
     segment = next((tmp_path / "data" / "__consumer_offsets-1").glob("*.log"))
     content = bytearray(segment.read_bytes())
     assert content
-    content[40] ^= 0xFF
+    content[-5] ^= 0xFF
     segment.write_bytes(content)
     async with running_core(tmp_path) as address, RawClient.connect(address) as client:
-        await coordinated(client, "b")
-        response = await client.ask(Api.FIND_COORDINATOR, 4, key_type=0, coordinator_keys=("a", "b"))
-        codes = {coordinator.key: coordinator.error_code for coordinator in response.coordinators}
-        assert codes == {"a": ErrorCode.coordinator_not_available, "b": ErrorCode.none}
+        await coordinated(client, "a", "b")
+        assert [await committed(client, group_id) for group_id in "ab"] == [{("t", 0): 5}, {("t", 0): 6}]
 
 
 async def test_a_missing_partition_of_the_offsets_topic_does_not_move_the_groups_of_others(tmp_path: Path) -> None:
