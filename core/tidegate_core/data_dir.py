@@ -100,11 +100,13 @@ class DataDir:
             raise OSError(code, os.strerror(code))
         lock = _lock(path)
         try:
-            meta = _load_meta(path / META_NAME, node_id)
+            meta = read_meta(path, node_id)
             if meta is None:
                 directory = cls(path, node_id, uuid4(), None, (), False, lock)
                 directory._write()
                 return directory
+            if meta["format_version"] != FORMAT_VERSION:
+                meta = _upgrade(path / META_NAME, meta)
             founders = tuple((NodeId(node), UUID(found)) for node, found in meta["founders"])
             directory_id = UUID(meta["directory_id"])
             return cls(path, node_id, directory_id, meta["cluster_id"], founders, meta["is_replacement"], lock)
@@ -215,8 +217,14 @@ def new_cluster_id() -> str:
     return base64.urlsafe_b64encode(uuid4().bytes).rstrip(b"=").decode()
 
 
-def _load_meta(path: Path, node_id: NodeId) -> dict[str, Any] | None:
-    """What the directory says of itself, as of this version; None if it is nobody's yet."""
+def read_meta(directory: Path, node_id: NodeId) -> dict[str, Any] | None:
+    """What the directory says of itself; None if it is nobody's yet. Nothing is locked or written.
+
+    Raises:
+        DataDirError: damaged, another node's, or written by a newer version.
+        OSError: it can't be read.
+    """
+    path = directory / META_NAME
     try:
         meta: dict[str, Any] = json.loads(path.read_bytes())
         version, found_node = meta["format_version"], meta["node_id"]
@@ -238,7 +246,7 @@ def _load_meta(path: Path, node_id: NodeId) -> dict[str, Any] | None:
         raise DataDirError(
             f"{path.parent} belongs to node {found_node}, this is node {node_id}", hint="check --data-dir"
         )
-    return meta if version == FORMAT_VERSION else _upgrade(path, meta)
+    return meta
 
 
 def _upgrade(path: Path, meta: dict[str, Any]) -> dict[str, Any]:

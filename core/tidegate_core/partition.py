@@ -2,6 +2,7 @@
 
 It stores, and is told what to do: who leads, what is committed and what must be cut is decided by `raft.replica`, whose
 owner (`replication.replicas`) calls `lead`, `follow`, `set_high_watermark`, `truncate` and `reset`.
+It calls nobody back: what happens to it is left in `news`, for that owner to take.
 """
 
 from __future__ import annotations
@@ -67,9 +68,6 @@ class Partition:
         "leader_epoch",
         "log",
         "news",
-        "on_appended",
-        "on_failed",
-        "on_synced",
         "producers",
         "set_aside",
         "topic",
@@ -99,12 +97,6 @@ class Partition:
         self.producers = producers
         self.failure: PartitionError | None = log.failure
         """Why appends are refused, if they are."""
-        self.on_appended: Callable[[Partition], None] = _ignore
-        """Called when this node, as the leader, wrote records."""
-        self.on_synced: Callable[[Partition], None] = _ignore
-        """Called when `synced_offset` moved."""
-        self.on_failed: Callable[[Partition], None] = _ignore
-        """Called when `failure` is set, and when a shared partition can't be read."""
         self.set_aside: list[SetAside] = []
         """Damage that was mended, until somebody removes its files."""
         self._lost_to = 0
@@ -241,7 +233,6 @@ class Partition:
         if header.producer_id >= 0:
             self.producers.record(header, running_ms)
         self.news.appended(self)
-        self.on_appended(self)
         told = log.client_offsets.from_log
         return AppendResult(
             told(base_offset), log.log_end_offset, self.leader_epoch, append_time_ms, told(log.log_start_offset), False
@@ -272,10 +263,9 @@ class Partition:
         if voters is not None:
             self.log.voter_sets.note(base_offset, voters)
         self.news.appended(self)
-        self.on_appended(self)
         return self.log.log_end_offset
 
-    def append_as_follower(self, batches: memoryview, _now_ms: int = 0) -> None:
+    def append_as_follower(self, batches: memoryview) -> None:
         """Write what the leader has next: whole batches with their offsets and epochs; synced in the background.
 
         Raises:
@@ -556,7 +546,6 @@ class Partition:
             self._storage.needs_mending.set()
         elif self.identity.is_shared:
             self.news.failed(self)
-            self.on_failed(self)
 
     def note_set_aside(self) -> None:
         """Look at what is set aside now."""
@@ -636,7 +625,6 @@ class Partition:
         if self.is_only_copy:
             self.log.synced_end.note(self.synced_offset)
         self.news.synced(self)
-        self.on_synced(self)
 
     def _fail(self, error: PartitionError) -> None:
         """Refuse appends from now on and tell everyone who waits; never undone, not even by a sync that works."""
@@ -649,7 +637,6 @@ class Partition:
         self._tell_all(error)
         self._syncing.waits.reject(error)
         self.news.failed(self)
-        self.on_failed(self)
 
     def _failed(self, error: StorageError) -> StorageError:
         """`error`, to be raised, after which nothing is taken."""
@@ -664,7 +651,3 @@ class Partition:
         return NotLeader(
             f"{self.topic}-{self.index} is led by another node, or by nobody just now", hint="ask who leads it"
         )
-
-
-def _ignore(_partition: Partition) -> None:
-    """What a partition without an owner does."""

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidegate_core.access.acls import ResourceType
 from tidegate_core.access.needs import NEEDS
 from tidegate_core.access.rights import Rights
 from tidegate_core.node import Node
@@ -16,6 +15,7 @@ from tidegate_core.protocol.translate import milliseconds
 from tidegate_core.protocol.versions import Api
 from tidegate_core.watermarks import ReadWait
 from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode, RequestHeader
 
 if TYPE_CHECKING:

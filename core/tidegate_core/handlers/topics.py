@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate_core.access.acls import Operation, ResourceType
 from tidegate_core.metadata.assignments import config_of
 from tidegate_core.metadata.controller import NewTopic
 from tidegate_core.metadata.controller_link import LEADERS_WAIT_S
@@ -19,6 +18,7 @@ from tidegate_core.node import Client, Node
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_wire.identifiers import NodeId
+from tidegate_wire.kafka.acls import Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:

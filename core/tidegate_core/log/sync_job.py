@@ -1,5 +1,0 @@
-"""Moved to `log.flusher`."""
-
-from tidegate_core.log.flusher import SyncJob
-
-__all__ = ["SyncJob"]
