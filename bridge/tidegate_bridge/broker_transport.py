@@ -5,6 +5,9 @@ messages holds it back while the core is slow. Bridges share the messages throug
 can; some brokers grant `$share/...` and never deliver on it, so one is tried out first, on a topic of this bridge's
 own. Where it does not work, every bridge takes every batch, which the core's deduplication makes good.
 
+An idle edge would not notice that its bridge is gone: a bridge calls the roll when it comes, when it goes, and as its
+last will, and edges say hello again.
+
 paho-mqtt runs its own thread; its callbacks only hand over to the event loop. Each connection has a new client, and
 everything is published with QoS 0, so that nothing is ever queued in paho.
 """
@@ -27,11 +30,12 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
 from tidegate_bridge.backoff import Backoff, Chance
+from tidegate_bridge.edge_roster import EDGES_MAX
 from tidegate_bridge.uplink_service import BridgeStopping, UplinkService
 from tidegate_wire.address import Address, MqttUrl
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.tls import ClientTls, tls_failure
-from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, UplinkKind, filter_for, parse_topic
+from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, ROLL_CALL, UplinkKind, filter_for, parse_topic
 
 SHARE_GROUP: Final = "tidegate-bridge"
 RECEIVE_MAXIMUM: Final = 64
@@ -99,13 +103,18 @@ class BrokerTransport:
         """Take uplinks until cancelled; `on_ready` is called when the first subscriptions stand."""
         failures = 0
         ready = False
+        calls_roll = True
+        logged = ""
         while True:
             connection = _Connection(self._client_id, self._login, self._protocol, self._packet_bytes_max)
+            if calls_roll:
+                connection.set_will(ROLL_CALL)
             try:
                 await connection.open(self._broker, self._tls)
                 is_shared = await self._subscribe(connection)
                 self._connection = connection
-                failures = 0
+                failures, logged = 0, ""
+                connection.say_will()
                 _log.info("broker_connected", broker=str(self._broker), protocol=self._protocol.name, shared=is_shared)
                 if not ready:
                     ready = True
@@ -118,10 +127,14 @@ class BrokerTransport:
                 failures += 1
                 if connection.is_misunderstood:
                     self._protocol = _OTHER_PROTOCOL[self._protocol]
-                if failures == 1:
+                if connection.is_refused:  # perhaps for the will's topic
+                    calls_roll = not calls_roll
+                if logged != str(error):
+                    logged = str(error)
                     _log.warning("broker_unreachable", broker=str(self._broker), reason=str(error))
             finally:
                 self._connection = None
+                connection.say_will()
                 await connection.close()
             await asyncio.sleep(RECONNECT.delay_ms(failures, self._chance) / 1000)
 
@@ -135,6 +148,8 @@ class BrokerTransport:
                 hint="several bridges will each take every batch; shared_subscription = false silences this",
             )
         prefix = f"$share/{SHARE_GROUP}/" if is_shared else ""
+        if is_shared:  # a shared subscription brings no retained messages, such as wills that no bridge has heard
+            connection.ask_for_retained(filter_for(UplinkKind.PRESENCE))
         for kind in FROM_EDGE:
             if not await connection.subscribe(prefix + filter_for(kind)):
                 raise BrokerUnreachable(f"the broker refuses the subscription to {filter_for(kind)}")
@@ -159,6 +174,7 @@ class _Message(NamedTuple):
     payload: bytes
     message_id: int
     qos: int
+    is_retained: bool
 
 
 class _Connection:
@@ -171,6 +187,8 @@ class _Connection:
         self._protocol = protocol
         self._packet_bytes_max = packet_bytes_max
         self._messages: deque[_Message] = deque()
+        self.is_refused = False
+        self._will_topic: str | None = None
         self._dropped = 0
         self._is_open = False
         self._has_connack = False
@@ -200,6 +218,21 @@ class _Connection:
     def is_misunderstood(self) -> bool:
         """Whether the broker took the connection and then said nothing: perhaps it knows only the other protocol."""
         return self._is_open and not self._has_connack
+
+    def set_will(self, topic: str) -> None:
+        """Have the broker publish there when the connection breaks; before `open`."""
+        self._will_topic = topic
+        self._client.will_set(topic, b"{}")
+
+    def say_will(self) -> None:
+        """Publish the will now, if there is one."""
+        if self._will_topic is not None:
+            self.publish(self._will_topic, b"{}")
+
+    def ask_for_retained(self, topic_filter: str) -> None:
+        """Subscribe for just as long as it takes."""
+        self._client.subscribe(topic_filter, 0)
+        self._client.unsubscribe(topic_filter)
 
     async def open(self, broker: Address, tls: ClientTls | None) -> None:
         """Connect, in TLS with an identity.
@@ -278,7 +311,9 @@ class _Connection:
                         await service.room()
                     except BridgeStopping:
                         await asyncio.Event().wait()  # answers go out for as long as the caller leaves us here
-                service.receive(*parsed, message.payload, partial(self._acknowledge, message))
+                service.receive(
+                    *parsed, message.payload, partial(self._acknowledge, message), is_retained=message.is_retained
+                )
             await self._change()
 
     async def close(self) -> None:
@@ -320,7 +355,8 @@ class _Connection:
     def _on_disconnect(
         self, _client: Client, _data: Any, _flags: DisconnectFlags, reason: ReasonCode, _properties: Properties | None
     ) -> None:
-        self._loop.call_soon_threadsafe(self._take_loss, f"the connection was lost: {reason}")
+        why = "the broker closed it, or the link broke" if reason.value == _REFUSED else reason  # paho's "unspecified"
+        self._loop.call_soon_threadsafe(self._take_loss, f"the connection was lost: {why}")
 
     def _on_subscribe(
         self, _client: Client, _data: Any, mid: int, reasons: list[ReasonCode], _properties: Properties | None
@@ -341,6 +377,7 @@ class _Connection:
         elif reason.value == _UNSUPPORTED_PROTOCOL and self._protocol is MQTTProtocolVersion.MQTTv5:
             self._connected.set_exception(ProtocolRefused("the broker does not speak MQTT 5"))
         else:
+            self.is_refused = True
             self._connected.set_exception(BrokerUnreachable(f"the broker refuses the connection: {reason}"))
 
     def _take_loss(self, reason: str) -> None:
@@ -358,7 +395,7 @@ class _Connection:
             future.set_result(granted)
 
     def _take_message(self, message: MQTTMessage) -> None:
-        if len(self._messages) >= HANDED_OVER_MAX:
+        if len(self._messages) >= HANDED_OVER_MAX + (EDGES_MAX if message.retain else 0):
             if self._dropped == 0:
                 _log.warning("broker_floods", handed_over_max=HANDED_OVER_MAX)
             self._dropped += 1
@@ -367,7 +404,7 @@ class _Connection:
             topic = message.topic
         except UnicodeDecodeError:
             topic = ""
-        self._messages.append(_Message(topic, bytes(message.payload), message.mid, message.qos))
+        self._messages.append(_Message(topic, bytes(message.payload), message.mid, message.qos, bool(message.retain)))
         self._changed.set()
 
 

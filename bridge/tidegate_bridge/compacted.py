@@ -1,19 +1,30 @@
-"""What edges and bridges last said of themselves, written into a compacted topic, many at a time."""
+"""The gateway's own streams: written many keys at a time, and read on from where a bridge was."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
 from typing import Final
 
 import structlog
 
 from tidegate_bridge.backoff import Backoff, Chance
-from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.errors import CoreRefused, CoreUnreachable
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.records import (
+    BatchError,
+    Record,
+    RecordBatchBuilder,
+    TornBatch,
+    check_batch,
+    iter_batches,
+    read_records,
+)
 from tidegate_wire.uplink.event import partition_for
 
 KEYS_MAX: Final = 10_000
@@ -91,3 +102,70 @@ class CompactedWriter:
                 await self._client.produce(self._stream, partition, builders.pop(partition).build())
         for partition, builder in builders.items():
             await self._client.produce(self._stream, partition, builder.build())
+
+
+class StreamReader:
+    """Reads a stream from its beginning, and creates it where it is missing."""
+
+    def __init__(self, client: KafkaClient, stream: str, spec: TopicSpec) -> None:
+        self._client = client
+        self._stream = stream
+        self._spec = spec
+        self._positions: dict[int, Offset] = {}
+
+    async def partitions(self) -> int:
+        """How many the stream has.
+
+        Raises:
+            CoreUnreachable, CoreRefused: the core does not say.
+        """
+        known = self._client.partition_count(self._stream)
+        if known is not None:
+            return known
+        found = (await self._client.ensure_topics({self._stream: self._spec}))[self._stream]
+        if isinstance(found, CoreRefused):
+            raise found
+        return found
+
+    async def read_on(self) -> AsyncIterator[list[Record]]:
+        """The records that were not read yet, up to the end, those of a Fetch at a time.
+
+        Raises:
+            CoreUnreachable, CoreRefused: the core does not give them.
+        """
+        for partition in range(await self.partitions()):
+            offset = self._positions.get(partition, Offset(0))
+            while True:
+                fetched = await self._client.fetch(self._stream, partition, offset)
+                if fetched.error_code is ErrorCode.offset_out_of_range:
+                    self._positions[partition] = offset = await self._client.earliest_offset(self._stream, partition)
+                    continue
+                try:
+                    records, after = fetched_records(fetched.records)
+                except BatchError as error:
+                    raise CoreUnreachable(f"{self._stream} can't be read: {error}") from error
+                if after is None or after <= offset:
+                    break
+                self._positions[partition] = offset = after
+                yield records
+                if offset >= fetched.high_watermark:
+                    break
+
+
+def fetched_records(batches: bytes | memoryview) -> tuple[list[Record], Offset | None]:
+    """The records of a Fetch, and the offset after its last whole batch; None if there was none.
+
+    Raises:
+        BatchError: the core sent something else than record batches.
+    """
+    records: list[Record] = []
+    after: Offset | None = None
+    try:
+        for view in iter_batches(batches):
+            header = check_batch(view)
+            after = Offset(header.last_offset + 1)
+            if not header.is_control:
+                records += read_records(view)
+    except TornBatch:
+        pass  # a Fetch response may end inside a batch
+    return records, after

@@ -82,7 +82,7 @@ class EndpointTransport:
                 continue
             if not service.has_room:
                 await service.room()
-            service.receive(*parsed, message.payload)
+            service.receive(*parsed, message.payload, peer=self._endpoint.peer(message.client_id))
         if strangers:
             raise PublishRefused(strangers.keys(), next(iter(strangers.values())))
 

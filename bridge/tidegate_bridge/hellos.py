@@ -34,8 +34,8 @@ RETRY: Final = Backoff(first_ms=100, longest_ms=2_000)
 
 _log = structlog.get_logger()
 
-Answer = Callable[[str, Welcome], None]
-"""Sends a welcome to the edge named first."""
+Answer = Callable[[Hello, Welcome], None]
+"""Sends the welcome to a hello."""
 
 
 class Hellos:
@@ -96,7 +96,7 @@ class Hellos:
             return
         if welcome is None:
             return
-        self._answer(hello.edge, welcome)
+        self._answer(hello, welcome)
         _log.info(
             "edge_welcomed",
             edge=hello.edge,

@@ -6,16 +6,19 @@ Everything is read from where it is kept anyway, when somebody asks.
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Callable
 from itertools import islice
 from typing import Final, Protocol
 
 from tidegate_bridge.edge_roster import EdgeRoster
 from tidegate_bridge.uplink_service import UplinkService
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.observability.metric import Readiness, Reading, counter, gauge, histogram
+from tidegate_wire.observability.metric import Metric, Readiness, Reading, counter, gauge, histogram
+from tidegate_wire.uplink.presence import Presence
 
 EDGES_SHOWN_MAX: Final = 1_000
-"""Edges with time series of their own, five each: a Prometheus server takes millions, but the names come from outside.
+"""Edges with time series of their own, 15 each: a Prometheus server takes millions, but the names come from outside.
 Those that joined first are shown, so that a series does not come and go."""
 
 PROBE_TIMEOUT_S: Final = 3.0
@@ -51,7 +54,7 @@ EDGE_ONLINE: Final = gauge(
 )
 EDGE_LAST_ONLINE: Final = gauge(
     "tidegate_bridge_edge_last_online_timestamp_seconds",
-    "When a presence that says online last came (Unix time).",
+    "When the edge was last known to be online (Unix time).",
     "edge",
 )
 EDGE_BACKLOG_EVENTS: Final = gauge(
@@ -65,9 +68,62 @@ EDGE_LOST: Final = counter(
     "Events that the edge's loss records account for since its log was made, by its last own presence.",
     "edge",
 )
+EDGE_REMOVED: Final = gauge("tidegate_bridge_edge_removed", "1 for an edge that was taken away for good.", "edge")
 EDGES_LEFT_OUT: Final = gauge(
     "tidegate_bridge_edges_left_out", f"Edges beyond the {EDGES_SHOWN_MAX} that are shown one by one."
 )
+
+EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[Presence], float | None]], ...]] = (
+    (
+        gauge("tidegate_bridge_edge_backlog_bytes_max", "Where the edge's log is full.", "edge"),
+        lambda edge: edge.backlog_bytes_max,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_backlog_oldest_timestamp_seconds",
+            "Time of the oldest event in the edge's log, if any.",
+            "edge",
+        ),
+        lambda edge: _seconds(edge.oldest_event_time_ms),
+    ),
+    (
+        gauge("tidegate_bridge_edge_disk_free_bytes", "Free on the edge's disk.", "edge"),
+        lambda edge: edge.disk_free_bytes,
+    ),
+    (
+        gauge("tidegate_bridge_edge_disk_size_bytes", "Size of the edge's disk.", "edge"),
+        lambda edge: edge.disk_total_bytes,
+    ),
+    (
+        gauge("tidegate_bridge_edge_disk_written_bytes_per_day", "What the edge's log writes to its disk.", "edge"),
+        lambda edge: edge.disk_written_bytes_day,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_disk_write_budget_bytes_per_day", "What it may write, for the card to last.", "edge"
+        ),
+        lambda edge: edge.disk_write_budget_bytes_day,
+    ),
+    (
+        gauge("tidegate_bridge_edge_link_bytes_per_day", "What the edge's uplink sends and receives.", "edge"),
+        lambda edge: edge.link_sent_bytes_day and edge.link_sent_bytes_day + (edge.link_received_bytes_day or 0),
+    ),
+    (
+        gauge("tidegate_bridge_edge_certificate_expiry_timestamp_seconds", "When the edge's certificate ends.", "edge"),
+        lambda edge: _seconds(edge.certificate_ends_ms),
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_clock_offset_seconds", "How far the edge's clock is ahead of its bridge's.", "edge"
+        ),
+        lambda edge: _seconds(edge.clock_offset_ms),
+    ),
+    (
+        gauge("tidegate_bridge_edge_has_twin", "1 while another edge has this id.", "edge"),
+        lambda edge: bool(edge.twin_address),
+    ),
+)
+"""For edges behind firewalls, which nobody can scrape: by their last own presence, absent where that does not say."""
 
 METRICS: Final = (
     BATCHES,
@@ -88,6 +144,8 @@ METRICS: Final = (
     EDGE_BACKLOG_EVENTS,
     EDGE_BACKLOG_BYTES,
     EDGE_LOST,
+    *(metric for metric, _ in EDGE_FIGURES),
+    EDGE_REMOVED,
     EDGES_LEFT_OUT,
 )
 """All of them."""
@@ -157,13 +215,26 @@ class BridgeMetrics:
 
 def _of_edges(roster: EdgeRoster) -> list[Reading]:
     shown = dict(islice(roster.edges.items(), EDGES_SHOWN_MAX))
-    last_online = {name: edge.last_online_s for name, edge in shown.items() if edge.last_online_s is not None}
+    now_s = time.time()
     return [
         EDGES_ONLINE.of(roster.online),
         EDGES_LEFT_OUT.of(len(roster.edges) - len(shown)),
-        EDGE_ONLINE.by({name: edge.is_online for name, edge in shown.items()}),
-        EDGE_LAST_ONLINE.by(last_online),
-        EDGE_BACKLOG_EVENTS.by({name: edge.backlog_events for name, edge in shown.items()}),
-        EDGE_BACKLOG_BYTES.by({name: edge.backlog_bytes for name, edge in shown.items()}),
-        EDGE_LOST.by({name: edge.lost_events for name, edge in shown.items()}),
+        EDGE_REMOVED.by(dict.fromkeys(roster.removed[-EDGES_SHOWN_MAX:], 1)),
+        EDGE_ONLINE.by({name: edge.last.online for name, edge in shown.items()}),
+        EDGE_LAST_ONLINE.by(_known({name: edge.last_online_s(now_s) for name, edge in shown.items()})),
+        EDGE_BACKLOG_EVENTS.by({name: edge.figures.backlog_events for name, edge in shown.items()}),
+        EDGE_BACKLOG_BYTES.by({name: edge.figures.backlog_bytes for name, edge in shown.items()}),
+        EDGE_LOST.by({name: edge.figures.lost_events for name, edge in shown.items()}),
+        *(
+            metric.by(_known({name: read(edge.figures) for name, edge in shown.items()}))
+            for metric, read in EDGE_FIGURES
+        ),
     ]
+
+
+def _known(values: dict[str, float | None]) -> dict[str, float]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _seconds(time_ms: int | None) -> float | None:
+    return None if time_ms is None else time_ms / 1000

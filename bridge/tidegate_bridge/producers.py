@@ -13,19 +13,11 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.errors import CoreRefused, CoreUnreachable
+from tidegate_bridge.compacted import StreamReader
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_wire.identifiers import Offset, ProducerId
-from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import (
-    BatchError,
-    RecordBatchBuilder,
-    TornBatch,
-    check_batch,
-    iter_batches,
-    read_records,
-)
+from tidegate_wire.identifiers import ProducerId
+from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.event import PRODUCERS_STREAM, partition_for
 
 PRODUCERS_MAX: Final = 1_000_000
@@ -63,26 +55,8 @@ class ProducerTable:
         if len(self._owners) > self._producers_max:
             del self._owners[next(iter(self._owners))]
 
-    def learn_batches(self, records: bytes | memoryview) -> Offset | None:
-        """Learn from batches of the topic; returns the offset after the last whole one, None if there was none.
-
-        Raises:
-            BatchError: the core sent something else than record batches.
-        """
-        next_offset: Offset | None = None
-        try:
-            for view in iter_batches(records):
-                header = check_batch(view)
-                next_offset = Offset(header.last_offset + 1)
-                if header.is_control:
-                    continue
-                for record in read_records(view):
-                    self._learn_record(record.key, record.value)
-        except TornBatch:
-            pass  # a Fetch response may end inside a batch
-        return next_offset
-
-    def _learn_record(self, key: bytes | None, value: bytes | None) -> None:
+    def learn_record(self, key: bytes | None, value: bytes | None) -> None:
+        """Learn from a record of the topic; one that is none of ours is passed over."""
         if key is None or value is None:
             return
         try:
@@ -100,7 +74,7 @@ class Producers:
     def __init__(self, client: KafkaClient) -> None:
         self._client = client
         self._table = ProducerTable()
-        self._positions: dict[int, Offset] = {}
+        self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC)
         self._next_read: asyncio.Task[None] | None = None
         self._reads: set[asyncio.Task[None]] = set()
         self._reading = asyncio.Lock()
@@ -123,7 +97,7 @@ class Producers:
             CoreRefused: the core refuses.
         """
         producer_id, producer_epoch = await self._client.init_producer_id()
-        partitions = await self._partitions()
+        partitions = await self._reader.partitions()
         key = str(producer_id)
         issued_ms = time.time_ns() // 1_000_000
         builder = RecordBatchBuilder()
@@ -154,32 +128,6 @@ class Producers:
     async def _read(self) -> None:
         async with self._reading:
             self._next_read = None
-            for partition in range(await self._partitions()):
-                await self._read_partition(partition)
-
-    async def _partitions(self) -> int:
-        known = self._client.partition_count(PRODUCERS_STREAM)
-        if known is not None:
-            return known
-        found = (await self._client.ensure_topics({PRODUCERS_STREAM: TOPIC}))[PRODUCERS_STREAM]
-        if isinstance(found, CoreRefused):
-            raise found
-        return found
-
-    async def _read_partition(self, partition: int) -> None:
-        offset = self._positions.get(partition, Offset(0))
-        while True:
-            fetched = await self._client.fetch(PRODUCERS_STREAM, partition, offset)
-            if fetched.error_code is ErrorCode.offset_out_of_range:
-                offset = await self._client.earliest_offset(PRODUCERS_STREAM, partition)
-                continue
-            try:
-                after = self._table.learn_batches(fetched.records)
-            except BatchError as error:
-                raise CoreUnreachable(f"{PRODUCERS_STREAM} can't be read: {error}") from error
-            if after is None or after <= offset:
-                break
-            self._positions[partition] = offset = after
-            if offset >= fetched.high_watermark:
-                break
-        _log.debug("producers_read", partition=partition, offset=offset, known=len(self._table))
+            async for records in self._reader.read_on():
+                for record in records:
+                    self._table.learn_record(record.key, record.value)

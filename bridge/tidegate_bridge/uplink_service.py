@@ -15,7 +15,7 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final, Self
 
 import structlog
@@ -25,10 +25,10 @@ from tidegate_bridge.backoff import Chance
 from tidegate_bridge.batch_checks import CheckedBatch, check_form, make_ack, try_parse_header
 from tidegate_bridge.compacted import CompactedWriter
 from tidegate_bridge.dispatcher import Dispatcher
-from tidegate_bridge.edge_roster import EdgeRoster
 from tidegate_bridge.hellos import Hellos
 from tidegate_bridge.journeys import Journeys
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.presences import Presences
 from tidegate_bridge.producers import Producers
 from tidegate_bridge.report import INTERVAL_S, SOFTWARE, BridgeReport, quantile_ms
 from tidegate_bridge.settings import BridgeSettings
@@ -38,13 +38,17 @@ from tidegate_wire.address import Address
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.observability.histogram import Distribution
-from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
-from tidegate_wire.uplink.messages import Ack, AckError, Batch, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.event import BRIDGES_STREAM
+from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Presence
 from tidegate_wire.uplink.topics import UplinkKind, topic
+from tidegate_wire.uplink.watch import Call
 
 HELLO_BYTES_MAX: Final = 256 * 1024
 """A thousand streams with the longest names Kafka allows."""
+
+NAME_LENGTH_MAX: Final = 128
+"""Of what an edge calls its process and its address."""
 
 WINDOW_EXCEEDED: Final = "window_exceeded"
 """The edge has more in flight than it was told it may; it is to send this batch again later."""
@@ -99,7 +103,6 @@ class UplinkService:
 
     def __init__(self, settings: BridgeSettings, publish: Publish, *, chance: Chance) -> None:
         self.stats = UplinkStats()
-        self.roster = EdgeRoster()
         self._publish = publish
         self._batch_bytes_max = settings.batch_bytes_max
         self._window = InFlightWindow(
@@ -107,7 +110,7 @@ class UplinkService:
             bytes_max=settings.in_flight_bytes_max,
             edge_batches_max=settings.window_batches_max,
         )
-        self._client = KafkaClient(
+        self.client = KafkaClient(
             [Address.parse(address) for address in settings.core],
             request_timeout_ms=settings.request_timeout_ms,
             chance=chance,
@@ -115,21 +118,24 @@ class UplinkService:
             batch_bytes_max=settings.batch_bytes_max,
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
-        self._producers = Producers(self._client)
-        self._presence = CompactedWriter(self._client, EDGES_STREAM, chance=chance)
-        self._reports = CompactedWriter(self._client, BRIDGES_STREAM, chance=chance)
-        self._journeys = Journeys(self._client, settings.name)
+        self._producers = Producers(self.client)
+        is_behind_broker = settings.broker is not None
+        self._features = {Feature.PROBE, Feature.WATCH} | ({Feature.ROLL_CALL} if is_behind_broker else set())
+        self._presences = Presences(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
+        self.roster = self._presences.roster
+        self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
+        self._journeys = Journeys(self.client, settings.name)
         self._name = settings.name
         self._started_ms = time.time_ns() // 1_000_000
         self._dispatcher = Dispatcher(
-            self._client,
+            self.client,
             self._journeys,
             produce_timeout_ms=settings.request_timeout_ms,
             retry_ms=settings.retry_ms,
             chance=chance,
         )
         self._admission = Admission(
-            self._client,
+            self.client,
             self._producers,
             policy,
             self._dispatcher.submit,
@@ -137,7 +143,7 @@ class UplinkService:
             chance=chance,
         )
         self._hellos = Hellos(
-            self._client,
+            self.client,
             self._producers,
             policy,
             self._send_welcome,
@@ -153,7 +159,8 @@ class UplinkService:
 
     async def __aenter__(self) -> Self:
         self._tasks = [
-            asyncio.create_task(self._presence.run()),
+            asyncio.create_task(self._presences.run()),
+            asyncio.create_task(self._presences.writer.run()),
             asyncio.create_task(self._reports.run()),
             asyncio.create_task(self._report()),
             asyncio.create_task(self._journeys.run()),
@@ -177,7 +184,7 @@ class UplinkService:
         await self._admission.close()
         await self._producers.close()
         await self._dispatcher.close()
-        await self._client.close()
+        await self.client.close()
 
     @property
     def in_flight(self) -> tuple[int, int]:
@@ -192,7 +199,7 @@ class UplinkService:
     @property
     def core_connections(self) -> int:
         """Core nodes to which there is a connection."""
-        return self._client.connections
+        return self.client.connections
 
     async def ask_core(self) -> None:
         """Return when the core has answered a request.
@@ -200,7 +207,7 @@ class UplinkService:
         Raises:
             CoreUnreachable: none of its nodes does.
         """
-        await self._client.refresh(())
+        await self.client.refresh(())
 
     @property
     def has_room(self) -> bool:
@@ -218,38 +225,51 @@ class UplinkService:
         if self._draining:
             raise BridgeStopping("the bridge is stopping")
 
-    def receive(self, edge: str, kind: UplinkKind, payload: bytes, done: Done = _nothing) -> None:
-        """Take one message of `edge`. `done` is called once it is dealt with, perhaps before this returns."""
+    def receive(
+        self,
+        edge: str,
+        kind: UplinkKind,
+        payload: bytes,
+        done: Done = _nothing,
+        *,
+        peer: str = "",
+        is_retained: bool = False,
+    ) -> None:
+        """Take one message of `edge`. `done` is called once it is dealt with, perhaps before this returns.
+
+        `peer` is the address that it came from, where that is known; `is_retained`: a broker had kept it.
+        """
         try:
             if kind is UplinkKind.BATCH:
                 self._receive_batch(edge, payload, done)
                 return
             if kind is UplinkKind.HELLO:
-                self._receive_hello(edge, payload)
-            elif kind is UplinkKind.PRESENCE:
-                self._receive_presence(edge, payload)
+                self._receive_hello(edge, payload, peer)
+            elif kind is UplinkKind.PRESENCE and payload:  # an empty one clears what a broker retains
+                self._receive_presence(edge, payload, is_retained=is_retained)
         except UplinkMessageError as error:
             self.stats.unreadable += 1
             self._log_once("uplink_message_unreadable", edge, kind.value, str(error))
         done()
 
-    def _receive_hello(self, edge: str, payload: bytes) -> None:
+    def _receive_hello(self, edge: str, payload: bytes, peer: str) -> None:
         if len(payload) > HELLO_BYTES_MAX:
             raise UplinkMessageError(f"hello: {len(payload)} bytes; the limit is {HELLO_BYTES_MAX}")
         hello = Hello.decode(payload)
         if hello.edge != edge:
             raise UplinkMessageError("hello: it names another edge than its topic does")
-        if not self._hellos.put(hello):
+        own = hello.address[:NAME_LENGTH_MAX]
+        address = f"{peer} ({own})" if peer and own else peer or own
+        if not self._hellos.put(replace(hello, address=address, instance=hello.instance[:NAME_LENGTH_MAX])):
             self.stats.passed_over += 1
 
-    def _receive_presence(self, edge: str, payload: bytes) -> None:
+    def _receive_presence(self, edge: str, payload: bytes, *, is_retained: bool) -> None:
         if len(payload) > PRESENCE_BYTES_MAX:
             raise UplinkMessageError(f"presence: {len(payload)} bytes; the limit is {PRESENCE_BYTES_MAX}")
         presence = Presence.decode(payload)
         if presence.edge != edge:
             raise UplinkMessageError("presence: it names another edge than its topic does")
-        self.roster.note(presence, time.time())
-        if not self._presence.put(edge, payload):
+        if not self._presences.put(presence, payload, is_retained=is_retained):
             self.stats.passed_over += 1
 
     def _receive_batch(self, edge: str, payload: bytes, done: Done) -> None:
@@ -292,8 +312,24 @@ class UplinkService:
                 self._log_once("batch_not_allowed", edge, ack.error.code, ack.error.reason)
         self._publish(topic(edge, UplinkKind.ACK), ack.encode())
 
-    def _send_welcome(self, edge: str, welcome: Welcome) -> None:
-        self._publish(topic(edge, UplinkKind.WELCOME), welcome.encode())
+    def _send_welcome(self, hello: Hello, welcome: Welcome) -> None:
+        now_s = time.time()
+        twin = self.roster.hello(hello.edge, hello.instance, hello.address, now_s) if hello.instance else ""
+        if twin:
+            self._log_once("edge_twin", hello.edge, "twin", f"another edge has this id: {hello.address} and {twin}")
+        else:
+            self._logged_refusals.discard((hello.edge, "twin"))
+        welcome = replace(
+            welcome,
+            features=tuple(sorted(self._features.intersection(hello.features))),
+            time_ms=int(now_s * 1000),
+            address=hello.address,
+            twin_address=twin,
+        )
+        self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
+
+    def _send_call(self, edge: str, call: Call) -> None:
+        self._publish(topic(edge, UplinkKind.WELCOME), call.encode())
 
     async def _report(self) -> None:
         before = self.produce_seconds
@@ -311,7 +347,7 @@ class UplinkService:
             self._reports.put(self._name, self._own_report(online=False, before=now, now=now).encode())
         with contextlib.suppress(TidegateError, TimeoutError):
             async with asyncio.timeout(GOODBYE_S):
-                await asyncio.gather(self._presence.flush(), self._reports.flush())
+                await asyncio.gather(self._presences.writer.flush(), self._reports.flush())
 
     def _own_report(self, *, online: bool, before: Distribution, now: Distribution) -> BridgeReport:
         stats = self.stats

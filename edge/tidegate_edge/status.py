@@ -11,6 +11,7 @@ from typing import Final
 from tidegate_edge.devices import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
+from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt import MqttEndpoint
 from tidegate_wire.uplink.presence import DEVICES_MAX, Presence, StreamPresence
 
@@ -27,15 +28,17 @@ class EdgeStatus:
         self._devices = devices
         self._started_ms = _now_ms()
 
-    async def online(self, session: str, connects: int) -> Presence:
-        """How it does now.
+    async def online(self, session: str) -> Presence:
+        """How it does now, but for what the uplink knows.
 
         Raises:
             EventLogFailed: the log can't be read.
         """
         oldest_ms = await self._log.oldest_event_time_ms()
-        disk = await asyncio.to_thread(shutil.disk_usage, self._settings.data_dir)
-        stats = self._log.stats
+        disk, certificate_ends_ms = await asyncio.to_thread(
+            lambda: (shutil.disk_usage(self._settings.data_dir), self._certificate_ends_ms())
+        )
+        stats, wear = self._log.stats, self._log.wear
         return Presence(
             edge=self._settings.id,
             online=True,
@@ -46,14 +49,15 @@ class EdgeStatus:
             oldest_event_time_ms=oldest_ms,
             lost_events=stats.lost_events,
             started_ms=self._started_ms,
-            interval_ms=round(self._settings.presence_interval_s * 1000),
             software=SOFTWARE,
             received_events=self._endpoint.stats.messages_received,
             repeats=self._endpoint.stats.duplicates_answered,
-            connects=connects,
             backlog_bytes_max=self._settings.backlog_bytes_max,
             disk_free_bytes=disk.free,
             disk_total_bytes=disk.total,
+            disk_written_bytes_day=round(wear.bytes_per_day),
+            disk_write_budget_bytes_day=round(wear.budget_bytes_per_day) or None,
+            certificate_ends_ms=certificate_ends_ms,
             devices_connected=len(self._endpoint.connected),
             devices_known=len(self._devices),
             streams=self._streams(),
@@ -83,6 +87,13 @@ class EdgeStatus:
     def will(self, session: str) -> Presence:
         """What the broker says for an edge that is gone without a word."""
         return Presence(edge=self._settings.id, online=False, session=session)
+
+    def _certificate_ends_ms(self) -> int | None:
+        identity = self._settings.tls_identity
+        try:
+            return None if identity is None else round(1000 * identity.validity().ends.timestamp())
+        except ConfigError:  # whoever uses the file next says so
+            return None
 
     def _streams(self) -> tuple[StreamPresence, ...]:
         return tuple(

@@ -59,6 +59,13 @@ class Stage:
         )
         return facts
 
+    async def restartable_bridge(self, core: Address, **settings: Any) -> asyncio.Task[None]:
+        """Start a bridge; cancel the task to stop it."""
+        _, task = await self._start(
+            lambda ready: bridge_service.run(BridgeSettings(core=(str(core),), ready_file=ready, **settings))
+        )
+        return task
+
     async def bridge_port(self, core: Address, **settings: Any) -> int:
         """Start a bridge that listens; its port."""
         return Address.parse((await self.bridge(core, **settings))["listen"]).port

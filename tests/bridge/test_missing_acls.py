@@ -12,7 +12,7 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.core.server.harness import RawClient
 from tests.core.server.test_access import acl, grant, tls_settings
 from tests.support.certificates import Authority
-from tidegate_core.access.acls import Operation, ResourceType
+from tidegate_wire.kafka.acls import Operation, ResourceType
 from tidegate_wire.tls import TlsIdentity
 
 BRIDGE = "bridge-1"

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.bridge.conftest import Stage
+from tidegate_bridge.compacted import fetched_records
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.producers import Producers, ProducerTable
 from tidegate_wire.identifiers import LeaderEpoch, Offset
@@ -29,13 +30,20 @@ def _entry(producer_id: int, edge: str) -> tuple[bytes, bytes]:
     return str(producer_id).encode(), json.dumps({"edge": edge, "issued_ms": 1}).encode()
 
 
+def _learn(table, batches):
+    records, after = fetched_records(batches)
+    for record in records:
+        table.learn_record(record.key, record.value)
+    return after
+
+
 def test_the_table_learns_from_batches_and_says_where_to_read_on() -> None:
     table = ProducerTable()
     records = _batch(10, [_entry(1, "edge-1"), _entry(2, "edge-2")]) + _batch(20, [_entry(3, "edge-1")])
-    assert table.learn_batches(records) == 21
+    assert _learn(table, records) == 21
     assert [table.owner(producer_id) for producer_id in (1, 2, 3, 4)] == ["edge-1", "edge-2", "edge-1", None]
-    assert table.learn_batches(records[:-1]) == 12, "a batch that is cut is read the next time"
-    assert table.learn_batches(b"") is None
+    assert _learn(table, records[:-1]) == 12, "a batch that is cut is read the next time"
+    assert _learn(table, b"") is None
 
 
 def test_a_producer_id_never_changes_hands() -> None:
@@ -67,7 +75,7 @@ def test_the_oldest_producer_ids_go_when_the_table_is_full() -> None:
 )
 def test_records_that_are_none_of_ours_are_passed_over(entry: tuple[bytes | None, bytes | None]) -> None:
     table = ProducerTable()
-    assert table.learn_batches(_batch(0, [entry, _entry(2, "edge-2")])) == 2
+    assert _learn(table, _batch(0, [entry, _entry(2, "edge-2")])) == 2
     assert (table.owner(1), table.owner(2)) == (None, "edge-2")
 
 
@@ -75,7 +83,7 @@ def test_records_that_are_none_of_ours_are_passed_over(entry: tuple[bytes | None
 def test_hostile_bytes_only_ever_raise_a_batch_error(records: bytes) -> None:
     table = ProducerTable()
     try:
-        table.learn_batches(records)
+        _learn(table, records)
     except BatchError:
         pass
     finally:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
-from tidegate_bridge import compacted, journeys, producers, streams
+from tidegate_bridge import compacted, journeys, presences, producers, streams
 from tidegate_bridge.journeys import Journey
 from tidegate_bridge.report import BridgeReport
 from tidegate_edge.event_log import EventLog, LogLimits, Rows
@@ -26,6 +26,7 @@ from tidegate_wire.uplink.event import (
     PRODUCERS_STREAM,
 )
 from tidegate_wire.uplink.presence import DevicePresence, Presence, StreamPresence
+from tidegate_wire.uplink.watch import WATCHES_STREAM, Watch
 
 TEXT = (Path(__file__).parents[2] / "docs" / "streams.md").read_text(encoding="utf-8")
 
@@ -66,6 +67,7 @@ def of_json(value: Mapping[str, Any]) -> dict[str, str]:
     [
         (EDGES_STREAM, [Presence, StreamPresence, DevicePresence]),
         (BRIDGES_STREAM, [BridgeReport]),
+        (WATCHES_STREAM, [Watch]),
         (BATCHES_STREAM, [Journey]),
     ],
 )
@@ -105,6 +107,7 @@ def test_the_topic_settings_are_those_that_topics_are_created_with() -> None:
         BRIDGES_STREAM: compacted.TOPIC,
         BATCHES_STREAM: journeys.TOPIC,
         LOSS_STREAM: streams.StreamPolicy((), partitions=7).spec(LOSS_STREAM),
+        WATCHES_STREAM: presences.WATCHES_TOPIC,
         PRODUCERS_STREAM: producers.TOPIC,
     }
     written = {

@@ -15,7 +15,7 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
 from tidegate_bridge.endpoint_transport import _EdgesAlone
-from tidegate_core.producers import GAP_PATIENCE_MS
+from tidegate_core.log.producers import GAP_PATIENCE_MS
 from tidegate_wire.address import Address
 from tidegate_wire.mqtt import ProtocolVersion, encode
 from tidegate_wire.mqtt.access import Client

@@ -140,7 +140,7 @@ def test_an_edge_speaks_for_itself_alone(site: Site) -> None:
 def test_a_certificate_that_is_renewed_is_used_at_once(site: Site) -> None:
     bridge = site.start_bridge("--listen", "127.0.0.1:0")
     edge = site.start_edge("oslo-3", f"mqtts://{bridge}", site.authority.identity("oslo-3", age_days=31))
-    site.wait_for_log("oslo-3", "the log there says whether it accepts our certificate")
+    site.wait_for_log("oslo-3", "it says that our certificate is out of date")
     site.wait_for_log("bridge", "certificate has expired")
     device = as_mosquitto_takes_it(site.authority.identity("boiler"))
     assert mosquitto_pub(edge, "nothing", *device).returncode != 0
@@ -149,7 +149,7 @@ def test_a_certificate_that_is_renewed_is_used_at_once(site: Site) -> None:
     site.wait_for_events("71.3")
 
 
-@pytest.mark.parametrize(("scheme", "words"), [("mqtt", "connection ended"), ("mqtts", "no TLS")])
+@pytest.mark.parametrize(("scheme", "words"), [("mqtt", "it speaks TLS"), ("mqtts", "no TLS")])
 def test_an_uplink_that_does_not_fit_says_so_and_events_wait(site: Site, scheme: str, words: str) -> None:
     """Plain text to a port with TLS, and TLS to one without."""
     identity = site.authority.identity("oslo-3")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tidegate_edge.event_log import CutBatch
@@ -24,6 +24,7 @@ from tidegate_wire.uplink.event import partition_for
 from tidegate_wire.uplink.messages import Ack, AckError, StreamInfo, Welcome
 
 DEVICES = ("d1", "d2", "d3", "d4", "d5")
+RECORD_BYTES = 1_000
 
 
 @dataclass
@@ -90,7 +91,7 @@ class ModelLog:
                     producer_epoch=wanted.producer_epoch,
                     base_sequence=wanted.base_sequences.get(partition, BatchSequence(0)),
                     record_count=count,
-                    size_bytes=100 * count,
+                    size_bytes=RECORD_BYTES * count,
                     crc=0,
                 )
             )
@@ -108,6 +109,8 @@ class ModelLog:
             assert not above, "uncut rows stay above all cut ones"
         for batch in members:
             if batch.number in settle.returned:
+                for sequence, _ in self.records(batch)[: settle.stored_records.get(batch.number, 0)]:
+                    del self.rows[stream][sequence]
                 continue
             for sequence, _ in self.records(batch):
                 if batch.number in settle.refused:
@@ -171,6 +174,10 @@ class World:
     connected: bool = False
     window_batches_max: int = 5
     refuse_share: float = 0.0
+    bridge_records_max: int = 100
+    """Said in welcomes."""
+    broker_records_max: int = 100
+    """Not said: the broker hangs up."""
 
     def __post_init__(self) -> None:
         names = list(self.by_device)
@@ -179,6 +186,7 @@ class World:
         self.appended: list[tuple[str, int, str]] = []
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
+        self._written_ms = 0.0
         self._generation = 0
         self._sessions = 0
         self.refused_records: set[tuple[str, int]] = set()
@@ -246,6 +254,11 @@ class World:
             case SendBatch():
                 batch = self.log.batches[output.number]
                 records = self.log.records(batch)
+                if output.is_probe:
+                    batch, records = replace(batch, record_count=1), records[:1]
+                if len(records) > self.broker_records_max:
+                    self.at(0, self._of_this_process(self.disconnect))
+                    return
                 self._to_bridge(lambda: self._produce(batch, records))
                 self.at(
                     later,
@@ -271,18 +284,21 @@ class World:
                     self.window.settled(self.now_ms, output.cut)
 
                 # The log's writer applies changes in the order in which they were given to it.
-                self.at(5.0, self._of_this_process(settle))
+                self._written_ms = max(self._written_ms, self.now_ms) + later
+                self.at(self._written_ms - self.now_ms, self._of_this_process(settle))
             case Reconnect():
                 self.at(0, self._of_this_process(self.disconnect))
             case _:
                 pass
 
     def _cut(self, wanted: CutWanted) -> None:
-        rows_max = min(self.chance.randint(1, 20), max(1, wanted.target_bytes // 100))
+        rows_max = min(self.chance.randint(1, 20), max(1, wanted.target_bytes // RECORD_BYTES))
         made = self.log.cut(wanted, rows_max, "edge-1")
         self._report_rows()
         if made:
-            self.window.cut_made(self.now_ms, wanted.stream, made, 100 * sum(batch.record_count for batch in made))
+            self.window.cut_made(
+                self.now_ms, wanted.stream, made, RECORD_BYTES * sum(batch.record_count for batch in made)
+            )
         else:
             self.window.cut_failed(self.now_ms, wanted.stream)
 
@@ -315,7 +331,8 @@ class World:
                 producer_id=self.core.new_producer_id() if hello.wants_producer_id else None,
                 producer_epoch=0,
                 streams=tuple(StreamInfo(name=name, partitions=self.partitions) for name in self.by_device),
-                batch_bytes_max=10_000,
+                batch_bytes_max=self.bridge_records_max * RECORD_BYTES,
+                features=("probe",),
                 window_batches_max=self.window_batches_max,
             )
             self._to_edge(lambda welcome=welcome: self.window.welcome(self.now_ms, welcome))  # type: ignore[misc]  # a default binds it
@@ -325,6 +342,8 @@ class World:
         keys = {(batch.stream, sequence) for sequence, _ in records}
         if self.faults and self.chance.random() < 0.05:
             error = AckError(code="not_leader_or_follower", reason="", retriable=True)
+        elif len(records) > self.bridge_records_max:
+            error = AckError(code="message_too_large", reason="", retriable=False)
         elif not self._is_stored(batch, records) and (
             keys & self.refused_records or self.chance.random() < self.refuse_share
         ):
@@ -340,6 +359,7 @@ class World:
             base_sequence=batch.base_sequence,
             offset=None if error else 1,
             error=error,
+            records=len(records),
         )
         self._to_edge(lambda: self.window.ack(self.now_ms, ack))
 

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.edge.support import EDGE, until
-from tidegate_edge.uplink.broker_client import BrokerClient, Will
+from tidegate_edge.uplink.broker_client import BrokerClient
 from tidegate_wire.address import Address
+from tidegate_wire.mqtt.packets import Connect
 from tidegate_wire.records import BatchHeader, Record, check_batch, read_records
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Hello, StreamInfo, Welcome
 from tidegate_wire.uplink.presence import Presence
@@ -41,11 +42,9 @@ class ScriptedBridge:
 
     async def __aenter__(self) -> ScriptedBridge:
         self._client = BrokerClient(
-            client_id="bridge",
-            keepalive_s=30,
-            will=Will(topic="bridge/gone", payload=b""),
+            Connect(client_id="bridge", keep_alive_s=30),
             on_message=self._received,
-            on_confirmed=lambda _: None,
+            on_look=lambda *_: None,
             on_lost=lambda _: None,
         )
         await self._client.open(Address("127.0.0.1", self.port), tuple(filter_for(kind) for kind in FROM_EDGE))

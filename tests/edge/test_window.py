@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from tidegate_edge.event_log import CutBatch
-from tidegate_edge.uplink.flow import FLIGHT_BYTES_MIN, FlowLimit
-from tidegate_edge.uplink.limits import CONFIRM_STALL_MS, HELLO_TIMEOUT_MS, HELLO_TRIES_MAX, RECHECK_MS, RETRY_MS
+from tidegate_edge.uplink.greeting import HELLO_TIMEOUT_MS, HELLO_TRIES_MAX
+from tidegate_edge.uplink.limits import OUT_OF_ORDER_MS, RECHECK_MS, RETRY_MS, UNANSWERED_MS
+from tidegate_edge.uplink.link import MAX_MS, MIN_MS, START_MS, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import (
     CutWanted,
     Notice,
@@ -22,7 +23,6 @@ from tidegate_edge.uplink.outputs import (
     Settle,
     TakeProducer,
 )
-from tidegate_edge.uplink.rtt import MAX_MS, MIN_MS, START_MS, RetransmissionTimeout
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX
@@ -104,7 +104,9 @@ class Script:
         self.window.cut_made(self.now_ms, wanted.stream, [batch], 1000)
         return batch, self.outputs()
 
-    def ack(self, batch: CutBatch, code: str | None = None, *, retriable: bool = False) -> list[Output]:
+    def ack(
+        self, batch: CutBatch, code: str | None = None, *, retriable: bool = False, records: int | None = None
+    ) -> list[Output]:
         error = None if code is None else AckError(code=code, reason="a test", retriable=retriable)
         ack = Ack(
             stream=batch.stream,
@@ -114,6 +116,7 @@ class Script:
             base_sequence=batch.base_sequence,
             offset=1,
             error=error,
+            records=records,
         )
         self.window.ack(self.now_ms, ack)
         return self.outputs()
@@ -269,18 +272,10 @@ def test_a_missing_answer_sends_again_and_silence_leads_to_another_connection() 
 def test_the_time_for_an_answer_does_not_run_while_a_slow_link_takes_the_batch() -> None:
     script = Script(a_batch(1))
     script.welcome(script.connect())
-    assert script.wait(CONFIRM_STALL_MS - 1) == []
+    assert script.wait(3_600_000) == []
     script.confirm(a_batch(1))
     assert script.wait(START_MS - 1) == []
     assert script.wait(1) == [SendBatch(number=1)]
-
-
-def test_a_broker_that_confirms_nothing_leads_to_another_connection() -> None:
-    script = Script(a_batch(1))
-    script.welcome(script.connect())
-    (reconnect,) = script.wait(CONFIRM_STALL_MS)
-    assert isinstance(reconnect, Reconnect)
-    assert "confirmed no batch" in reconnect.reason
 
 
 def test_after_a_refusal_the_rest_is_heard_out_before_it_is_cut_again() -> None:
@@ -290,7 +285,6 @@ def test_after_a_refusal_the_rest_is_heard_out_before_it_is_cut_again() -> None:
     notice, *outputs = script.ack(batches[0], "corrupt_message")
     assert isinstance(notice, Notice)
     assert outputs == [
-        Settle(cut=1, refused={1: "corrupt_message: a test"}),
         SendBatch(number=2),
         SendBatch(number=3),
     ]
@@ -299,7 +293,8 @@ def test_after_a_refusal_the_rest_is_heard_out_before_it_is_cut_again() -> None:
     outputs = script.wait(RETRY_MS)
     assert outputs == [SendBatch(number=2)]
     assert script.ack(batches[1], "out_of_order_sequence_number", retriable=True) == [
-        Settle(cut=2, returned=frozenset({2}))
+        Settle(cut=2, returned=frozenset({2})),
+        Settle(cut=1, refused={1: "corrupt_message: a test"}),
     ]
 
 
@@ -382,17 +377,6 @@ def test_the_timeout_follows_the_round_trips() -> None:
     assert 3000 < timeout.timeout_ms() < 6000
 
 
-def test_the_flow_grows_on_a_fast_link_and_shrinks_on_a_slow_one() -> None:
-    flow = FlowLimit()
-    start = flow.bytes_max
-    flow.confirmed(50_000, 100.0)
-    assert flow.bytes_max == start + 50_000
-    for _ in range(20):
-        flow.confirmed(50_000, 10_000.0)
-    assert flow.bytes_max == FLIGHT_BYTES_MIN
-    assert flow.batch_bytes == FLIGHT_BYTES_MIN
-
-
 def in_flight(script: Script, count: int) -> list[CutBatch]:
     """Batches that were sent once, behind a first one that is answered and settled."""
     (wanted,) = script.rows(1)
@@ -447,14 +431,101 @@ def test_a_batch_that_is_too_large_for_the_core_comes_again_in_smaller_ones_with
     assert (wanted.producer_id, wanted.target_bytes) == (11, 500)
 
 
-def test_a_batch_that_is_too_large_and_may_be_stored_by_an_earlier_transmission_is_not_cut_again() -> None:
+def test_with_an_older_bridge_a_batch_in_doubt_is_rather_stored_twice_than_lost() -> None:
     batch = a_batch(1, base=10)
     script = Script(batch)
     script.welcome(script.connect())
-    notice, settle = script.ack(batch, "message_too_large")[:2]
-    assert isinstance(notice, Notice)
-    assert notice.event == "uplink.batch_refused"
-    assert settle == Settle(cut=1, refused={1: "message_too_large: a test"})
+    *_, notice, settle = script.ack(batch, "message_too_large")
+    assert notice.event == "uplink.may_store_twice"
+    assert settle == Settle(cut=1, returned=frozenset({1}))
+
+
+PROBE = SendBatch(number=1, is_probe=True)
+
+
+def stays_out_of_order(script, batch, records=None):
+    assert script.ack(batch, "out_of_order_sequence_number", retriable=True, records=records) == []
+    script.wait(OUT_OF_ORDER_MS)
+    return script.ack(batch, "out_of_order_sequence_number", retriable=True, records=records)
+
+
+def test_a_probe_that_is_stored_returns_the_rest_and_all_behind() -> None:
+    script = Script(a_batch(1, base=10), a_batch(2, base=20))
+    assert script.welcome(script.connect(), features=("probe",), batch_bytes_max=999)[-1] == PROBE
+    assert script.ack(a_batch(1, base=10), records=1) == [
+        Settle(cut=2, returned=frozenset({2})),
+        Settle(cut=1, returned=frozenset({1}), stored_records={1: 1}),
+    ]
+
+
+def test_a_probe_that_is_out_of_order_shows_that_the_batch_is_stored_but_late_answers_to_the_batch_do_not() -> None:
+    batch = a_batch(1, base=10)
+    script = Script(batch)
+    script.welcome(script.connect(), features=("probe",), batch_bytes_max=999)
+    assert stays_out_of_order(script, batch, records=10) == []
+    assert stays_out_of_order(script, batch, records=1) == [Settle(cut=1)]
+
+
+def test_a_probe_of_an_earlier_process_is_found_though_the_batch_fits_by_now() -> None:
+    batch = a_batch(1, base=10)
+    script = Script(batch)
+    script.welcome(script.connect(), features=("probe",))
+    assert stays_out_of_order(script, batch, records=10) == [PROBE]
+    assert script.ack(batch, records=1) == [Settle(cut=1, returned=frozenset({1}), stored_records={1: 1})]
+
+
+def test_a_core_that_lost_batches_gets_all_that_follow_anew_after_two_answers() -> None:
+    script = Script()
+    script.greet()
+    batches = in_flight(script, 3)
+    notice, *settles = stays_out_of_order(script, batches[0])
+    assert notice.event == "uplink.sequence_lost"
+    assert settles == [Settle(cut=batch.cut, returned=frozenset({batch.number})) for batch in reversed(batches)]
+
+
+@pytest.mark.parametrize("may_be_size", [False, True])
+def test_one_event_is_given_up_only_where_a_broker_hangs_up_on_it_every_time(may_be_size) -> None:
+    script = Script(replace(a_batch(1, records=1), size_bytes=200_000))
+    for _ in range(8):
+        assert script.welcome(script.connect(), batch_bytes_max=10**6) == [SendBatch(number=1)]
+        script.window.disconnected(script.now_ms, may_be_size=may_be_size)
+    last = script.welcome(script.connect(), batch_bytes_max=10**6)[-1]
+    assert "maximum packet size" in last.refused[1] if may_be_size else last == SendBatch(number=1)
+
+
+def test_that_no_bridge_answers_is_known_over_reconnects_until_one_does() -> None:
+    script = Script()
+    script.connect()
+    assert not script.window.hears_no_bridge(script.now_ms)
+    script.wait(UNANSWERED_MS)
+    script.window.disconnected(script.now_ms)
+    hello = script.connect()
+    assert script.window.hears_no_bridge(script.now_ms)
+    script.welcome(hello, producer_id=10)
+    assert not script.window.hears_no_bridge(script.now_ms)
+
+
+def test_events_gather_for_the_linger_of_the_oldest_and_then_all_go() -> None:
+    script = Script(gather_ms=300_000)
+    script.rows(0)
+    script.greet()
+    for _ in range(2):
+        assert script.wait(1_000_000) + script.rows(1) + script.wait(299_999) + script.rows(20) == []
+        assert script.window.next_deadline_ms() == script.now_ms + 1
+        outputs = script.wait(1)
+        for left in (10, 0):
+            batch, _ = script.cut(*outputs, left=left)
+            script.ack(batch)
+            script.window.settled(script.now_ms, batch.cut)
+            outputs = script.outputs()
+
+
+@pytest.mark.parametrize("counts", [(1,), (0, 10_000)], ids=["found at the start", "a full batch"])
+def test_what_does_not_wait_for_company(counts) -> None:
+    script = Script(gather_ms=300_000)
+    script.greet()
+    (wanted,) = [output for rows in counts for output in script.rows(rows)]
+    assert isinstance(wanted, CutWanted)
 
 
 def test_an_event_that_alone_is_too_large_for_the_core_is_refused() -> None:
@@ -465,4 +536,5 @@ def test_an_event_that_alone_is_too_large_for_the_core_is_refused() -> None:
     notice, settle = script.ack(batch, "message_too_large")[:2]
     assert isinstance(notice, Notice)
     assert notice.event == "uplink.batch_refused"
-    assert settle == Settle(cut=batch.cut, refused={batch.number: "message_too_large: a test"})
+    reason = "message_too_large: a test (the bridge's batch_bytes_max, or the topic's max.message.bytes)"
+    assert settle == Settle(cut=batch.cut, refused={batch.number: reason})

@@ -28,6 +28,10 @@ def live(world: World, chance: random.Random, *, crash_share: float, forget_shar
             world.append(chance.choice(list(world.by_device)))
         world.run(world.now_ms + chance.expovariate(1 / 200))
         world.check()
+    drain(world)
+
+
+def drain(world: World) -> None:
     world.faults = False
     world.refuse_share = 0.0
     world.connect()
@@ -78,6 +82,7 @@ def test_batches_that_are_too_large_for_the_core_come_again_in_smaller_ones(roun
     world.core.takes_any_first = chance.random() < 0.5
     if faults:
         live(world, chance, crash_share=0.03, forget_share=0.0)
+        assert world.log.lost == []
         return
     for _ in range(40):
         world.connect()
@@ -97,4 +102,24 @@ def test_a_kafka_that_takes_any_first_sequence_gets_every_event_in_order(round_n
     world = World(chance, {"events": False, "readings": True}, partitions=3, window_batches_max=5)
     world.core.takes_any_first = True
     live(world, chance, crash_share=0.05, forget_share=0.0)
+    assert world.log.lost == []
+
+
+@pytest.mark.parametrize("round_number", range(40))
+def test_limits_that_change_under_batches_on_their_way_lose_and_double_nothing(round_number: int) -> None:
+    """What was cut smaller is too large again, limits come back, and the edge dies between any two steps."""
+    chance = random.Random(f"{seeded().random()} {round_number}")
+    world = World(chance, {"events": False, "readings": True}, partitions=chance.choice((1, 3)), window_batches_max=16)
+    world.core.takes_any_first = chance.random() < 0.5
+    for _ in range(STEPS):
+        if chance.random() < 0.4:
+            world.core.records_max = chance.choice((1, 3, 100, 100, 100))
+            world.bridge_records_max = chance.choice((1, 2, 7, 100, 100, 100))
+            world.broker_records_max = chance.choice((3, 100, 100, 100))
+        chance.choices((world.start_edge, world.disconnect, world.connect), (2, 1, 7))[0]()
+        world.connect()
+        for _ in range(chance.randint(0, 12)):
+            world.append(chance.choice(list(world.by_device)))
+        world.run(world.now_ms + chance.expovariate(1 / chance.choice((20, 60, 3_000))))
+    drain(world)
     assert world.log.lost == []

@@ -42,14 +42,15 @@ def events(name: bytes, count: int) -> list[bytes]:
 @pytest.mark.slow
 def test_a_card_restored_twice_loses_no_new_event_though_batches_were_in_flight_at_the_backup(tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
-    in_flight, uncut, later = events(b"in-flight", 300), events(b"uncut", 200), events(b"later", 600)
+    in_flight, uncut, later = events(b"in-flight", 50), events(b"uncut", 200), events(b"later", 600)
     gateway = Gateway(tmp_path, Wiring(options={"edge": QUICK}))
     with gateway, Relay(gateway.ports["bridge"]) as relay, Device(gateway.ports["edge"], "pump-7") as device:
         gateway.wiring.uplink_port = relay.port
-        gateway.start("core", "bridge", "edge")
+        gateway.start("core", "edge")
         relay.drop_publishes(b"/ack")
         device.connect()
         device.publish_acknowledged(in_flight)
+        gateway.start("bridge")  # now, so that they are one batch: none goes behind a first one without its ack
         wait_until(lambda: read(gateway) == Counter(in_flight), 20, "the core has the batches, and the edge no ack")
         gateway.stop("edge")
         relay.cut()

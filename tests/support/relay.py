@@ -25,8 +25,11 @@ class Relay:
     after `mend`, as one does whose packets were lost for too long; new ones pass.
     """
 
-    def __init__(self, target_port: int) -> None:
+    def __init__(self, target_port: int, up_bytes_per_s: int | None = None) -> None:
         self.port = 0
+        self.up_bytes_per_s = up_bytes_per_s
+        self.bytes_up = self.bytes_down = self.chunks = 0
+        """What passed, and in how many pieces."""
         self.connections = 0
         """How many came, refused ones not counted."""
         self.bytes_swallowed = 0
@@ -189,13 +192,17 @@ class _Link:
         await asyncio.gather(*ways, return_exceptions=True)
 
     async def _up(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(CHUNK_BYTES):
+        while data := await reader.read((rate := self._relay.up_bytes_per_s or 0) // 4 or CHUNK_BYTES):
+            if rate:
+                await asyncio.sleep(len(data) / rate)
             if self.is_dead_up:
                 self._relay.bytes_swallowed += len(data)
                 continue
             if self.bytes_until_reset is not None:
                 data = data[: self.bytes_until_reset]
                 self.bytes_until_reset -= len(data)
+            self._relay.bytes_up += len(data)
+            self._relay.chunks += 1
             writer.write(data)
             await writer.drain()
             if self.bytes_until_reset == 0:
@@ -209,6 +216,8 @@ class _Link:
             if self.is_dead_down:
                 self._relay.bytes_swallowed += len(data)
                 continue
+            self._relay.bytes_down += len(data)
+            self._relay.chunks += 1
             packets, waiting = _split_packets(waiting + data)
             kept = [packet for packet in packets if not self._is_dropped(packet)]
             self._relay.packets_dropped += len(packets) - len(kept)

@@ -1,263 +1,376 @@
-"""One connection to the broker: a paho-mqtt client that lives and dies with it, driven by the asyncio loop.
+"""One MQTT connection to the bridge, or to the broker before it. It is never used again, and sends nothing twice.
 
-A client is never used for a second connection, because paho would send again whatever it had queued, past any window.
-paho's own thread is not used: it waits in `select`, which fails for sockets numbered over 1,023, as an edge with a
-thousand devices has them; and without it nothing has to be handed from thread to thread.
+It is ours and not a library's because the uplink lives on what libraries keep to themselves: why a connection ended,
+whether a packet that takes minutes still moves, and what went over the wire.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
-from collections.abc import Callable
+import struct
+from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final, cast
 
-import structlog
-from paho.mqtt.client import Client, ConnectFlags, DisconnectFlags, MQTTMessage
-from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersion
-from paho.mqtt.properties import Properties
-from paho.mqtt.reasoncodes import ReasonCode
-
+from tidegate_edge.uplink.link import Liveness, TcpState
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import TlsIdentity, tls_failure
+from tidegate_wire.mqtt.decode import Decoder
+from tidegate_wire.mqtt.encode import encode
+from tidegate_wire.mqtt.errors import MqttError
+from tidegate_wire.mqtt.packets import (
+    PACKET_ID_MAX,
+    Connack,
+    Connect,
+    Disconnect,
+    Packet,
+    Pingreq,
+    Pingresp,
+    ProtocolVersion,
+    Puback,
+    Publish,
+    Suback,
+    Subscribe,
+    Subscription,
+)
+from tidegate_wire.mqtt.properties import NO_PROPERTIES
+from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
+from tidegate_wire.tls import ClientTls, tls_failure
 
 CONNECT_TIMEOUT_S: Final = 5.0
-"""For the TCP connection."""
+"""For the TCP connection to one of a name's addresses."""
+HANDSHAKE_TIMEOUT_S: Final = 30.0
+"""For TLS: certificates both ways take ten seconds at 1 kB/s."""
 GREETING_TIMEOUT_S: Final = 10.0
 """From there to CONNACK and SUBACK."""
-MISC_INTERVAL_S: Final = 1.0
-"""How often paho looks at its keep-alive."""
-PACKETS_UNSENT_MAX: Final = 4_096
-"""Publishes without a PUBACK at which paho refuses more; the window keeps far below."""
+LOOK_INTERVAL_S: Final = 0.5
+INBOUND_BYTES_MAX: Final = 1024 * 1024
+"""Of a packet to the edge; a welcome that refuses a thousand streams has half of it."""
 
-log = structlog.get_logger()
+_TCP_INFO: Final = struct.Struct("=2xB21xI92xQQIII")
+"""Of Linux's `tcp_info`: retransmits, unacked, bytes_acked, bytes_received, segs_out, segs_in, notsent_bytes."""
+_SEGMENT_OVERHEAD_BYTES: Final = 52
+"""IPv4, and TCP with timestamps."""
+_PING: Final = 0
+"""Stands for PINGREQ among packet identifiers, which begin at 1."""
+
+Answered = Callable[[ReasonCode], None]
+"""Told of a PUBACK or SUBACK."""
 
 
 class BrokerUnreachable(Exception):  # noqa: N818  # says what happened
     """No connection came about; the message says why."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Will:
-    """What the broker publishes, retained, when the connection ends without a DISCONNECT."""
-
-    topic: str
-    payload: bytes
+class NotUnderstood(BrokerUnreachable):
+    """The other side took the connection, but not the CONNECT: it may want another version of MQTT, or TLS."""
 
 
-class BrokerClient:
-    """A connection. `on_message(topic, payload)`, `on_confirmed(mid)` and `on_lost(reason)` are called on the loop;
-    `on_lost` once, and not after `close`.
+class BrokerClient(asyncio.Protocol):
+    """A connection. `on_lost(reason)` is called once, and not after `close` or `abort`; `on_look(sent, received)` twice
+    a second, with the bytes that the link carried since.
     """
 
     def __init__(
         self,
+        connect: Connect,
         *,
-        client_id: str,
-        keepalive_s: int,
-        will: Will,
         on_message: Callable[[str, bytes], None],
-        on_confirmed: Callable[[int], None],
         on_lost: Callable[[str], None],
-        username: str | None = None,
-        password: str | None = None,
+        on_look: Callable[[int, int], None],
+        patience: int = 1,
     ) -> None:
+        self.granted = NO_PROPERTIES
+        """What the broker's CONNACK allows."""
+        self.local_address = ""
+        self.liveness = Liveness(connect.keep_alive_s, patience)
+        self.may_have_refused_size = False
+        """Whether the connection ended as it does when a packet is too large."""
         self._loop = asyncio.get_running_loop()
-        self._keepalive_s = keepalive_s
+        self._connect = connect
         self._on_message = on_message
-        self._on_confirmed = on_confirmed
         self._on_lost = on_lost
-        self._is_open = False
-        self._has_tls = False
+        self._on_look = on_look
+        self._decoder = Decoder(version=connect.version, packet_bytes_max=INBOUND_BYTES_MAX)
+        self._transport: asyncio.Transport | None = None
         self._socket: socket.socket | None = None
-        self._misc: asyncio.TimerHandle | None = None
-        self._greeting: asyncio.Future[None] = self._loop.create_future()
-        self._filters: tuple[str, ...] = ()
-        client = self._client = Client(
-            CallbackAPIVersion.VERSION2,
-            client_id=client_id,
-            clean_session=True,
-            protocol=MQTTProtocolVersion.MQTTv311,
-            reconnect_on_failure=False,
-        )
-        client.connect_timeout = CONNECT_TIMEOUT_S
-        client.max_inflight_messages_set(0)  # the window is ours
-        client.max_queued_messages_set(PACKETS_UNSENT_MAX)
-        client.username_pw_set(username, password)
-        client.will_set(will.topic, will.payload, qos=1, retain=True)
-        client.on_connect = self._connected
-        client.on_subscribe = self._subscribed
-        client.on_message = self._received
-        client.on_publish = self._published
-        client.on_disconnect = self._disconnected
+        self._timer: asyncio.TimerHandle | None = None
+        self._filters: Sequence[str] = ()
+        self._has_connack = self._is_open = False
+        self._greeting: asyncio.Future[BrokerUnreachable | None] = self._loop.create_future()
+        self._gone = asyncio.Event()
+        self._packet_id = 0
+        self._unanswered: dict[int, tuple[int, Answered | None]] = {}
+        """By packet identifier, the oldest first: the packet's size, and who waits."""
+        self._held: deque[tuple[int, bytes, Answered | None]] = deque()
+        """Beyond the broker's Receive Maximum; the window bounds them."""
+        self._counted = (0, 0)
 
-    async def open(self, address: Address, filters: tuple[str, ...], tls: TlsIdentity | None = None) -> None:
-        """Connect, in TLS with an identity, and subscribe, with QoS 1.
+    async def open(self, address: Address, filters: Sequence[str], tls: ClientTls | None = None) -> None:
+        """Connect, and subscribe.
 
         Raises:
             BrokerUnreachable: no connection came about, or the broker refused it or a subscription.
         """
         self._filters = filters
-        if tls is not None:
-            try:
-                self._client.tls_set_context(tls.client_context())
-                self._has_tls = True
-            except ConfigError as error:  # files that were changed since the start, and are wrong now
-                raise BrokerUnreachable(str(error)) from error
-        connecting = self._loop.run_in_executor(
-            None, self._client.connect, address.host, address.port, self._keepalive_s
-        )
         try:
-            await asyncio.shield(connecting)
-        except asyncio.CancelledError:
-            connecting.add_done_callback(self._drop_late)  # the thread can't be stopped, only its socket closed
-            raise
-        except ssl.SSLError as error:
-            raise BrokerUnreachable(f"{address}: no TLS: {tls_failure(error)}") from error
-        except OSError as error:
-            raise BrokerUnreachable(f"{address}: {error}") from error
-        try:
-            self._drive(address)
-            async with asyncio.timeout(GREETING_TIMEOUT_S):
-                await self._greeting
-        except TimeoutError:
-            self._stop()
-            raise BrokerUnreachable(f"{address}: no answer to CONNECT or SUBSCRIBE") from None
-        except BaseException:
-            self._stop()
-            raise
-        self._is_open = True
+            context = None if tls is None else tls.client_context()
+            self._socket = await _dial(address)
+            self.local_address = str(Address(*self._socket.getsockname()[:2]))
+            await self._loop.create_connection(
+                lambda: self,
+                sock=self._socket,
+                ssl=context,
+                server_hostname=None if context is None else address.host,
+                ssl_handshake_timeout=None if context is None else HANDSHAKE_TIMEOUT_S,
+            )
+            await asyncio.wait([self._greeting], timeout=GREETING_TIMEOUT_S)
+            if not self._greeting.done():
+                self._fail(f"no answer to {'SUBSCRIBE' if self._has_connack else 'CONNECT'}")
+            if (failure := self._greeting.result()) is not None:
+                raise failure
+        except ConfigError as error:  # files that were changed since the start, and are wrong now
+            raise BrokerUnreachable(str(error)) from error
+        except (OSError, UnicodeError) as error:
+            raise BrokerUnreachable(_cause(error) if self._socket is None else _handshake_failure(error)) from error
+        finally:
+            if not self._is_open:
+                self.abort()
 
-    def publish(self, topic: str, payload: bytes, *, retain: bool = False) -> int | None:
-        """Publish with QoS 1; the message's identifier for `on_confirmed`, or None if the connection is gone."""
-        if not self._is_open:
-            return None
-        info = self._client.publish(topic, payload, qos=1, retain=retain)
-        return info.mid if info.rc == MQTTErrorCode.MQTT_ERR_SUCCESS else None
+    def publish(self, topic: str, payload: bytes, answered: Answered | None = None, *, retain: bool = False) -> None:
+        """Publish with QoS 1; nothing happens if the connection is gone."""
+        retain = retain and self.granted.retain_available != 0
+        self._request(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._next_id()), answered)
+
+    def subscribe(self, filters: Sequence[str], answered: Answered) -> None:
+        """Subscribe with QoS 1; `answered` is told the worst of the reason codes."""
+        subscriptions = tuple(Subscription(topic_filter=name, qos=1) for name in filters)
+        self._request(Subscribe(packet_id=self._next_id(), subscriptions=subscriptions), answered)
 
     async def close(self, timeout_s: float) -> None:
         """Send what waits, then DISCONNECT, for at most so long; then the socket is closed in any case."""
-        self._on_lost = _nothing
-        if self._is_open:
-            self._client.disconnect()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    while self._socket is not None and self._client.want_write():  # noqa: ASYNC110  # paho has no event
-                        await asyncio.sleep(0.01)
-        self._stop()
+        try:
+            if self._is_open and not self._held:  # otherwise the last word would not get out: the will has to
+                self._is_open = False
+                self._write(encode(Disconnect(), self._connect.version))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(timeout_s):
+                        await self._gone.wait()
+        finally:
+            self.abort()
+        await asyncio.sleep(0)  # the transport lets go of its socket
 
     def abort(self) -> None:
         """Close the socket; the broker will publish the will."""
-        self._on_lost = _nothing
-        self._stop()
+        self._is_open = False
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._transport is not None:
+            transport, self._transport = self._transport, None
+            self._read_tcp()
+            transport.abort()
 
-    # paho's callbacks, all on the loop -------------------------------------------------------------------------------
+    # asyncio.Protocol ------------------------------------------------------------------------------------------------
 
-    def _connected(
-        self, client: Client, _data: Any, _flags: ConnectFlags, reason: ReasonCode, _properties: Properties | None
-    ) -> None:
-        if reason.is_failure:
-            self._refuse(f"the broker refused the connection: {reason}")
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send CONNECT."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._write(encode(self._connect, self._connect.version))
+
+    def data_received(self, data: bytes) -> None:
+        """Handle the packets that are whole."""
+        self._decoder.append(data)
+        try:
+            while self._transport is not None and (packet := self._decoder.next_packet()) is not None:
+                self._handle(packet)
+        except MqttError as error:
+            self._fail(f"it does not answer in MQTT: {error}")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Tell why."""
+        self._gone.set()
+        if self._transport is None:
             return
-        result, _ = client.subscribe([(name, 1) for name in self._filters])
-        if result != MQTTErrorCode.MQTT_ERR_SUCCESS:
-            self._refuse(f"the subscription could not be sent: {result}")
+        if isinstance(exc, ssl.SSLError):
+            self._fail(f"no TLS: {tls_failure(exc)}", BrokerUnreachable)
+        elif exc is None or isinstance(exc, ConnectionError):
+            self.may_have_refused_size = self._connect.version is ProtocolVersion.V311
+            when = "" if self._has_connack else " before it answered CONNECT; its log may say why"
+            self._fail(f"the connection ended: the other side closed it{when}")
+        else:
+            self._fail(f"the connection ended: {_cause(exc)}")
 
-    def _subscribed(
-        self, _client: Client, _data: Any, _mid: int, reasons: list[ReasonCode], _properties: Properties | None
-    ) -> None:
-        if any(reason.is_failure for reason in reasons):
-            self._refuse(f"the broker refused a subscription: {', '.join(map(str, reasons))}")
-        elif not self._greeting.done():
-            self._greeting.set_result(None)
+    # Packets ---------------------------------------------------------------------------------------------------------
 
-    def _received(self, _client: Client, _data: Any, message: MQTTMessage) -> None:
-        self._on_message(message.topic, bytes(message.payload))
+    def _handle(self, packet: Packet) -> None:
+        match packet:
+            case Puback():
+                self._answered(packet.packet_id, packet.reason_code)
+            case Publish():
+                if packet.qos:
+                    self._write(encode(Puback(packet_id=packet.packet_id), self._connect.version))
+                self._on_message(packet.topic, packet.payload)
+            case Pingresp():
+                self._answered(_PING, ReasonCode.SUCCESS)
+            case Suback():
+                self._answered(packet.packet_id, max(packet.reason_codes, default=ReasonCode.PROTOCOL_ERROR))
+            case Connack() if not self._has_connack:
+                self._connected(packet)
+            case Disconnect():
+                self.may_have_refused_size = packet.reason_code is ReasonCode.PACKET_TOO_LARGE
+                self._fail(f"the other side ended the connection: {_reason(packet)}")
+            case _:
+                self._fail(f"it sends {type(packet).__name__.upper()}, which nothing asked for")
 
-    def _published(
-        self, _client: Client, _data: Any, mid: int, _reason: ReasonCode, _properties: Properties | None
-    ) -> None:
-        self._on_confirmed(mid)
+    def _connected(self, connack: Connack) -> None:
+        code = connack.reason_code
+        self._has_connack = code not in (
+            ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
+            ConnectReturnCode.UNACCEPTABLE_PROTOCOL_VERSION,
+        )
+        if code:
+            self._fail(f"the broker refused the connection: {_reason(connack)}")
+            return
+        self.granted = connack.properties
+        self.liveness.keepalive_s = self.granted.server_keep_alive_s or self.liveness.keepalive_s
+        self.subscribe(self._filters, self._subscribed)
 
-    def _disconnected(
-        self, _client: Client, _data: Any, _flags: DisconnectFlags, reason: ReasonCode, _properties: Properties | None
-    ) -> None:
-        self._lost(str(reason))
+    def _subscribed(self, code: ReasonCode) -> None:
+        if code.is_error:
+            self._fail(f"the broker refused a subscription to {', '.join(self._filters)}: {in_words(code)}")
+            return
+        self._is_open = True
+        self._greeting.set_result(None)
+        self._timer = self._loop.call_later(LOOK_INTERVAL_S, self._look)
 
-    # The socket ------------------------------------------------------------------------------------------------------
+    def _next_id(self) -> int:
+        while True:
+            self._packet_id = self._packet_id % PACKET_ID_MAX + 1
+            if self._packet_id not in self._unanswered:
+                return self._packet_id
 
-    def _drive(self, address: Address) -> None:
-        """Let the loop call paho whenever the socket is ready."""
-        sock = self._client.socket()
-        if not isinstance(sock, socket.socket):
-            raise BrokerUnreachable(f"{address}: the connection ended at once")
-        self._socket = sock
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # Bytes that the other side's kernel does not take for so long: the link is cut, however slow it was before.
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._keepalive_s * 1000)
-        self._client.on_socket_close = self._socket_closing
-        self._client.on_socket_register_write = lambda *_: self._loop.add_writer(sock, self._write)
-        self._client.on_socket_unregister_write = self._written
-        self._loop.add_reader(sock, self._read)
-        self._tick()
+    def _request(self, packet: Publish | Subscribe, answered: Answered | None) -> None:
+        self._held.append((packet.packet_id, encode(packet, self._connect.version), answered))
+        self._send_held()
 
-    def _read(self) -> None:
-        self._client.loop_read()
-        while isinstance(self._socket, ssl.SSLSocket) and self._socket.pending():  # decrypted, and not on the socket
-            self._client.loop_read()
+    def _send_held(self) -> None:
+        while self._held and len(self._unanswered) < (self.granted.receive_maximum or PACKET_ID_MAX // 2):
+            packet_id, data, answered = self._held.popleft()
+            self._unanswered[packet_id] = (len(data), answered)
+            self.liveness.asked(self._loop.time())
+            self._write(data)
 
-    def _write(self) -> None:
-        self._client.loop_write()
+    def _answered(self, packet_id: int, code: ReasonCode) -> None:
+        if packet_id not in self._unanswered:
+            return
+        _, answered = self._unanswered.pop(packet_id)
+        self.liveness.answered(self._loop.time(), is_waiting=bool(self._unanswered))
+        self._send_held()
+        if answered is not None:
+            answered(code)
 
-    def _written(self, _client: Client, _data: Any, sock: Any) -> None:
-        self._loop.remove_writer(sock)
+    def _write(self, data: bytes) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
 
-    def _tick(self) -> None:
-        self._misc = self._loop.call_later(MISC_INTERVAL_S, self._tick)
-        self._client.loop_misc()
+    # Whether it lives ------------------------------------------------------------------------------------------------
 
-    def _socket_closing(self, _client: Client, _data: Any, sock: Any) -> None:
-        self._loop.remove_reader(sock)
-        self._loop.remove_writer(sock)
-        self._socket = None
+    def _look(self) -> None:
+        self._timer = self._loop.call_later(LOOK_INTERVAL_S, self._look)
+        now_s = self._loop.time()
+        oldest_bytes, _ = next(iter(self._unanswered.values()), (0, None))
+        self.liveness.look(now_s, self._read_tcp(), oldest_bytes)
+        if self.liveness.is_dead:
+            self._fail("the link is cut: nothing that was sent is answered")
+        elif self.liveness.wants_ping(now_s + LOOK_INTERVAL_S):
+            self._held.append((_PING, encode(Pingreq(), self._connect.version), None))
+            self._send_held()
 
-    def _refuse(self, reason: str) -> None:
-        if not self._greeting.done():
-            self._greeting.set_exception(BrokerUnreachable(reason))
-            self._greeting.exception()  # retrieved: a connection that is reset at once fails before anyone waits for it
+    def _read_tcp(self) -> TcpState:
+        """Ask the kernel, which also sees TLS and empty segments."""
+        assert self._socket is not None
+        try:
+            info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        except OSError:  # closed a moment ago
+            return TcpState()
+        retransmits, unacked, acked, received, segments_out, segments_in, unsent = _TCP_INFO.unpack(
+            info.ljust(_TCP_INFO.size, b"\0")
+        )
+        sent = acked + segments_out * _SEGMENT_OVERHEAD_BYTES
+        received += segments_in * _SEGMENT_OVERHEAD_BYTES
+        before, self._counted = self._counted, (sent, received)
+        self._on_look(max(0, sent - before[0]), max(0, received - before[1]))
+        return TcpState(acked_bytes=acked, has_queue=bool(unacked or unsent), is_retransmitting=retransmits > 0)
 
-    def _lost(self, reason: str) -> None:
+    def _fail(self, reason: str, kind: type[BrokerUnreachable] | None = None) -> None:
         was_open = self._is_open
-        self._stop()
-        # paho does not tell why TLS ended.
-        where = "; the log there says whether it accepts our certificate" if self._has_tls else ""
-        self._refuse(f"the connection ended: {reason}{where}")
-        if was_open:
+        self.abort()
+        if not self._greeting.done():
+            kind = kind or (BrokerUnreachable if self._has_connack else NotUnderstood)
+            self._greeting.set_result(kind(reason))
+        elif was_open:
             self._on_lost(reason)
 
-    def _stop(self) -> None:
-        self._is_open = False
-        if self._misc is not None:
-            self._misc.cancel()
-            self._misc = None
-        client = self._client
-        client.on_socket_close = client.on_socket_register_write = client.on_socket_unregister_write = None
-        if self._socket is not None:
-            sock = self._socket
-            self._socket_closing(self._client, None, sock)
-            sock.close()
 
-    def _drop_late(self, connecting: asyncio.Future[Any]) -> None:
-        with suppress(Exception):
-            connecting.result()
-        sock = self._client.socket()
-        if isinstance(sock, socket.socket):
-            sock.close()
+async def speaks_tls(address: Address) -> bool:
+    """Whether whoever listens there begins a TLS handshake. Nobody is believed, so that none is completed."""
+    try:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            asyncio.Protocol,
+            sock=await _dial(address),
+            ssl=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+            server_hostname=address.host,
+            ssl_handshake_timeout=CONNECT_TIMEOUT_S,
+        )
+    except OSError as error:
+        return isinstance(error, ssl.SSLCertVerificationError)
+    transport.abort()
+    return True
 
 
-def _nothing(reason: str) -> None:
-    pass
+def in_words(code: ReasonCode | ConnectReturnCode) -> str:
+    """A reason code for people."""
+    if code in (ReasonCode.UNSPECIFIED_ERROR, ReasonCode.SUCCESS):
+        return "it does not say why; its log may"
+    if code is ReasonCode.SESSION_TAKEN_OVER:
+        return "another client connected with this edge's id"
+    return code.name.replace("_", " ").capitalize()
+
+
+async def _dial(address: Address) -> socket.socket:
+    """A connection to the first of a name's addresses that takes one."""
+    loop = asyncio.get_running_loop()
+    failure = OSError("its name has no address")
+    for family, kind, protocol, _, place in await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
+        try:
+            with socket.socket(family, kind, protocol) as sock:
+                sock.setblocking(False)
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    await loop.sock_connect(sock, place)
+                return sock.dup()
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+def _reason(packet: Connack | Disconnect) -> str:
+    said = packet.properties.reason_string
+    return in_words(packet.reason_code) + (f" ({said[:200]})" if said else "")
+
+
+def _cause(error: Exception) -> str:
+    if isinstance(error, socket.gaierror | UnicodeError):
+        return f"its name can't be resolved: {error}"
+    if isinstance(error, TimeoutError):
+        return "no answer: the link is down, or a firewall drops what is sent"
+    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
+
+
+def _handshake_failure(error: Exception) -> str:
+    if isinstance(error, ssl.SSLError):
+        return f"no TLS: {tls_failure(error)}"
+    return "no TLS: the handshake was not answered; if it speaks plain text: mqtt://"

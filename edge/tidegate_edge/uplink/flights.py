@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from tidegate_edge.event_log.cuts import CutBatch
+from tidegate_edge.uplink.limits import GATHERED_BYTES, OUT_OF_ORDER_MS
 from tidegate_edge.uplink.outputs import Settle
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 
@@ -51,11 +52,36 @@ class Flight:
     sent_ms: float = 0.0
     confirmed_ms: float | None = None
     """When the broker had it: the time for the core's answer runs from here, whatever the link's speed."""
-    out_of_order_tries: int = 0
-    """How many transmissions were answered with `out_of_order_sequence_number` while it was the chain's first."""
-    out_of_order_try: int = 0
+    queued_bytes: int = 0
+    """What the broker had not confirmed when it was sent, itself included."""
+    out_of_order: tuple[int, float] | None = None
+    """The transmission that was first answered `out_of_order_sequence_number` while it was the chain's first; when."""
+    is_inherited: bool = False
+    """An earlier process cut it, and may have probed it."""
+    is_absent: bool = False
+    """The core does not have it whole."""
+    too_large: str = ""
+    """Which limit keeps it from being sent as it is."""
+    was_refused_at_once: bool = False
+    """For its size, at its only transmission."""
+    is_probing: bool = False
+    """Its first record travels in its place."""
+    strikes: int = 0
+    """Connections that ended over it."""
+    size_strikes: int = 0
+    """The last so many of them ended as they do over a packet that is too large."""
+    stored_records: int = 0
     fate: Fate | None = None
     reason: str = ""
+
+    @property
+    def link_bytes(self) -> int:
+        """About what a transmission takes."""
+        return self.batch.size_bytes // (self.batch.record_count if self.is_probing else 1)
+
+    def is_meant_by(self, records: int | None) -> bool:
+        """Whether an ack about so many records answers what is being sent of it."""
+        return records == 1 if self.is_probing else records in (None, self.batch.record_count)
 
 
 @dataclass(slots=True, eq=False)
@@ -73,24 +99,28 @@ class Chain:
     def next_to_send(self) -> Flight | None:
         """What may be sent now. Behind a producer's first batch nothing goes out before that one is answered: a Kafka
         cluster that has nothing of a producer yet takes any sequence (KIP-360), so that the second could be taken
-        without the first.
+        without the first. Nor behind one that is too large.
         """
-        if self.flights and self.flights[0].is_sent and self.flights[0].batch.base_sequence == 0:
-            return None
-        return next((flight for flight in self.flights if not flight.is_sent), None)
+        for flight in self.flights:
+            if not flight.is_sent:
+                return None if flight.too_large and not flight.is_probing else flight
+            if flight.is_probing or flight.batch.base_sequence == 0:
+                return None
+        return None
+
+    def stays_out_of_order(self, now_ms: float, flight: Flight) -> bool:
+        """Note that a batch was answered as out of order; whether that is the last word on it."""
+        if flight is not self.flights[0]:
+            return False
+        if flight.out_of_order is None:
+            flight.out_of_order = (flight.tries, now_ms)
+            self.retries = 0
+        tries, since_ms = flight.out_of_order
+        return flight.tries > tries and (self.is_broken or now_ms - since_ms >= OUT_OF_ORDER_MS)
 
     def first_sent(self) -> Flight | None:
         """What has been on its way for longest."""
         return next((flight for flight in self.flights if flight.is_sent), None)
-
-
-@dataclass(slots=True)
-class PendingHello:
-    """A hello without a welcome."""
-
-    session: str
-    wants_producer_id: bool
-    deadline_ms: float
 
 
 @dataclass(slots=True, eq=False)
@@ -115,11 +145,12 @@ class Cut:
             cut=self.number,
             returned=frozenset(item.batch.number for item in self.flights if item.fate == "returned"),
             refused={item.batch.number: item.reason for item in self.flights if item.fate == "refused"},
+            stored_records={item.batch.number: item.stored_records for item in self.flights if item.stored_records},
         )
 
-    def has_returned(self) -> bool:
-        """Whether rows of it have to be cut again."""
-        return any(flight.fate == "returned" for flight in self.flights)
+    def is_stored(self) -> bool:
+        """Whether the core has all of it."""
+        return all(flight.fate == "stored" for flight in self.flights)
 
 
 @dataclass(slots=True, eq=False)
@@ -134,6 +165,10 @@ class StreamWindow:
     """The bridge will not take it: its rows and batches wait until a later welcome grants it."""
     uncut_rows: int = 0
     uncut_since_ms: float = 0.0
+    due_rows: int = 0
+    """Of the uncut rows, so many have waited for company long enough."""
+    gathering_since_ms: float | None = None
+    """When the oldest of the others came; None before the rows were first counted."""
     event_bytes: float = 200.0
     """What an event takes in a batch, before compression, as of the last cut."""
     compression: float = 1.0
@@ -151,6 +186,23 @@ class StreamWindow:
         """
         oldest = next(iter(self.cuts.values()), None)
         return 0 if oldest is None else self.cuts_made - oldest.ordinal
+
+    def count_rows(self, now_ms: float, count: int) -> None:
+        """It has so many uncut rows now. Those that a start finds have waited for nobody knows how long."""
+        if self.uncut_rows == 0:
+            self.uncut_since_ms = now_ms
+        is_first = self.gathering_since_ms is None
+        if self.uncut_rows <= self.due_rows:
+            self.gathering_since_ms = now_ms
+        gone = max(0, self.uncut_rows - count)
+        self.due_rows = count if is_first else max(0, self.due_rows - gone)
+        self.uncut_rows = count
+
+    def gathered_ms(self, gather_ms: float) -> float:
+        """When its oldest uncut row has waited for company long enough."""
+        if self.due_rows or self.gathering_since_ms is None or self.uncut_rows * self.event_bytes >= GATHERED_BYTES:
+            return 0.0
+        return self.gathering_since_ms + gather_ms
 
     def measured(self, records: int, encoded_bytes: int, size_bytes: int) -> None:
         """A cut of so many records was made, of so many bytes before and after compression."""

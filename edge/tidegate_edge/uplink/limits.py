@@ -4,16 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-HELLO_TIMEOUT_MS: Final = 2_000.0
-HELLO_TIMEOUT_MAX_MS: Final = 60_000.0
-HELLO_TRIES_MAX: Final = 5
-"""Hellos without a welcome on one connection, before another connection is tried."""
-
 RECHECK_MS: Final = 60_000.0
 """How long a stream that the bridge would not take waits for the next hello."""
 
-CONFIRM_STALL_MS: Final = 60_000.0
-"""A broker that confirms nothing for so long, while batches wait, is as good as gone."""
+UNANSWERED_MS: Final = 15_000.0
+"""A hello or a batch that no bridge answers for so long is worth a word: an election takes a few seconds."""
 
 SILENT_ROUNDS_MAX: Final = 3
 """Rounds of sending again without any ack, before another connection is tried."""
@@ -26,10 +21,19 @@ SPAN_BATCHES_MAX: Final = 5
 """Of a stream, from the oldest batch that is not settled on: those that a Kafka log recognises when they are sent again
 (ProducerStateEntry.NUM_BATCHES_TO_RETAIN)."""
 
-OUT_OF_ORDER_TRIES_MAX: Final = 8
-OUT_OF_ORDER_TRIES_BROKEN_MAX: Final = 2
-"""Transmissions of a chain's first batch that are answered `out_of_order_sequence_number` until it counts as returned:
-in a healthy chain that needs a core that lost its memory, in a broken one it is the expected answer."""
+OUT_OF_ORDER_MS: Final = 2_500.0
+"""`out_of_order_sequence_number` for a chain's first batch is believed when a later transmission gets it too, so much
+later: by then it is no answer from the time when a batch before it was missing, nor a deposed leader's."""
+
+STRIKES_MAX: Final = 3
+"""Connections that may end over one batch before it is cut smaller, where that costs nothing but time."""
+STRIKES_COSTLY_MAX: Final = 8
+"""The same where events may be doubled by it (an older bridge), or one is given up."""
+STRIKE_BYTES_MIN: Final = 2_048
+"""A smaller batch is not to blame: presences are as large."""
+
+GATHERED_BYTES: Final = 128 * 1024
+"""Of records: more would not travel cheaper together, and do not wait for `uplink_linger_ms`."""
 
 ROWS_MIN: Final = 64
 ROWS_MARGIN: Final = 1.25

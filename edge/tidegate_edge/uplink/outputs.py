@@ -21,6 +21,8 @@ class SendBatch:
     """Publish a batch that is written down; report the broker's PUBACK with `Window.confirmed`."""
 
     number: int
+    is_probe: bool = False
+    """Its first record alone, under the same producer id and base sequence."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +64,8 @@ class Settle:
     returned: frozenset[int] = frozenset()
     refused: Mapping[int, str] = field(default_factory=dict)
     """Batch number to the reason."""
+    stored_records: Mapping[int, int] = field(default_factory=dict)
+    """Of returned batches, by number: how many of their first records the core has all the same."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Self
+from typing import Any, Final, Self
 
-from pydantic import BaseModel, Field, field_validator, model_validator
+from pydantic import BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
 
 from tidegate_edge.uplink.uplink import UplinkOptions
 from tidegate_wire.address import MqttUrl
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.tls import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink.topics import is_edge_id
+
+METERED: Final = {"uplink_linger_ms": 300_000, "keepalive_s": 240, "reconnect_delay_max_s": 300.0}
+"""What `metered` stands for. Carriers' address translators forget a silent connection after five minutes or more."""
 
 
 class UplinkSettings(BaseModel):
@@ -28,25 +31,45 @@ class UplinkSettings(BaseModel):
     )
     tls_key: Path | None = Field(default=None, description="The key of tls_certificate (PEM, no passphrase)")
     tls_authorities: Path | None = Field(
-        default=None, description="The authorities (PEM) whose certificates this edge believes"
+        default=None, description="The authorities (PEM) whose certificates this edge believes; unset: the system's"
     )
     linger_ms: int = Field(
         default=50, ge=0, le=60_000, description="How long events wait for a full batch while another is on its way"
     )
+    uplink_linger_ms: int = Field(
+        default=0, ge=0, le=86_400_000, description="How long events wait to travel together, which takes fewer bytes"
+    )
+    metered: bool = Field(
+        default=False,
+        description="The link is paid by the byte: fewer reports, and unless they are set, "
+        + ", ".join(f"{name} = {value:g}" for name, value in METERED.items()),
+    )
     keepalive_s: int = Field(
-        default=15, ge=1, le=240, description="MQTT keep-alive of the uplink; a silent cut is noticed in twice of it"
+        default=45, ge=1, le=240, description="MQTT keep-alive: how often an idle uplink finds out whether it is cut"
     )
     reconnect_delay_max_s: float = Field(
         default=30.0, gt=0, le=3600, description="The longest pause between two attempts to connect the uplink"
     )
-    presence_interval_s: float = Field(
-        default=5.0, gt=0, le=3600, description="How often the edge says how it does, for monitors: some 1 to 20 kB"
+    presence_interval_s: float | None = Field(
+        default=None,
+        examples=[5.0],
+        gt=0,
+        le=3600,
+        description="The edge says how it does so often (1 to 20 kB); unset: on change, and while a monitor looks",
     )
 
     @property
     def tls_identity(self) -> TlsIdentity | None:
-        """Who this edge is in TLS; None: it speaks plain text."""
-        return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
+        """Who this edge is in TLS; None unless all three files are named."""
+        files = (self.tls_certificate, self.tls_key, self.tls_authorities)
+        return TlsIdentity.of(*files) if all(files) else None
+
+    @property
+    def uplink_tls(self) -> ClientTls | None:
+        """What the uplink shows and believes; None: it speaks plain text."""
+        if not MqttUrl.parse(self.uplink).is_tls:
+            return None
+        return client_tls(self.tls_certificate, self.tls_key, self.tls_authorities)
 
     def uplink_options(self, by_device: Mapping[str, bool], software: str) -> UplinkOptions:
         """What the uplink runs with."""
@@ -56,7 +79,9 @@ class UplinkSettings(BaseModel):
             address=uplink.address,
             username=uplink.username,
             password=uplink.password,
-            tls=self.tls_identity if uplink.is_tls else None,
+            tls=self.uplink_tls,
+            gather_ms=self.uplink_linger_ms,
+            metered=self.metered,
             by_device=by_device,
             linger_ms=self.linger_ms,
             keepalive_s=self.keepalive_s,
@@ -77,8 +102,18 @@ class UplinkSettings(BaseModel):
     def _uplink(cls, text: str) -> str:
         return MqttUrl.parse(text).secret_text
 
+    @model_validator(mode="wrap")
+    @classmethod
+    def _metered(cls, given: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
+        settings = validate(given)
+        return validate(METERED | given) if settings.metered and isinstance(given, dict) else settings
+
     @model_validator(mode="after")
-    def _uplink_has_an_identity(self) -> Self:
-        if self.tls_identity is None and MqttUrl.parse(self.uplink).is_tls:
-            raise ValueError("uplink is mqtts://: set tls_certificate, tls_key and tls_authorities")
+    def _uplink_says_who_it_is(self) -> Self:
+        if (self.tls_certificate is None) != (self.tls_key is None):
+            raise ValueError("tls_certificate and tls_key go together: set both or none")
+        if isinstance(self.uplink_tls, TlsTrust) and MqttUrl.parse(self.uplink).username is None:
+            raise ValueError(
+                "uplink is mqtts://: set tls_certificate, tls_key and tls_authorities, or a login (USER:PASSWORD@)"
+            )
         return self

@@ -122,12 +122,12 @@ def test_each_value_comes_with_where_it_is_from(tmp_path: Path) -> None:
     assert settings["linger_ms"]["source"] == "file edge.toml:4: linger_ms"
     assert settings["keepalive_s"] == {
         "name": "keepalive_s",
-        "value": 15,
-        "default": 15,
+        "value": 45,
+        "default": 45,
         "missing": False,
         "origin": "default",
         "source": "its default",
-        "description": "MQTT keep-alive of the uplink; a silent cut is noticed in twice of it.",
+        "description": "MQTT keep-alive: how often an idle uplink finds out whether it is cut.",
         "unit": "seconds",
         "allowed": "an integer of at least 1 and of at most 240",
         "option": "--keepalive-s",

@@ -44,6 +44,8 @@ def get(fields: Any, key: str, kind: type, default: Any = _MISSING) -> Any:
         raise UplinkMessageError(f"{key!r} is missing")
     if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
         raise UplinkMessageError(f"{key!r} is {value!r}, not {kind.__name__}")
+    if isinstance(value, int) and value.bit_length() > 64:
+        raise UplinkMessageError(f"{key!r} has more than 64 bits")
     return value
 
 

@@ -8,16 +8,31 @@ from __future__ import annotations
 
 import struct
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum
 from typing import Final, Self
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
 
 PROTOCOL_VERSION: Final = 1
 
-__all__ = ["Ack", "AckError", "Batch", "Hello", "StreamInfo", "UplinkMessageError", "Welcome"]
+TWIN_MS: Final = 300_000
+"""Two edges with one id are taken to be there for so long after they last threw each other out."""
+
+__all__ = ["TWIN_MS", "Ack", "AckError", "Batch", "Feature", "Hello", "StreamInfo", "UplinkMessageError", "Welcome"]
 
 _BATCH_PREFIX = struct.Struct(">BqiH")  # layout version, when it was sent, partition, length of the stream's name
 _BATCH_LAYOUT: Final = 2
+
+
+class Feature(StrEnum):
+    """What a hello offers; the welcome names those that the bridge knows too, and only those are used."""
+
+    PROBE = "probe"
+    """An ack says how many records it is about, so that a batch and its first record alone can be told apart."""
+    WATCH = "watch"
+    """The bridge tells the edge when somebody looks (`watch.Call`)."""
+    ROLL_CALL = "roll-call"
+    """A bridge behind a broker says on `topics.ROLL_CALL` when it comes or goes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +56,11 @@ class Hello:
     """False while batches cut under an earlier producer id still wait for their acks."""
     software: str = ""
     protocol_version: int = PROTOCOL_VERSION
+    features: tuple[str, ...] = ()
+    instance: str = ""
+    """A random word of the edge's process: where two take turns, two edges have one id."""
+    address: str = ""
+    """The edge's own, as it knows it; behind a broker a bridge sees none."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -61,6 +81,9 @@ class Hello:
             wants_producer_id=get(fields, "wants_producer_id", bool),
             software=get(fields, "software", str, ""),
             protocol_version=get(fields, "protocol_version", int, PROTOCOL_VERSION),
+            features=tuple(strings(get(fields, "features", list, []), "features")),
+            instance=get(fields, "instance", str, ""),
+            address=get(fields, "address", str, ""),
         )
 
 
@@ -79,6 +102,13 @@ class Welcome:
     bridge: str = ""
     cluster: str = ""
     """The core's own name (Kafka's cluster id): producer ids are good in one cluster only."""
+    features: tuple[str, ...] = ()
+    time_ms: int | None = None
+    """The bridge's clock (Unix time)."""
+    address: str = ""
+    """Where the edge connects from."""
+    twin_address: str = ""
+    """Where another edge with its id does."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -108,6 +138,10 @@ class Welcome:
             window_batches_max=get(fields, "window_batches_max", int),
             bridge=get(fields, "bridge", str, ""),
             cluster=get(fields, "cluster", str, ""),
+            features=tuple(strings(get(fields, "features", list, []), "features")),
+            time_ms=get_optional(fields, "time_ms", int),
+            address=get(fields, "address", str, ""),
+            twin_address=get(fields, "twin_address", str, ""),
         )
 
 
@@ -175,10 +209,13 @@ class Ack:
     offset: int | None = None
     """The batch's first offset in the partition; None where the core only knows that it has the batch."""
     error: AckError | None = None
+    records: int | None = None
+    """How many the batch has; an older bridge does not say."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
-        return to_json(asdict(self))
+        fields = {name: getattr(self, name) for name in self.__slots__}  # `asdict` takes five times as long
+        return to_json(fields | {"error": self.error and asdict(self.error)})
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self:
@@ -196,6 +233,7 @@ class Ack:
             producer_epoch=get(fields, "producer_epoch", int),
             base_sequence=get(fields, "base_sequence", int),
             offset=get_optional(fields, "offset", int),
+            records=get_optional(fields, "records", int),
             error=None
             if error is None
             else AckError(

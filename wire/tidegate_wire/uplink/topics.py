@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from enum import StrEnum
 from typing import Final
 
 PREFIX: Final = "tidegate/v1"
+
+ROLL_CALL: Final = f"{PREFIX}/_all/welcome"
+"""Where bridges behind a broker ask all edges to say hello again. No edge can have this name, and a broker that lets a
+bridge welcome any edge lets it publish here."""
+
+CLIENT_ID_MAX_LENGTH: Final = 128
+"""What AWS IoT Core takes."""
 
 EDGE_ID_MAX_LENGTH: Final = 128
 """Keeps every uplink topic short of 200 bytes, and an edge's id readable in a table."""
@@ -58,5 +66,9 @@ def parse_topic(text: str) -> tuple[str, UplinkKind] | None:
 
 
 def client_id(edge: str) -> str:
-    """The MQTT client id of an edge's uplink."""
-    return f"tidegate-edge-{edge}"
+    """The MQTT client id of an edge's uplink; the end of a very long id is replaced by a digest."""
+    whole = f"tidegate-edge-{edge}"
+    if len(whole) <= CLIENT_ID_MAX_LENGTH:
+        return whole
+    digest = f":{hashlib.sha256(edge.encode()).hexdigest()[:32]}"
+    return whole[: CLIENT_ID_MAX_LENGTH - len(digest)] + digest

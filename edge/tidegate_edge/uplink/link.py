@@ -1,0 +1,193 @@
+"""What the uplink learns of its link: how fast it is, how long answers take, whether it lives, what it costs.
+
+No I/O: time comes in as an argument.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final, NamedTuple
+
+FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Bytes of batches on the way: 100 ms of round trip on a 600 Mbit/s link, and memory that a Raspberry Pi can spare."""
+FLIGHT_BYTES_START: Final = 24 * 1024
+"""The first batch takes the slowest link eight seconds; a fast one is at the maximum after five batches."""
+FLIGHT_BYTES_MIN: Final = 6 * 1024
+"""Smaller batches than a third of it would be mostly headers."""
+FLIGHT_MS: Final = 6_000.0
+"""How much of the link's time is on the way: an alarm waits behind no more than that."""
+GROWTH_MAX: Final = 12
+"""The limit is at most so many times what was seen to pass: shapers let a first burst through at any speed."""
+CEILING_MS: Final = 3_600_000.0
+"""How long batches stay below a size that seemed to end connections: it may have been a bad hour of the link."""
+
+STALL_S: Final = 5.0
+"""An answer that is missing for so long, while nothing moves, is shown as a cut."""
+GIVE_UP_S: Final = 20.0
+SLOWEST_BYTES_PER_S: Final = 500
+UNSEEN_KEEPALIVES_MAX: Final = 4
+"""A proxy on the way (satellite modems have one) takes bytes at once and passes them on unseen: a packet gets the time
+that the slowest link needs for it, up to so many keep-alives."""
+
+_HOUR_S: Final = 3_600
+_DAY_S: Final = 24 * _HOUR_S
+
+START_MS: Final = 5_000.0
+"""Before the first measurement. Generous, because a batch sent again for nothing costs a slow link dearly."""
+MIN_MS: Final = 1_000.0
+"""A core that syncs its disks may take half a second without being ill."""
+MAX_MS: Final = 60_000.0
+"""Also the bound of what doubling makes of it."""
+
+
+class RetransmissionTimeout:
+    """The timeout, from round trips measured so far."""
+
+    __slots__ = ("_smoothed_ms", "_variation_ms")
+
+    def __init__(self) -> None:
+        self._smoothed_ms: float | None = None
+        self._variation_ms = 0.0
+
+    @property
+    def smoothed_ms(self) -> float | None:
+        """The round trip as it usually is; None before the first measurement."""
+        return self._smoothed_ms
+
+    def measured(self, round_trip_ms: float) -> None:
+        """Take the round trip of something that was sent only once."""
+        if self._smoothed_ms is None:
+            self._smoothed_ms = round_trip_ms
+            self._variation_ms = round_trip_ms / 2
+            return
+        self._variation_ms += (abs(self._smoothed_ms - round_trip_ms) - self._variation_ms) / 4
+        self._smoothed_ms += (round_trip_ms - self._smoothed_ms) / 8
+
+    def timeout_ms(self, retries: int = 0) -> float:
+        """How long to wait for the answer to the transmission number `retries` + 1."""
+        timeout_ms = START_MS
+        if self._smoothed_ms is not None:
+            timeout_ms = max(MIN_MS, self._smoothed_ms + 4 * self._variation_ms)
+        return float(min(MAX_MS, timeout_ms * 2 ** min(retries, 16)))
+
+
+class FlowLimit:
+    """How many bytes may be on the way, and how large a batch is, from how fast the broker confirms them (PUBACK)."""
+
+    def __init__(self) -> None:
+        self.bytes_max = FLIGHT_BYTES_START
+        self.slow_bytes_per_s: float | None = None
+        """The link's rate, while batches queue for it."""
+        self.passed_bytes_max = 0
+        """The largest batch that the broker has confirmed."""
+        self._fastest_ms = math.inf
+        self._ceiling_bytes = 0
+        self._ceiling_until_ms = -math.inf
+
+    @property
+    def batch_bytes(self) -> int:
+        """How large a batch to cut: several fit into the limit, so that the link does not idle between them."""
+        return self.bytes_max // 3
+
+    def ceiling_bytes(self, now_ms: float) -> int:
+        """What a batch of several events should not exceed, though nobody has said so."""
+        return self._ceiling_bytes if now_ms < self._ceiling_until_ms else 2**31
+
+    def confirmed(self, size_bytes: int, queued_bytes: int, after_ms: float) -> None:
+        """The broker has a batch, so long after it became the end of `queued_bytes` that were not confirmed."""
+        self.passed_bytes_max = max(self.passed_bytes_max, size_bytes)
+        self._fastest_ms = min(self._fastest_ms, after_ms)
+        flight_ms = FLIGHT_MS + 2 * self._fastest_ms
+        bytes_per_ms = queued_bytes / max(after_ms, 1.0)
+        fitting = int(min(bytes_per_ms * flight_ms, GROWTH_MAX * queued_bytes))
+        if after_ms < flight_ms:  # little was sent: that says nothing against more
+            fitting = max(fitting, self.bytes_max)
+        self.bytes_max = max(FLIGHT_BYTES_MIN, min(FLIGHT_BYTES_MAX, fitting))
+        self.slow_bytes_per_s = 1000 * bytes_per_ms if after_ms > FLIGHT_MS / 2 else None
+
+    def disconnected(self) -> None:
+        """The next connection may go over another link."""
+        self.bytes_max = min(self.bytes_max, FLIGHT_BYTES_START)
+        self._fastest_ms = math.inf
+
+    def does_not_pass(self, now_ms: float, size_bytes: int) -> None:
+        """Connections end whenever a batch of this size is sent."""
+        self._ceiling_bytes = min(self.ceiling_bytes(now_ms), size_bytes // 2)
+        self._ceiling_until_ms = now_ms + CEILING_MS
+
+
+class TcpState(NamedTuple):
+    """What the kernel knows of a connection's sending side."""
+
+    acked_bytes: int = 0
+    has_queue: bool = False
+    is_retransmitting: bool = False
+
+
+class Liveness:
+    """Tells a slow connection from a dead one: it lives while answers come, or queued bytes move.
+
+    `patience` multiplies the time that a packet may be under way unseen.
+    """
+
+    def __init__(self, keepalive_s: int, patience: int = 1) -> None:
+        self.keepalive_s = keepalive_s
+        self.is_stalled = False
+        """Probably cut: worth showing, not yet worth the connection."""
+        self.is_dead = False
+        self._patience = patience
+        self._asked_s = 0.0
+        self._still_since_s: float | None = None
+        self._usual_wait_s = 0.0
+        self._tcp = TcpState()
+
+    def asked(self, now_s: float) -> None:
+        """A packet was sent that has to be answered."""
+        self._asked_s = now_s
+        if self._still_since_s is None:
+            self._still_since_s = now_s
+
+    def answered(self, now_s: float, *, is_waiting: bool) -> None:
+        """One was answered; `is_waiting`: others are not yet."""
+        if self._still_since_s is not None:
+            self._usual_wait_s = max(now_s - self._still_since_s, 0.8 * self._usual_wait_s)
+        self._still_since_s = now_s if is_waiting else None
+        self.is_stalled = False
+
+    def wants_ping(self, now_s: float) -> bool:
+        """Whether nothing else shows that the connection lives."""
+        return self._still_since_s is None and now_s - self._asked_s >= self.keepalive_s
+
+    def look(self, now_s: float, tcp: TcpState, oldest_bytes: int) -> None:
+        """Judge anew; the oldest packet without an answer has `oldest_bytes`."""
+        before, self._tcp = self._tcp, tcp
+        if self._still_since_s is None:
+            return
+        if before.has_queue and tcp.acked_bytes > before.acked_bytes:
+            self._still_since_s = now_s
+        still_s = now_s - self._still_since_s
+        unseen_s = min(oldest_bytes / SLOWEST_BYTES_PER_S, UNSEEN_KEEPALIVES_MAX * self.keepalive_s)
+        give_up_s = min(GIVE_UP_S, self.keepalive_s) + (0 if tcp.is_retransmitting else unseen_s * self._patience)
+        self.is_stalled = still_s > max(STALL_S, 2 * self._usual_wait_s)
+        self.is_dead = still_s > max(give_up_s, 2 * self._usual_wait_s)
+
+
+class Meter:
+    """Bytes of one direction: since the start, and by the day."""
+
+    def __init__(self, now_s: float) -> None:
+        self.total_bytes = 0
+        self._hours = deque([(now_s, 0)], maxlen=25)
+        """When each of the last hours began, and the total by then."""
+
+    def add(self, now_s: float, size_bytes: int) -> None:
+        """The link carried so many bytes."""
+        if now_s - self._hours[-1][0] >= _HOUR_S:
+            self._hours.append((now_s, self.total_bytes))
+        self.total_bytes += size_bytes
+
+    def per_day(self, now_s: float) -> int:
+        """By the last 24 hours. The first ten minutes count as whole, lest a handshake be taken for the usual."""
+        since_s, before = next((hour for hour in self._hours if now_s - hour[0] <= _DAY_S), (now_s, self.total_bytes))
+        return round((self.total_bytes - before) * _DAY_S / max(now_s - since_s, 600))

@@ -1,0 +1,129 @@
+"""When an edge says how it does. No I/O; time comes in as seconds.
+
+That it lives, its connection says: keep-alive and last will. Its figures travel every few seconds while somebody looks,
+and otherwise when they are news.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from tidegate_wire.uplink.presence import Presence
+
+LOOK_INTERVAL_S: Final = 5.0
+"""How often an edge looks at its figures, and reports them while it is watched."""
+NEWS_INTERVAL_S: Final = 30.0
+"""Between reports that nobody asked for: a figure that swings must not cost what a monitor does."""
+COUNTS_INTERVAL_S: Final = 3_600.0
+"""Counts that merely go on are reported after so long, or sooner where they are a small part of the traffic."""
+QUIET_INTERVAL_S: Final = 6 * 3_600.0
+"""Where nothing happens: four reports that name 200 devices are 70 kB a day."""
+TRAFFIC_SHARE: Final = 0.05
+"""What reports may take of the bytes that are sent anyway, and of a link that batches queue for."""
+
+BACKLOG_EVENTS_MIN: Final = 1_000
+"""Fewer are events on their way, and no news."""
+FILL_STEP: Final = 0.02
+"""Of the disk, or of the backlog's limit."""
+CLOCK_STEP_MS: Final = 10_000
+
+
+class ReportSchedule:
+    """One edge's reports. With `interval_s` they go out so often, whoever looks."""
+
+    def __init__(self, interval_s: float | None, *, metered: bool) -> None:
+        self.look_interval_s = interval_s or LOOK_INTERVAL_S
+        self._is_fixed = interval_s is not None
+        self._metered = metered
+        self.can_be_called = True
+        """An older bridge can't say when somebody looks."""
+        self._watched_until_s = -math.inf
+        self._last: Presence | None = None
+        self._last_s = -math.inf
+        self._last_bytes = 0
+        self._traffic_bytes = 0
+        self._looks = 0
+
+    def begin(self) -> None:
+        """A bridge listens that may know nothing of this edge."""
+        self._last = None
+
+    def called(self, now_s: float, for_s: float) -> bool:
+        """Somebody looks, for so long, or (0) wants one report. Returns whether that calls for a report at once."""
+        is_news = now_s >= self._watched_until_s or for_s == 0
+        self._watched_until_s = max(self._watched_until_s, now_s + for_s)
+        if is_news:
+            self._last = None
+        return is_news
+
+    def watched(self, now_s: float) -> bool | None:
+        """Whether somebody looks; None where that makes no difference."""
+        if self._is_fixed or not (self.can_be_called or self._metered):
+            return None
+        return now_s < self._watched_until_s
+
+    def interval_s(self, now_s: float, size_bytes: int, slow_bytes_per_s: float | None) -> float:
+        """When a report of this size is followed by the next, at the latest."""
+        if self.watched(now_s) is False:
+            return QUIET_INTERVAL_S
+        if slow_bytes_per_s is None:
+            return self.look_interval_s
+        return max(self.look_interval_s, size_bytes / (TRAFFIC_SHARE * slow_bytes_per_s))
+
+    def is_due(self, now_s: float, presence: Presence, traffic_bytes: int, slow_bytes_per_s: float | None) -> bool:
+        """Whether to send what a look has found; the uplink has sent `traffic_bytes` since it started."""
+        self._looks += 1
+        last, age_s = self._last, now_s - self._last_s
+        if last is None or _state(last) != _state(presence):
+            return True
+        if age_s + self.look_interval_s / 2 >= self.interval_s(now_s, self._last_bytes, slow_bytes_per_s):
+            return True
+        has_counted = _counts(last) != _counts(presence)
+        if self._looks == 2 and has_counted:  # the first report was made before the devices were back
+            return True
+        if age_s < NEWS_INTERVAL_S * (30 if self._metered else 1):
+            return False
+        is_cheap = not self._metered and self._last_bytes <= TRAFFIC_SHARE * (traffic_bytes - self._traffic_bytes)
+        return _has_moved(last, presence) or (has_counted and (is_cheap or age_s >= COUNTS_INTERVAL_S))
+
+    def sent(self, now_s: float, presence: Presence, size_bytes: int, traffic_bytes: int) -> None:
+        """A report went out."""
+        self._last, self._last_s, self._last_bytes, self._traffic_bytes = presence, now_s, size_bytes, traffic_bytes
+
+
+def _state(presence: Presence) -> tuple[object, ...]:
+    """What is reported as soon as it changes."""
+    return (
+        presence.session,
+        presence.watched,
+        presence.hears_bridge,
+        bool(presence.twin_address),
+        presence.certificate_ends_ms,
+    )
+
+
+def _counts(presence: Presence) -> tuple[object, ...]:
+    return presence.streams, presence.devices_connected
+
+
+def _has_moved(last: Presence, now: Presence) -> bool:
+    """Whether a figure that alerts stand on is another one by now."""
+    fewer, more = sorted((last.backlog_events, now.backlog_events))
+    return (
+        last.lost_events != now.lost_events
+        or more > max(BACKLOG_EVENTS_MIN, 2 * fewer)
+        or _is_behind(last) != _is_behind(now)
+        or _differ(last.backlog_bytes, now.backlog_bytes, FILL_STEP * (now.backlog_bytes_max or math.inf))
+        or _differ(last.disk_free_bytes, now.disk_free_bytes, FILL_STEP * (now.disk_total_bytes or math.inf))
+        or _differ(last.clock_offset_ms, now.clock_offset_ms, CLOCK_STEP_MS)
+    )
+
+
+def _is_behind(presence: Presence) -> bool:
+    oldest_ms = presence.oldest_event_time_ms
+    return oldest_ms is not None and presence.time_ms - oldest_ms > (presence.linger_ms or 0) + 60_000
+
+
+def _differ(one: int | None, other: int | None, step: float) -> bool:
+    return abs((one or 0) - (other or 0)) >= step

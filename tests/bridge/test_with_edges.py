@@ -1,0 +1,336 @@
+"""Real edges, bridges and a core in one event loop: watches, limits that change, and the mistakes of operators."""
+
+import asyncio
+import contextlib
+import re
+import shutil
+import time
+from random import Random
+
+import pytest
+from structlog.testing import capture_logs
+
+from tests.bridge.conftest import stop
+from tests.bridge.fake_edge import FakeEdge
+from tests.bridge.waiting import eventually
+from tests.edge.support import event
+from tests.observability.scrape import scrape, value_of
+from tests.support.brokers import amqtt_broker
+from tests.support.certificates import Authority
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.processes import mosquitto_broker
+from tests.support.relay import Relay
+from tidegate_bridge import lane, presences
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_edge.agent import Agent
+from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.uplink import condition, limits, link, metrics, reports, uplink
+from tidegate_wire.address import Address
+from tidegate_wire.mqtt.packets import ProtocolVersion
+from tidegate_wire.mqtt.password_file import PasswordHash
+from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
+from tidegate_wire.uplink.messages import Welcome
+from tidegate_wire.uplink.presence import Presence
+from tidegate_wire.uplink.watch import WATCHES_STREAM, Watch
+
+TIMEOUT_S = 90
+EDGE = "plant-7"
+
+
+class Site:
+    """A core, and what the tests do around it."""
+
+    def __init__(self, stage, logs):
+        self.stage = stage
+        self.logs = logs
+        self.core = Address("127.0.0.1", free_port())
+        self.port = free_port()
+        self.metrics_at = f"127.0.0.1:{free_port()}"
+        self.published = []
+        self._chance = Random(1)
+
+    async def start_core(self):
+        self.core_task = await self.stage.restartable_core(str(self.core))
+
+    async def bridge(self, broker=None, **settings):
+        way = {"broker": f"mqtt://127.0.0.1:{broker}"} if broker else {"listen": f"127.0.0.1:{self.port}"}
+        settings = way | {"stream_partitions": 1, "metrics_listen": self.metrics_at} | settings
+        return await self.stage.restartable_bridge(self.core, **settings)
+
+    @contextlib.asynccontextmanager
+    async def edge(self, port=None, card="card", **settings):
+        usual = {"uplink": f"mqtt://127.0.0.1:{port or self.port}", "reconnect_delay_max_s": 0.1}
+        data_dir = self.stage.directory / card
+        agent = Agent(EdgeSettings(id=EDGE, listen="127.0.0.1:0", data_dir=data_dir, **usual | settings))
+        try:
+            await agent.start()
+            yield agent.running
+        finally:
+            await agent.close()
+
+    async def publish(self, edge, count, size_bytes=300):
+        payloads = [self._chance.randbytes(size_bytes) for _ in range(count)]
+        self.published += payloads
+        await edge.log.append([event(0, payload=payload) for payload in payloads])
+
+    async def values(self, stream="events"):
+        return [record.value for record in await self.stage.read(self.core, stream)]
+
+    async def all_arrive(self, edge):
+        await until(lambda: edge.log.stats.events == 0)
+        assert await self.values() == self.published
+
+    async def until_read(self, stream, holds):
+        async with asyncio.timeout(TIMEOUT_S):
+            while not holds(values := await self.values(stream)):  # noqa: ASYNC110  # the core tells nobody
+                await asyncio.sleep(0.05)
+        return values
+
+    async def presence(self, holds):
+        values = await self.until_read(EDGES_STREAM, lambda values: values and holds(Presence.decode(values[-1])))
+        return Presence.decode(values[-1])
+
+    async def write(self, stream, key, value):
+        client = KafkaClient([self.core], request_timeout_ms=30_000, chance=self._chance.random)
+        builder = RecordBatchBuilder()
+        builder.append(time.time_ns() // 1_000_000, key.encode(), value)
+        try:
+            await client.ensure_topics({WATCHES_STREAM: presences.WATCHES_TOPIC})
+            await client.produce(stream, 0, builder.build())
+        finally:
+            await client.close()
+
+    async def metric(self, name, **labels):
+        return value_of(await asyncio.to_thread(scrape, self.metrics_at), f"tidegate_bridge_{name}", **labels)
+
+    def said(self, name):
+        return [line for line in self.logs if line["event"] == name]
+
+
+async def until(holds):
+    await eventually(holds, "it holds", TIMEOUT_S)
+
+
+@pytest.fixture
+async def site(stage, monkeypatch):
+    monkeypatch.setattr(presences, "POLL_S", 0.1)
+    monkeypatch.setattr(lane, "OUT_OF_ORDER_MS", 200)
+    monkeypatch.setattr("tidegate_edge.uplink.flights.OUT_OF_ORDER_MS", 300)
+    monkeypatch.setattr(reports, "LOOK_INTERVAL_S", 0.2)
+    with capture_logs() as logs:
+        site = Site(stage, logs)
+        await site.start_core()
+        yield site
+
+
+def mosquitto(site, config="", **options):
+    return mosquitto_broker(require_peer("mosquitto"), site.stage.directory, extra_config=config, **options)
+
+
+async def test_an_edge_reports_often_only_while_it_is_watched_and_counts_its_bytes(site):
+    await site.bridge()
+    with Relay(site.port) as relay:
+        async with site.edge(relay.port) as edge:
+            quiet = await site.presence(lambda presence: presence.watched is False)
+            assert quiet.interval_ms == 6 * 3_600_000
+            now_s = time.time()
+            assert await site.metric("edge_last_online_timestamp_seconds", edge=EDGE) >= now_s
+            assert await site.metric("edge_disk_size_bytes", edge=EDGE) == quiet.disk_total_bytes
+            await site.write(WATCHES_STREAM, "a monitor", b"not a watch")
+            await site.write(WATCHES_STREAM, "a monitor", Watch(edges=(EDGE,), for_ms=600_000).encode())
+            await site.until_read(EDGES_STREAM, lambda values: len(values) > 5)
+            watched = await site.presence(lambda presence: presence.link_sent_bytes_day)
+            assert (watched.watched, watched.interval_ms) == (True, 200)
+            carried = relay.bytes_up
+            await until(lambda: edge.uplink.condition.sent.total_bytes > carried)
+            assert edge.uplink.condition.sent.total_bytes < 2 * relay.bytes_up
+
+
+async def test_a_will_that_another_bridge_writes_late_does_not_stay_the_last_word(site):
+    await site.bridge()
+    async with site.edge():
+        await site.presence(lambda presence: presence.online)
+        await site.write(EDGES_STREAM, EDGE, Presence(edge=EDGE, online=False, session="an earlier one").encode())
+        await site.presence(lambda presence: presence.online)
+
+
+@pytest.mark.parametrize("is_stored", [False, True], ids=["batch lost", "ack lost"])
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
+async def test_a_bridges_limit_is_lowered_under_a_batch_on_its_way(site, is_stored, restarts):
+    bridge = await site.bridge()
+    with Relay(site.port) as relay:
+        async with contextlib.AsyncExitStack() as running:
+            edge = await running.enter_async_context(site.edge(relay.port))
+            await site.publish(edge, 1)
+            await site.all_arrive(edge)
+            relay.swallow(up=not is_stored, down=True)
+            await site.publish(edge, 15)
+            await until(lambda: edge.uplink.in_flight[0])
+            await site.until_read("events", lambda values: len(values) == (16 if is_stored else 1))
+            relay.cut()
+            await stop(bridge)
+            if restarts:
+                await running.aclose()
+                edge = await running.enter_async_context(site.edge(relay.port))
+            await site.publish(edge, 50)
+            await site.bridge(batch_bytes_max=2_000)
+            relay.mend()
+            await site.all_arrive(edge)
+    assert "batch_bytes_max" in site.said("uplink.batches_smaller")[0]["reason"]
+
+
+@pytest.mark.peer("mosquitto")
+@pytest.mark.parametrize(
+    ("setting", "version"),
+    [
+        ("max_packet_size", ProtocolVersion.V5),
+        ("max_packet_size", ProtocolVersion.V311),
+        ("message_size_limit", ProtocolVersion.V5),
+    ],
+)
+async def test_through_a_broker_with_small_packets_only_an_event_that_is_larger_is_lost(
+    site, monkeypatch, setting, version
+):
+    connect = uplink.Uplink._connect
+    monkeypatch.setattr(uplink.Uplink, "_connect", lambda self, _: connect(self, version))
+    with mosquitto(site, f"{setting} 10000") as broker:
+        await site.bridge(broker)
+        async with site.edge(broker) as edge:
+            await site.publish(edge, 300)
+            await site.all_arrive(edge)
+            await site.publish(edge, 1, 20_000)
+            site.published.pop()
+            await site.publish(edge, 20)
+            await site.all_arrive(edge)
+            (loss,) = await site.values(LOSS_STREAM)
+            assert b"maximum packet size" in loss
+
+
+async def test_through_a_broker_without_mqtt_5(site, monkeypatch):
+    monkeypatch.setattr("tidegate_edge.uplink.broker_client.GREETING_TIMEOUT_S", 2)
+    monkeypatch.setattr("tidegate_bridge.broker_transport.HANDSHAKE_TIMEOUT_S", 2)
+    async with amqtt_broker() as broker:
+        bridge = await site.bridge(broker, shared_subscription=False)
+        async with site.edge(broker) as edge:
+            await site.publish(edge, 10)
+            await site.all_arrive(edge)
+        await stop(bridge)
+
+
+@pytest.mark.peer("mosquitto")
+async def test_an_idle_edge_says_when_the_bridge_behind_its_broker_is_gone_and_back(site, monkeypatch):
+    monkeypatch.setattr(limits, "UNANSWERED_MS", 500)
+    monkeypatch.setattr(uplink, "ROLL_CALL_SPREAD_MS", 10)
+    with mosquitto(site) as broker, Relay(broker) as relay:
+        await site.bridge(relay.port)
+        async with site.edge(broker) as edge:
+            await site.publish(edge, 1)
+            await site.all_arrive(edge)
+            relay.cut()
+            await until(lambda: edge.uplink.hears_no_bridge)
+            assert "no bridge answers" in metrics.details(edge.uplink)["uplink_trouble"]
+            assert site.said("uplink.no_bridge")
+            relay.mend()
+            await until(lambda: edge.uplink.is_up)
+
+
+@pytest.mark.peer("mosquitto")
+@pytest.mark.parametrize("shared", [False, True])
+async def test_what_a_broker_retains_tells_of_a_missed_will_but_brings_no_removed_edge_back(site, shared):
+    with mosquitto(site) as broker:
+        bridge = await site.bridge(broker, shared_subscription=shared)
+        async with FakeEdge("removed", broker) as removed:
+            removed.be_present(online=False)
+            await site.presence(lambda presence: presence.edge == "removed")
+        async with site.edge(broker):
+            await site.presence(lambda presence: presence.online)
+            await stop(bridge)
+        await site.write(EDGES_STREAM, "removed", None)
+        await site.bridge(broker, shared_subscription=shared)
+        values = await site.until_read(EDGES_STREAM, lambda values: values[-1])
+        since = [Presence.decode(value) for value in values[values.index(None) + 1 :]]
+        assert [(presence.edge, presence.online) for presence in since] == [(EDGE, False)]
+        assert await site.metric("edge_removed", edge="removed") == 1
+
+
+async def test_two_edges_with_one_id_are_named_everywhere_and_a_restart_is_not(site):
+    await site.bridge()
+    for _ in range(2):
+        async with site.edge() as edge:
+            await until(lambda edge=edge: edge.uplink.is_up)
+    assert site.said("edge_twin") == []
+    async with site.edge(), site.edge(card="copy"):
+        await until(lambda: len(site.said("uplink.twin")) == 2)
+        await site.until_read(EDGES_STREAM, lambda values: any(Presence.decode(v).twin_address for v in values))
+    (said,) = site.said("edge_twin")
+    assert re.fullmatch(r"another edge has this id: .*127.0.0.1:\d+.* and .*127.0.0.1:\d+.*", said["reason"])
+    assert all(line["address"] != line["twin_address"] for line in site.said("uplink.twin"))
+
+
+@pytest.mark.parametrize("offset_ms", [-3_600_000, 0, 3_600_000])
+def test_a_clock_that_is_off_is_said_once_and_a_slow_answer_is_not_taken_for_one(offset_ms):
+    state = condition.Condition(Address("bridge", 1884))
+    fields = {"producer_id": None, "producer_epoch": 0, "streams": (), "batch_bytes_max": 1, "window_batches_max": 1}
+    welcome = Welcome(session="", time_ms=int(time.time() * 1000) - 30_000 - offset_ms, **fields)
+    now_ms = time.monotonic() * 1000
+    state.welcomed(welcome, now_ms - 60_000, now_ms)
+    with capture_logs() as logs:
+        state.check_clock()
+        state.check_clock()
+    assert state.clock_offset_ms == pytest.approx(offset_ms, rel=0.02)
+    assert [line["event"] for line in logs] == ["uplink.clock_off"] * bool(offset_ms)
+
+
+async def test_each_new_reason_why_the_uplink_is_down_is_said(site, monkeypatch):
+    monkeypatch.setattr(link, "STALL_S", 0.5)
+    await site.bridge()
+    async with contextlib.AsyncExitStack() as running:
+        with Relay(site.port) as relay:
+            edge = await running.enter_async_context(site.edge(relay.port))
+            await until(lambda: edge.uplink.is_up)
+            relay.swallow(up=True, down=True)
+            await site.publish(edge, 1)
+            await until(lambda: edge.uplink.condition.trouble == condition.STALLED)
+            relay.cut()
+            await until(lambda: site.said("uplink.unreachable"))
+        await until(lambda: edge.uplink.condition.trouble == "Connection refused")
+    reasons = [line["reason"] for line in site.said("uplink.unreachable")]
+    assert len(set(reasons)) == len(reasons) >= 2
+
+
+@pytest.mark.peer("mosquitto")
+async def test_tls_with_a_login_only_and_the_mistakes_on_the_way_there(site, tmp_path):
+    server = Authority(tmp_path / "pki").identity("broker")
+    (tmp_path / "passwords").write_text(f"edge:{PasswordHash.of(b'secret', bytes(12), 101)}\n")
+    config = f"certfile {server.certificate}\nkeyfile {server.key}\nuser root\npassword_file {tmp_path}/passwords"
+    with mosquitto(site, config, allow_anonymous=False) as port:
+        for login, authorities, words in [
+            ("mqtt://edge:secret", None, "it speaks TLS: set uplink to mqtts://"),
+            ("mqtts://edge:secret", None, "tls_authorities"),
+            ("mqtts://edge:wrong", server.authorities, "refused the connection: Not authorized"),
+            ("mqtts://edge:secret", server.authorities, "connected, "),
+        ]:
+            async with site.edge(uplink=f"{login}@localhost:{port}", tls_authorities=authorities) as edge:
+                await until(lambda edge=edge, words=words: words in edge.uplink.condition.trouble)
+
+
+async def test_edges_go_on_when_the_core_is_put_back_to_an_older_state(site, tmp_path):
+    await site.bridge()
+    async with site.edge() as edge:
+        await site.publish(edge, 10)
+        await site.all_arrive(edge)
+        await stop(site.core_task)
+        shutil.copytree(tmp_path / "core", tmp_path / "copy")
+        await site.start_core()
+        await site.publish(edge, 10)
+        await site.all_arrive(edge)
+        await stop(site.core_task)
+        shutil.rmtree(tmp_path / "core")
+        shutil.move(tmp_path / "copy", tmp_path / "core")
+        del site.published[10:]
+        await site.start_core()
+        await site.publish(edge, 300)
+        await site.all_arrive(edge)
+    assert len(site.said("uplink.sequence_lost")) == 1

@@ -1,0 +1,128 @@
+"""What the uplink makes of its link, and when it reports, in time that the test sets."""
+
+from dataclasses import replace
+
+import pytest
+
+from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.uplink.link import FLIGHT_BYTES_MAX, FlowLimit, Liveness, Meter, TcpState
+from tidegate_edge.uplink.reports import ReportSchedule
+from tidegate_wire.uplink.presence import DevicePresence, Presence
+from tidegate_wire.uplink.topics import client_id
+
+DAY_S = 86_400
+IDLE = Presence(
+    edge="plant-7",
+    online=True,
+    watched=False,
+    disk_free_bytes=500,
+    disk_total_bytes=1_000,
+    devices=tuple(
+        DevicePresence(name=f"sensor-{n:04}", connected=True, events=1, last_event_time_ms=10**12) for n in range(200)
+    ),
+)
+
+
+def settings(**fields):
+    return EdgeSettings(**{"id": "plant-7", "uplink": "mqtt://bridge", "data_dir": "data"} | fields)
+
+
+def reports(schedule, seconds, presence_at=lambda _: IDLE, slow_bytes_per_s=None):
+    """The times at which one goes out."""
+    times = []
+    for now_s in range(0, seconds, 5):
+        presence = replace(presence_at(now_s), watched=schedule.watched(now_s))
+        if schedule.is_due(now_s, presence, 0, slow_bytes_per_s):
+            schedule.sent(now_s, presence, 1_000, 0)
+            times.append(now_s)
+    return times
+
+
+def test_an_idle_day_with_200_devices_takes_less_than_half_a_megabyte_in_tls():
+    ping_bytes = 3 * 52 + 2 * (2 + 22)  # three segments, two of them with a TLS record
+    count = len(reports(ReportSchedule(None, metered=False), DAY_S))
+    assert count == 4
+    assert count * 1.1 * len(IDLE.encode()) + DAY_S / settings().keepalive_s * ping_bytes < 500_000
+
+
+def test_reports_are_frequent_while_somebody_looks_and_say_when_that_is_over():
+    schedule = ReportSchedule(None, metered=True)
+    assert schedule.called(0, 20)
+    assert not schedule.called(0, 20), "a second bridge calls too"
+    assert reports(schedule, 600) == [0, 5, 10, 15, 20]
+
+
+@pytest.mark.parametrize(
+    ("change", "at_s"),
+    [
+        ({"lost_events": 1}, 100),
+        ({"backlog_events": 5_000}, 100),
+        ({"disk_free_bytes": 470}, 100),
+        ({"clock_offset_ms": 3_600_000}, 100),
+        ({"twin_address": "there"}, 100),
+        ({"hears_bridge": False}, 100),
+        ({"devices_connected": 3}, 3_600),
+    ],
+)
+def test_what_matters_is_reported_at_once_and_counts_by_the_hour(change, at_s):
+    changed = replace(IDLE, **change)
+    assert reports(ReportSchedule(None, metered=False), 8_000, lambda s: IDLE if s < 100 else changed) == [0, at_s]
+
+
+@pytest.mark.parametrize(("metered", "times"), [(False, [0, 5, 10]), (True, [0])])
+def test_behind_an_older_bridge_only_a_metered_edge_keeps_quiet(metered, times):
+    schedule = ReportSchedule(None, metered=metered)
+    schedule.can_be_called = False
+    assert reports(schedule, 15) == times
+
+
+def test_reports_take_a_twentieth_of_a_link_that_batches_queue_for():
+    assert reports(ReportSchedule(5, metered=False), 60, slow_bytes_per_s=1_000) == [0, 20, 40]
+
+
+def test_metered_sets_what_is_not_set():
+    metered = settings(metered="true", keepalive_s=100)
+    assert (metered.uplink_linger_ms, metered.keepalive_s) == (300_000, 100)
+    assert settings(metered="false").uplink_linger_ms == 0
+
+
+def test_the_longest_ids_make_client_ids_that_aws_takes_and_that_differ():
+    assert client_id("e" * 114) == "tidegate-edge-" + "e" * 114
+    assert [len(name) for name in {client_id("e" * 127 + end) for end in "ab"}] == [128, 128]
+
+
+def test_batches_grow_within_five_on_a_fast_link_and_shrink_at_once_on_a_slow_one():
+    flow = FlowLimit()
+    for _ in range(5):
+        flow.confirmed(flow.batch_bytes, flow.batch_bytes, 20)
+    flow.confirmed(100, 100, 20)
+    assert flow.bytes_max == FLIGHT_BYTES_MAX
+    flow.confirmed(100_000, 100_000, 100_000)
+    assert (flow.batch_bytes, flow.slow_bytes_per_s) == (2_048, 1_000)
+
+
+def test_a_packet_that_moves_is_never_given_up():
+    liveness = Liveness(45)
+    liveness.asked(0)
+    for now_s in range(1, 10_000):
+        liveness.look(now_s, TcpState(acked_bytes=100 * now_s, has_queue=True), 1_000_000)
+        assert (liveness.is_stalled, liveness.is_dead, liveness.wants_ping(now_s)) == (False, False, False)
+
+
+@pytest.mark.parametrize(
+    ("tcp", "dead_s"), [(TcpState(1, True, True), 21), (TcpState(1), 121)], ids=["cut", "behind a proxy"]
+)
+def test_silence_shows_after_five_seconds_and_ends_the_connection_later(tcp, dead_s):
+    liveness = Liveness(45)
+    liveness.asked(0)
+    for now_s in range(1, 200):
+        liveness.look(now_s, tcp, 50_000)
+        assert (liveness.is_stalled, liveness.is_dead) == (now_s > 5, now_s >= dead_s)
+
+
+def test_bytes_a_day_forget_what_is_older():
+    meter = Meter(0)
+    meter.add(1, 10**9)
+    for now_s in range(60, 2 * DAY_S, 60):
+        meter.add(now_s, 100)
+    assert meter.per_day(2 * DAY_S) == pytest.approx(144_000, rel=0.01)
