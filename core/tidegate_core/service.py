@@ -87,10 +87,11 @@ async def run(settings: CoreSettings) -> None:
         greeter.voters_of_today = core.membership.voters
         server.serve(core.node)
         await core.joined()
-        registering = asyncio.create_task(core.node.link.register_listeners(node_id, server.advertised))
+        listeners = core.node.listeners
+        registering = asyncio.create_task(core.node.link.register_listeners(node_id, listeners))
         stack.callback(registering.cancel)
         await asyncio.wait([registering], timeout=CONTROLLER_WAIT_S)
-        further = {"listeners": {name: str(at) for name, at in server.advertised.items()}} if server.advertised else {}
+        further = {"listeners": {name: str(at) for name, at in listeners.items()}} if listeners else {}
         gc.collect()
         gc.freeze()  # what is there by now stays: later collections, which hold up everything, need not look at it
         announce_ready(

@@ -28,7 +28,7 @@ DOWNLOAD_TRIES: Final = 3
 TOOL_TIMEOUT_S: Final = 60
 START_TIMEOUT_S: Final = 60.0
 
-_BRIEF: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m")
+BRIEF: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m")
 """For processes that live for seconds: start soon, take little."""
 _SERVER: Final = "kafka.server.KafkaRaftServer"
 _STARTED: Final = "Kafka Server started"
@@ -53,7 +53,7 @@ TOOLS: Final = {
 """Kafka's scripts, and what each of them starts."""
 
 
-def java_command(main_class: str, *arguments: str, options: Sequence[str] = _BRIEF) -> list[str]:
+def java_command(main_class: str, *arguments: str, options: Sequence[str] = BRIEF) -> list[str]:
     """What starts a class of Apache Kafka; skips the test where there is no Java, or no way to the jars."""
     java = require_peer("java")
     logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
@@ -137,17 +137,20 @@ class KafkaTools:
 class ApacheKafka:
     """A cluster of one node, broker and controller in one; it keeps its data and its port over restarts."""
 
-    def __init__(self, directory: Path, *, java_options: Sequence[str] = _BRIEF, **settings: str) -> None:
-        """`settings` by Kafka's names, with _ for the dot."""
+    def __init__(
+        self, directory: Path, *, java_options: Sequence[str] = BRIEF, listeners=None, properties=None, **settings: str
+    ) -> None:
+        """`properties` by Kafka's names, `settings` with _ for the dot; further `listeners` as ports by protocol."""
         self.directory = directory
         self._java_options = java_options
         port, controller_port = free_ports(2)
         self.address = Address("127.0.0.1", port)
         self._config = directory / "server.properties"
+        ports = {"PLAINTEXT": port, "CONTROLLER": controller_port} | (listeners or {})
         properties = {
             "process.roles": "broker,controller",
             "node.id": "1",
-            "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}",
+            "listeners": ",".join(f"{name}://127.0.0.1:{number}" for name, number in ports.items()),
             "controller.listener.names": "CONTROLLER",
             "controller.quorum.voters": f"1@127.0.0.1:{controller_port}",
             "log.dirs": str(directory / "data"),
@@ -157,6 +160,7 @@ class ApacheKafka:
             # After kill -9 a node is let in again when its last session is over.
             "broker.heartbeat.interval.ms": "200",
             "broker.session.timeout.ms": "1000",
+            **(properties or {}),
         } | {name.replace("_", "."): value for name, value in settings.items()}
         self._config.write_text("".join(f"{name}={value}\n" for name, value in properties.items()), encoding="utf-8")
         self._process: Process | None = None

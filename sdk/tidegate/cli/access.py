@@ -94,7 +94,12 @@ _ROLES = {
         ("read", "TOPIC", "tidegate.*"),
         ("describe-configs", "CLUSTER", ""),
     ),
-    "monitor": (("read", "TOPIC", "*"), ("describe", "GROUP", "*"), ("describe,describe-configs", "CLUSTER", "")),
+    "monitor": (
+        ("read", "TOPIC", "*"),
+        ("write", "TOPIC", "tidegate.watches"),
+        ("describe", "GROUP", "*"),
+        ("describe,describe-configs", "CLUSTER", ""),
+    ),
 }
 
 User = Annotated[str, typer.Argument(help="The user's name.", show_default=False)]

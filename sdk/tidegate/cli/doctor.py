@@ -17,7 +17,7 @@ from tidegate.cli.failures import failures_reported, say
 from tidegate.cli.parts import PartName, part_named
 from tidegate.cli.terminal import is_live, styled
 from tidegate.cli.text import printable
-from tidegate.cli.tls_options import Authorities, Certificate, Key
+from tidegate.cli.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ Exit code, that of the first check that failed:
 _COLORS: Final = {"ok": "green", "warning": "yellow", "failed": "red", "skipped": "blue"}
 
 
+@with_login
 def doctor(
     *,
     part: Annotated[PartName | None, typer.Argument(help="The part that would run here.", show_default=False)] = None,
@@ -60,9 +61,7 @@ def doctor(
         str | None, typer.Option(help="Where to listen.", metavar="HOST:PORT", show_default=False)
     ] = None,
     data_dir: Annotated[Path | None, typer.Option(help="Where data would be.", show_default=False)] = None,
-    tls_certificate: Certificate = None,
-    tls_key: Key = None,
-    tls_authorities: Authorities = None,
+    login: LoginOptions,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
@@ -77,9 +76,7 @@ def doctor(
             "uplink": uplink,
             "listen": listen,
             "data_dir": None if data_dir is None else str(data_dir),
-            "tls_certificate": None if tls_certificate is None else str(tls_certificate),
-            "tls_key": None if tls_key is None else str(tls_key),
-            "tls_authorities": None if tls_authorities is None else str(tls_authorities),
+            **login.settings,
         }
         options = {name: value for name, value in given.items() if value is not None}
         about_settings, settings = _settings(part, config, options)

@@ -108,7 +108,7 @@ class LoginOptions:
     """What a command was told of TLS and the login."""
 
     given: Mapping[str, str]
-    """By the names that a bridge's settings have; none is a secret."""
+    """By name; none is a secret."""
 
     def resolve(self) -> Login:
         """The login.
@@ -118,14 +118,20 @@ class LoginOptions:
         """
         from tidegate_wire.kafka.login import Login  # noqa: PLC0415 # as above
 
-        given = self.given
-        certificate, key, authorities = (Path(given[name]) if name in given else None for name, _ in _OPTIONS[:3])
-        if all(name.startswith("tls_") for name in given):
-            return Login(identity=tls_identity(certificate, key, authorities))
-        identity = tls_identity(certificate, key, authorities) if certificate or key else None
-        if identity is not None and "client_properties" in given:
-            authorities = None  # they are those of the shell's own cluster, and the file is about another one
-        return Login.from_settings({**given, "core_authorities": authorities}, identity)
+        settings = self.settings
+        files = (Path(settings[name]) if name in settings else None for name, _ in _OPTIONS[:3])
+        return Login.from_settings(settings, tls_identity(*files))
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """As a bridge would have them: with a login, --tls-authorities is about the core, and needs no certificate."""
+        settings = dict(self.given)
+        if "tls_authorities" in settings and not all(name.startswith("tls_") for name in settings):
+            if not settings.keys() & {"tls_certificate", "tls_key"}:
+                settings["core_authorities"] = settings.pop("tls_authorities")
+            elif "client_properties" not in settings:  # else the three are the shell's own, and the file another's
+                settings["core_authorities"] = settings["tls_authorities"]
+        return settings
 
     def words(self) -> list[str]:
         """As they are given to another command."""

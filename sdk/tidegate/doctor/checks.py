@@ -24,6 +24,7 @@ from tidegate.doctor.sync import judge_sync, measure_sync
 from tidegate.doctor.tls import judge_exposure, judge_identity
 from tidegate.doctor.versions import judge_versions, measure_versions
 from tidegate_wire.address import Address, AddressError, MqttUrl
+from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.tls import TlsIdentity
 
 
@@ -114,6 +115,8 @@ def _core(core: str, plan: Plan) -> list[Finding]:
             raise
         return [skipped(f"core {core}", f"the package {package} is not installed", "pip install 'tidegate[admin]'")]
     try:
-        return judge_core(asyncio.run(measure_core(core, plan.tls, part=plan.part)))
+        return judge_core(asyncio.run(measure_core(core, plan.login(), part=plan.part)))
+    except (ConfigError, RefusedError) as error:
+        return [failed(f"core {core}", str(error), error.hint or "docs/login.md has the settings", error.exit_code)]
     except AddressError as error:
         return [judge_core_address(core, str(error))]

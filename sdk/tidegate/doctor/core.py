@@ -13,7 +13,7 @@ from tidegate.doctor.findings import EXIT_REFUSED, EXIT_SETTINGS, EXIT_UNREACHAB
 from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate_wire.errors import IntegrityError, TidegateError
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 
 PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
@@ -48,10 +48,10 @@ class CoreReach:
     damage: tuple[Damage, ...] = ()
 
 
-async def measure_core(core: str, tls: TlsIdentity | None = None, *, part: str | None = None) -> CoreReach:
+async def measure_core(core: str, login: Login | None = None, *, part: str | None = None) -> CoreReach:
     """Ask for versions and metadata, what a part may do, and then each node that is named."""
     began_s = time.monotonic()
-    async with KafkaAdmin(core, tls=tls) as admin:
+    async with KafkaAdmin(core, login=login) as admin:
         try:
             cluster = await admin.describe_cluster()
         except CoreUnreachable as error:
@@ -76,7 +76,7 @@ async def measure_core(core: str, tls: TlsIdentity | None = None, *, part: str |
         silent_nodes=silent,
         allowed=allowed,
         part=part,
-        user="NAME" if tls is None else tls.name() or "ANONYMOUS",
+        user=(login.name() if login else None) or "ANONYMOUS",
         producer_expiration_ms=expiration_ms,
         damage=tuple(damage),
     )

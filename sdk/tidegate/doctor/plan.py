@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from tidegate.doctor.limits import MEMORY_BYTES_PART, OPEN_FILES_PART
 from tidegate_wire.address import Address, AddressError, MqttUrl
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.tls import TlsIdentity
 
 
@@ -27,6 +29,8 @@ class Plan:
     password_file: Path | None
     acl_file: Path | None
     core: str | None
+    login: Callable[[], Login] = Login
+    """How the core is entered; raises ConfigError."""
     free_bytes_min: int
     backlog_bytes_max: int | None
     open_files: int
@@ -50,6 +54,7 @@ def make_plan(part: str | None, settings: Mapping[str, Any]) -> Plan:
         password_file=_path(settings, "password_file"),
         acl_file=_path(settings, "acl_file"),
         core=",".join(map(str, core)) if isinstance(core, list) else core,
+        login=partial(Login.from_settings, settings, _identity(settings)),
         free_bytes_min=_number(settings, "disk_free_bytes_min"),
         backlog_bytes_max=backlog if isinstance(backlog, int) else None,
         open_files=OPEN_FILES_PART + _number(settings, "connections_max") + _number(settings, "devices"),

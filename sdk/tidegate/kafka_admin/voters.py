@@ -15,7 +15,7 @@ from kio.schema.types import TopicName
 from kio.static.primitive import i32, i32Timedelta
 
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
-from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.requests import METADATA_TOPIC, check
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -65,6 +65,15 @@ async def describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
         ApiMissing: the cluster has no such quorum, or does not tell.
         RequestRefused: nobody leads just now.
     """
+    try:
+        return await _describe_voters(admin)
+    except RequestRefused as error:
+        if error.code is not ErrorCode.request_timed_out:
+            raise
+    return await _describe_voters(admin)  # the question went to a leader that hangs; there is another one by now
+
+
+async def _describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
     partition = describe_quorum.PartitionData(partition_index=i32(0))
     topic = describe_quorum.TopicData(topic_name=TopicName(METADATA_TOPIC), partitions=(partition,))
     response = await admin.call_any(describe_quorum.DescribeQuorumRequest(topics=(topic,)))
