@@ -182,6 +182,12 @@ class EdgeSettings(LogSettings, UplinkSettings):
     session_expiry_max_s: int = Field(
         default=604_800, ge=0, le=0xFFFF_FFFF, description="How long a session outlives its connection at most"
     )
+    device_keepalive_max_s: int = Field(
+        default=3_600, ge=1, le=65_535, description="The keep-alive of MQTT 5 clients that ask for more, or for none"
+    )
+    inflight_messages_max: int = Field(
+        default=100, ge=1, le=10_000, description="QoS 1 and 2 messages sent to one subscriber and not acknowledged"
+    )
     queue_messages_max: int = Field(
         default=10_000, ge=1, description="QoS 1 and 2 messages that wait for one subscriber; newer ones are dropped"
     )
@@ -214,6 +220,8 @@ class EdgeSettings(LogSettings, UplinkSettings):
             sessions_max=max(self.sessions_max, self.connections_max),
             subscriptions_max=max(usual.subscriptions_max, 5 * self.sessions_max),
             session_expiry_max_s=self.session_expiry_max_s,
+            keep_alive_max_s=self.device_keepalive_max_s,
+            inflight_max=self.inflight_messages_max,
             queued_messages_max=self.queue_messages_max,
             queued_bytes_max=self.queue_bytes_max,
             queued_bytes_total_max=self.queue_bytes_total_max,

@@ -54,6 +54,17 @@ CLIENT: Final = {
     State.CLOSED: Rule(()),
 }
 
+_WITH_A_REASON: Final = (packets.Puback, packets.Pubrec, packets.Pubrel, packets.Pubcomp, packets.Disconnect)
+_OF_A_PUBLISH: Final = frozenset((0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99))
+_REASON_CODES: Final = {
+    packets.Puback: _OF_A_PUBLISH,
+    packets.Pubrec: _OF_A_PUBLISH,
+    packets.Pubrel: frozenset((0x00, 0x92)),
+    packets.Pubcomp: frozenset((0x00, 0x92)),
+    packets.Disconnect: frozenset((0x00, 0x04, *range(0x80, 0xA3))) - {0x84, 0x85, 0x86, 0x88, 0x8A, 0x91, 0x92},
+}
+"""Which packet may carry which (MQTT 5, table 2-6)."""
+
 
 class StateMachine:
     """One end of a connection, held to its table, `SERVER` or `CLIENT`; it begins in the first row."""
@@ -73,6 +84,8 @@ class StateMachine:
         """
         if type(packet) not in self.may_come:
             raise ProtocolViolationError(f"{type(packet).__name__.upper()} may not come when {self.state.name}")
+        if isinstance(packet, _WITH_A_REASON) and packet.reason_code not in _REASON_CODES[type(packet)]:
+            raise ProtocolViolationError(f"{packet.reason_code.name} is no reason of {type(packet).__name__.upper()}")
 
     def enter(self, state: State) -> None:
         """Go on to the next state, or close."""
