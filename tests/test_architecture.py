@@ -70,8 +70,6 @@ SANS_IO = (
     "tui/tidegate_tui/events/*.py",
     "tui/tidegate_tui/feed/alerts.py",
     "tui/tidegate_tui/feed/edges.py",
-    "tui/tidegate_tui/feed/elections.py",
-    "tui/tidegate_tui/feed/hops.py",
     "tui/tidegate_tui/feed/integrity.py",
     "tui/tidegate_tui/feed/rates.py",
     "tui/tidegate_tui/feed/reports.py",

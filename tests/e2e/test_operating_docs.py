@@ -157,7 +157,9 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
     commands = [line for program in programs_of(TEXT, "sh") for line in program.splitlines()]
     for command in commands:
         words = shlex.split(command.removeprefix("sudo "))
-        assert words[0] in {"apt", "python3", "/opt/tidegate/bin/pip", "ln", "install", "systemctl"}, command
+        assert words[0] in {"apt", "python3", "/opt/tidegate/bin/pip", "ln", "install", "systemctl", "tidegate"}, (
+            command
+        )
         for word in words:
             assert not word.startswith("packaging/") or (ROOT / word).exists(), word
             assert not word.startswith("/opt/tidegate/bin/tidegate") or word == INSTALLED
