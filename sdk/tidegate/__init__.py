@@ -12,13 +12,15 @@ if TYPE_CHECKING:
     from tidegate.event import Event, StreamPartition
     from tidegate.kafka_settings import ConsumerLimits
     from tidegate.table import Table
+    from tidegate_wire.kafka.login import Login
 
-__all__ = ["Consumer", "ConsumerLimits", "Event", "StreamPartition", "Table"]
+__all__ = ["Consumer", "ConsumerLimits", "Event", "Login", "StreamPartition", "Table"]
 
 _MODULES = {
     "Consumer": "tidegate.consumer",
     "ConsumerLimits": "tidegate.kafka_settings",
     "Event": "tidegate.event",
+    "Login": "tidegate_wire.kafka.login",
     "StreamPartition": "tidegate.event",
     "Table": "tidegate.table",
 }

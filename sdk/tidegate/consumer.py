@@ -24,6 +24,7 @@ from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, ReaderOptions, Start
 from tidegate.progress import Progress, lost_partition
 from tidegate_wire.address import Address, AddressError
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.tls import TlsIdentity
 
 T = TypeVar("T")
@@ -74,8 +75,9 @@ class Consumer:
         timeout_s: How long the core may take to answer at the start, and to a commit. Later the consumer waits for a
             core that is gone as long as it takes.
         limits: What is held in memory at most.
-        tls: Your certificate, its key, and the authorities that you believe, for a core in TLS; None: plain text.
-        client_options: Further options of librdkafka, `sasl.mechanism` say, for a Kafka cluster that needs them.
+        login: How to get in: TLS, SASL, or both. None: plain text, or as `tls` says.
+        tls: Short for `login=Login(identity=tls)`: your certificate, its key, and the authorities that you believe.
+        client_options: Further options of librdkafka, `client.rack` say.
 
     Raises:
         ConfigError: the arguments do not fit together.
@@ -97,6 +99,7 @@ class Consumer:
         handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
         limits: ConsumerLimits | None = None,
+        login: Login | None = None,
         tls: TlsIdentity | None = None,
         client_options: Mapping[str, str | int | float | bool] | None = None,
     ) -> None:
@@ -109,6 +112,7 @@ class Consumer:
             timeout_s=timeout_s,
             limits=limits or ConsumerLimits(),
             tls=tls,
+            login=login,
             client_options=client_options or {},
         )
         _check(self._options, auto_commit=auto_commit)

@@ -79,6 +79,14 @@ def is_refusal(error: KafkaError) -> bool:
     return error.code() in _REFUSED
 
 
+def is_about_token_server(error: KafkaError) -> bool:
+    """Whether it is OAuth's token that could not be had; librdkafka has no code of its own for that."""
+    words = error.str()
+    return (
+        error.code() == KafkaError._AUTHENTICATION and "token" in words and ("acquire" in words or "retrieve" in words)
+    )
+
+
 def is_passing(error: KafkaError) -> bool:
     """Whether librdkafka mends it by itself, given time."""
     return not error.fatal() and (error.retriable() or error.code() in _UNREACHABLE)

@@ -39,6 +39,9 @@ _PARTITIONS_CHECK_INTERVAL_S: Final = 30.0
 
 _AWAITED_STREAMS_CHECK_INTERVAL_S: Final = 0.5
 
+_FIRST_ANSWER_S: Final = 0.5
+"""Then it is first looked whether the core has refused us."""
+
 _ONE_LEADER_S: Final = 2.0
 """How long one leader is asked for offsets: librdkafka stays with the one it knew when it began, dead or not."""
 
@@ -77,6 +80,7 @@ class KafkaReader:
         self._revoked: list[StreamPartition] = []  # since the last `Reading`
         self._revoke_commits: Mapping[StreamPartition, int] = {}
         self._failure: KafkaError | None = None
+        self._has_connected = False
         self._core_down = True  # until it answered once; that it never did is an error, not a warning
         self._partitions_checked_s = 0.0
         self._configuration = (
@@ -95,6 +99,7 @@ class KafkaReader:
             UnknownStreamError: it has no such stream.
             RefusedError: it does not let us read.
         """
+        self._connect()
         partitions = self._first_partitions = self._find_partitions(self._options.timeout_s)
         self._core_down = False
         if self._awaited_streams and not self._options.until_end:
@@ -118,6 +123,25 @@ class KafkaReader:
     def close(self) -> None:
         """Leave the group and close the connections; what was not committed stays uncommitted."""
         self._client.close()
+
+    def _connect(self) -> None:
+        """Return when the core answers. That a login was refused librdkafka tells to a poll only, and tries on."""
+        end_s = time.monotonic() + self._options.timeout_s
+        wait_s = _FIRST_ANSWER_S
+        with kafka_errors.translated(self._options.core):
+            while True:
+                try:
+                    self._client.list_topics(timeout=max(min(wait_s, end_s - time.monotonic()), 0.0))
+                except KafkaException as error:
+                    self._client.poll(0)
+                    if self._failure is not None:
+                        raise KafkaException(self._failure) from error
+                    if time.monotonic() >= end_s or self.stop.is_set():
+                        raise
+                    wait_s *= 2  # a slow link needs its time in one piece
+                else:
+                    self._has_connected = True
+                    return
 
     def _find_partitions(self, timeout_s: float) -> list[StreamPartition]:
         with kafka_errors.translated(self._options.core):
@@ -311,6 +335,8 @@ class KafkaReader:
         if error.code() == KafkaError._ALL_BROKERS_DOWN and not self._core_down:
             self._core_down = True
             _log.warning("the core at %s does not answer; trying on", self._options.core)
+        elif self._has_connected and kafka_errors.is_about_token_server(error):
+            _log.warning("the login's token can't be renewed; trying on: %s", error.str())
         elif error.fatal() or (kafka_errors.is_refusal(error) and not self._is_about_no_group(error)):
             self._failure = error
 

@@ -55,7 +55,7 @@ class ReaderOptions:
     timeout_s: float
     limits: ConsumerLimits
     tls: TlsIdentity | None
-    login: Login | None = None
+    login: Login | None
     client_options: Mapping[str, str | int | float | bool]
 
 

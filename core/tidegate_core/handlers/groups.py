@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate_core.access.acls import ResourceType
 from tidegate_core.groups.coordinator import OFFSET_METADATA_BYTES_MAX, OffsetChange
 from tidegate_core.groups.coordinator_link import COORDINATOR_WAIT_S
 from tidegate_core.groups.group import Group, GroupState
@@ -26,6 +25,7 @@ from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields, milliseconds
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId
+from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:
