@@ -12,7 +12,7 @@ from textual.widget import Widget
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, monitor, screen_text
 from tidegate_tui.screens import PLACES
-from tidegate_tui.widgets.key_bar import KeyBar
+from tidegate_tui.widgets.bars import KeyBar
 
 
 def _bar(app: App[None]) -> KeyBar:

@@ -235,14 +235,15 @@ async def test_e_exports_csv_in_which_no_name_is_a_formula(tmp_path: Path) -> No
         assert [row["edge"] for row in csv.DictReader(lines)] == ["'=cmd()", "plain"]
 
 
-async def test_an_export_never_overwrites_a_file_and_says_so(tmp_path: Path) -> None:
+async def test_an_export_never_overwrites_a_file_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # a short name: where a long one wraps is up to the machine
     app = monitor(pictures.healthy_picture())
     file = tmp_path / "edges.jsonl"
     file.write_text("mine")
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("2", "e")
         await pilot.pause()
-        app.screen.query_one(Input).value = str(file)
+        app.screen.query_one(Input).value = file.name
         await pilot.press("enter")
         await shown_within_a_moment(pilot, app, "exists already")
     assert file.read_text() == "mine"

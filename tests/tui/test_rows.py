@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from tidegate_tui import units
-from tidegate_tui.ascii_filter import to_ascii
-from tidegate_tui.commands import quoted
+from tidegate_tui.export import quoted
 from tidegate_tui.signs import ASCII, UNICODE, Signs
 from tidegate_tui.text import fitted, safe_text
+from tidegate_tui.themes import to_ascii
 from tidegate_tui.widgets.rows import GAP, Cell, Column, Row, RowFilter, place_columns, sorted_rows
 
 COLUMNS = (

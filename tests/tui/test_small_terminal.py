@@ -11,7 +11,7 @@ from tests.tui.driving import SMALL, monitor, screen_text
 from tidegate_tui.model import Alert, Health
 from tidegate_tui.screens import PLACES
 from tidegate_tui.units import rough_span
-from tidegate_tui.widgets.key_bar import KeyBar
+from tidegate_tui.widgets.bars import KeyBar
 
 CLOSER = ("2 enter", "3 enter", "4 enter")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -14,18 +14,42 @@ from textual.binding import Binding, BindingType
 from textual.events import Event, InputEvent
 from textual.filter import LineFilter
 from textual.screen import ModalScreen, Screen
+from textual.widget import AwaitMount
 
 from tidegate_tui import garbage, signs
-from tidegate_tui.ascii_filter import AsciiFilter
-from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ExportDialog, HelpDialog
+from tidegate_tui.export import Export
 from tidegate_tui.model import Feed, Picture
-from tidegate_tui.palette import palette_commands
-from tidegate_tui.screens import PLACES, Place
-from tidegate_tui.screens.base import Export, MonitorScreen
+from tidegate_tui.screens import PLACES, MonitorContext
+from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.text import safe_text
-from tidegate_tui.themes import DEFAULT_THEME, THEMES
+from tidegate_tui.themes import DEFAULT_THEME, THEMES, AsciiFilter
 from tidegate_tui.units import number_of
+
+# What Ctrl+P offers: the screens, what can be done here, the themes.
+
+
+def palette_commands(app: MonitorApp) -> Iterator[SystemCommand]:
+    """All of them, in the order in which they are listed before anything is typed."""
+    for place in PLACES:
+        yield SystemCommand(f"Go to {place.title}", f"{place.about} (key {place.key})", partial(app.go_to, place.name))
+    screen = app.monitor_screen
+    if screen is not None:
+        yield SystemCommand("Copy", "What is selected, to the clipboard (key c)", screen.action_copy)
+        yield SystemCommand(
+            "Copy as command", "A command that shows what is selected (key C)", screen.action_copy_command
+        )
+        yield SystemCommand("Export", "The table to a JSONL or CSV file (key e)", screen.action_export)
+        frozen = "Go on with what is new" if screen.frozen else "Keep what is shown"
+        yield SystemCommand("Unfreeze" if screen.frozen else "Freeze", f"{frozen} (key Space)", screen.action_freeze)
+        yield SystemCommand("Help", "What this screen shows, and all its keys (key ?)", screen.action_help)
+    for theme in THEMES:
+        yield SystemCommand(f"Theme: {theme.name}", "Change the colours", partial(setattr, app, "theme", theme.name))
+    yield SystemCommand("More themes", "All themes that Textual knows", app.action_change_theme)
+    yield SystemCommand("Quit", "Leave the monitor; nothing else stops (key q)", app.action_quit)
+
+
+# The monitor.
 
 AGE_TICK_S = 1.0
 """How often ages are drawn anew when no picture comes: they are shown in seconds."""
@@ -85,19 +109,29 @@ class MonitorApp(App[None]):
             feed=feed, core=core, write=write, signs=signs.ASCII if ascii_only else signs.UNICODE, now_ms=now_ms
         )
         self._first = first
+        self._left_in_theme: dict[str, str] = {}
+        self._is_styled = False
         self._end_of_pictures: Callable[[], None] = lambda: None
         for own in THEMES:
             self.register_theme(own)
         self.theme = theme
         self.set_class(ascii_only, "-ascii")
         for place in PLACES:
-            self.add_mode(place.name, partial(self._make_screen, place))
+            self.add_mode(place.name, partial(place.make, self.context))
 
-    def _make_screen(self, place: Place) -> MonitorScreen:
-        screen = place.make(self.context)
-        # It will be styled as it is made. Textual, which counts so only later, would style all anew twice.
-        screen._css_update_count = self._css_update_count
-        return screen
+    def switch_mode(self, mode: str) -> AwaitMount:
+        """Show another screen. Textual would style all anew, which only a screen left in another theme needs."""
+        self._left_in_theme[self.current_mode] = self.theme
+        self._is_styled = self._left_in_theme.get(mode, self.theme) == self.theme
+        try:
+            return super().switch_mode(mode)
+        finally:
+            self._is_styled = False
+
+    def refresh_css(self, animate: bool = True) -> None:
+        """Style all anew, unless `switch_mode` knows better."""
+        if not self._is_styled:
+            super().refresh_css(animate)
 
     def get_line_filters(self) -> Sequence[LineFilter]:
         """Textual's own, and ASCII where that was asked for."""

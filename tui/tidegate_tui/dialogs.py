@@ -1,24 +1,91 @@
-"""What is laid over a screen: help, the question before a change, and where an export goes."""
+"""What is laid over a screen: help, a choice, where an export goes, and the questions before a change."""
 
 from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from pathlib import PurePath
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.containers import Vertical, VerticalScroll
 from textual.content import Content
 from textual.screen import ModalScreen
-from textual.widgets import Input, Static
+from textual.widgets import Input, OptionList, Static
+from textual.widgets.option_list import Option
 
-from tidegate_tui.export_file import export_text, rows_in_words, write_export
-from tidegate_tui.screens.base import Export
+from tidegate_tui import units
+from tidegate_tui.export import Export, export_text, rows_in_words, write_export
+from tidegate_tui.model import GroupView, PartitionView, TailFrom
 from tidegate_tui.text import safe_text
 from tidegate_wire.errors import TidegateError
+
+if TYPE_CHECKING:
+    from tidegate_tui.app import MonitorApp
+
+# A short list to choose from, over the screen.
+
+
+class ChoiceScreen(ModalScreen[int | None]):
+    """Returns the place of what was chosen; None when it was left."""
+
+    DEFAULT_CSS = """
+    ChoiceScreen {
+        align: center middle;
+        & > Vertical {
+            width: 64;
+            max-width: 90%;
+            height: auto;
+            max-height: 80%;
+            background: $surface;
+            border: round $accent;
+            border-title-color: $accent;
+            padding: 0 1;
+        }
+        & OptionList, & OptionList:focus {
+            height: auto;
+            max-height: 14;
+            border: none;
+            background: $surface;
+            background-tint: $surface 0%;
+            padding: 0;
+            scrollbar-size-vertical: 1;
+            & > .option-list--option-highlighted { background: $primary 35%; color: $foreground; text-style: bold; }
+        }
+        & .choice--hint { color: $foreground 60%; height: auto; }
+    }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,q", "leave", "Leave", show=False)]
+
+    def __init__(self, title: str, options: Sequence[Content], hint: str, *, first: int = 0) -> None:
+        super().__init__()
+        self._first = first
+        self._title_text = title
+        self._options = options
+        self._hint = hint
+
+    def compose(self) -> ComposeResult:
+        """The options, and what the keys do."""
+        with Vertical() as box:
+            box.border_title = Content(self._title_text)
+            options = OptionList(*[Option(text) for text in self._options], markup=False)
+            options.highlighted = self._first
+            yield options
+            yield Static(Content(self._hint), classes="choice--hint")
+
+    def on_option_list_option_selected(self, event: OptionList.OptionSelected) -> None:
+        """It is chosen."""
+        event.stop()
+        self.dismiss(event.option_index)
+
+    def action_leave(self) -> None:
+        """Leave everything as it is."""
+        self.dismiss(None)
+
+
+# What is laid over a screen: help, the question before a change, and where an export goes.
 
 
 class HelpDialog(ModalScreen[None]):
@@ -125,3 +192,101 @@ class ExportDialog(ModalScreen[str | None]):
     def action_leave(self) -> None:
         """Nothing is written."""
         self.dismiss(None)
+
+
+# What changes something in the cluster: only with `--write`, and only after its name was typed in.
+
+
+def ask_to_reset(app: MonitorApp, group: GroupView) -> None:
+    """Have a group read a stream from its start or its end, after asking."""
+    if not _may_write(app, f"reset the offsets of group {safe_text(group.name, 60)}"):
+        return
+    if group.members:
+        app.refuse(
+            f"Group {safe_text(group.name, 60)} has {units.number_of(len(group.members), 'members')}. "
+            "Stop its consumers first: offsets move only while nobody reads."
+        )
+        return
+    app.run_worker(_reset(app, group), group="change", exclusive=True)
+
+
+def ask_to_move_leader(app: MonitorApp, partition: PartitionView) -> None:
+    """Have another node in step lead a partition, after asking."""
+    name = f"{partition.stream}-{partition.partition}"
+    if not _may_write(app, f"move the leader of {safe_text(name, 60)}"):
+        return
+    others = [node for node in partition.in_step if node != partition.leader]
+    if not others:
+        app.refuse(f"No other replica of {safe_text(name, 60)} is in step, so none may lead.")
+        return
+    app.run_worker(_move_leader(app, partition, others), group="change", exclusive=True)
+
+
+def _may_write(app: MonitorApp, what: str) -> bool:
+    if app.context.write:
+        return True
+    app.refuse(f"This monitor only looks. To {what}, start it with --write.")
+    return False
+
+
+async def _reset(app: MonitorApp, group: GroupView) -> None:
+    streams = sorted({partition.stream for partition in group.partitions})
+    choices = [(stream, to) for stream in streams for to in TailFrom]
+    if not choices:
+        app.refuse(f"Group {safe_text(group.name, 60)} has no offsets to reset.")
+        return
+    words = {
+        TailFrom.EARLIEST: "start: it reads every event again",
+        TailFrom.LATEST: "end: it skips what it has not read",
+    }
+    chosen = await app.push_screen_wait(
+        ChoiceScreen(
+            "Reset offsets",
+            [Content(f"{safe_text(stream, 60)} to its {words[to]}") for stream, to in choices],
+            "Enter chooses, Esc leaves everything as it is",
+        )
+    )
+    if chosen is None:
+        return
+    stream, to = choices[chosen]
+    agreed = await app.push_screen_wait(
+        ConfirmDialog(
+            "Reset offsets",
+            f"Group {safe_text(group.name, 60)} will read {safe_text(stream, 60)} from its {words[to]}.",
+            group.name,
+        )
+    )
+    if agreed:
+        await _report(app, app.feed.reset_offsets(group.name, stream, to))
+
+
+async def _move_leader(app: MonitorApp, partition: PartitionView, others: list[int]) -> None:
+    name = f"{partition.stream}-{partition.partition}"
+    chosen = await app.push_screen_wait(
+        ChoiceScreen(
+            f"Who shall lead {safe_text(name, 40)}?",
+            [Content(f"node {node}") for node in others],
+            f"Now: {'nobody' if partition.leader is None else f'node {partition.leader}'}. "
+            "Enter chooses, Esc leaves everything as it is",
+        )
+    )
+    if chosen is None:
+        return
+    agreed = await app.push_screen_wait(
+        ConfirmDialog(
+            "Move the leader",
+            f"Node {others[chosen]} will lead {safe_text(name, 60)}. Producers find it by themselves.",
+            name,
+        )
+    )
+    if agreed:
+        await _report(app, app.feed.move_leader(partition.stream, partition.partition, others[chosen]))
+
+
+async def _report(app: MonitorApp, change: Coroutine[object, object, str]) -> None:
+    try:
+        done = await change
+    except TidegateError as error:
+        app.notify(safe_text(str(error)), title="Refused", severity="error", timeout=12, markup=False)
+    else:
+        app.notify(safe_text(done), title="Done", timeout=12, markup=False)

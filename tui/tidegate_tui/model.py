@@ -9,18 +9,21 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Protocol
+from typing import Final, Protocol
 
 from tidegate.event import Event
 
 
 class Health(StrEnum):
-    """How something is, worst last; drawn as word and sign, never by colour alone."""
+    """How something is; drawn as word and sign, never by colour alone."""
 
     OK = "ok"
     WARNING = "warning"
     DOWN = "down"
     UNKNOWN = "unknown"
+
+
+SEVERITY: Final = {Health.OK: 0, Health.UNKNOWN: 1, Health.WARNING: 2, Health.DOWN: 3}
 
 
 class LinkState(StrEnum):

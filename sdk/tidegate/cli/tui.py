@@ -147,12 +147,13 @@ def _make_app(wanted: _Wanted) -> MonitorApp:
     from tidegate_tui.feed import KafkaFeed  # noqa: PLC0415 # as above
     from tidegate_tui.model import TailFrom  # noqa: PLC0415 # as above
     from tidegate_tui.screens import PLACES  # noqa: PLC0415 # as above
+    from tidegate_wire.kafka.login import Login  # noqa: PLC0415 # as above
 
     _silence_logs()
     names = [place.name for place in PLACES]
     if wanted.screen not in names:
         raise ConfigError(f"--screen: there is no {wanted.screen!r}", hint=f"the screens are {', '.join(names)}")
-    feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), tls=wanted.tls)
+    feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), login=Login(identity=wanted.tls))
     app = MonitorApp(feed, core=wanted.core, write=wanted.write, ascii_only=wanted.ascii_only, first=wanted.screen)
     if wanted.theme not in app.available_themes:
         own = "tide, ebb, colour-blind, high-contrast"

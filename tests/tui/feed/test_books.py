@@ -15,11 +15,10 @@ import pytest
 from tests.tui.feed.worlds import NOW_MS, NOW_S, STREAM, busy_world, cluster, last_will, presence, report, tick, topic
 from tidegate import Event
 from tidegate.kafka_admin import DiskUsage, GroupInfo, GroupListing, MemberInfo, Place
-from tidegate_tui.feed.audit_scope import AUDIT_BACK, GONE_AFTER_S, AuditScope
-from tidegate_tui.feed.catching_up import KEPT_OF_A_KEY, KEYS_MAX, CatchUp
+from tidegate_tui.feed.auditor import AUDIT_BACK, GONE_AFTER_S, AuditScope
+from tidegate_tui.feed.cluster import NodeBook, StreamBook
 from tidegate_tui.feed.groups import EVENTS_FETCHED_MAX, GroupBook
-from tidegate_tui.feed.nodes import NodeBook
-from tidegate_tui.feed.streams import StreamBook
+from tidegate_tui.feed.readers import KEPT_OF_A_KEY, KEYS_MAX, CatchUp
 from tidegate_tui.feed.tracing import decode_journey, trace_of
 from tidegate_tui.feed.world import World
 from tidegate_tui.model import Health, TailFrom

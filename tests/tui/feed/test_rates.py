@@ -6,9 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_tui.feed.elections import ELECTIONS_MAX, ElectionWatch
-from tidegate_tui.feed.rates import HISTORY_S, CounterRate, RateHistory
-from tidegate_tui.feed.watermarks import MARKS_MAX, STEP_MS, WatermarkHistory
+from tidegate_tui.feed.cluster import ELECTIONS_MAX, ElectionWatch
+from tidegate_tui.feed.rates import HISTORY_S, MARKS_MAX, STEP_MS, CounterRate, RateHistory, WatermarkHistory
 
 
 def test_a_counters_rate_is_what_it_grew_by_over_the_last_seconds() -> None:

@@ -9,9 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tui.feed.worlds import NOW_MS, STREAM, last_will, presence
-from tidegate_tui.feed.bridges import BRIDGES_MAX, FORGOTTEN_AFTER_MS, BridgeBook
 from tidegate_tui.feed.edges import EDGES_MAX, SILENT_AFTER_MS, EdgeBook
-from tidegate_tui.feed.reports import decode_bridge, decode_edge, decode_loss
+from tidegate_tui.feed.reports import (
+    BRIDGES_MAX,
+    FORGOTTEN_AFTER_MS,
+    BridgeBook,
+    decode_bridge,
+    decode_edge,
+    decode_loss,
+)
 from tidegate_tui.model import EdgeView, Health
 from tidegate_wire.uplink.presence import Presence
 

@@ -11,9 +11,17 @@ from hypothesis import strategies as st
 
 from tests.tui.tail.scripted import event
 from tidegate.event import Event
-from tidegate_tui.events.errors import FilterError
-from tidegate_tui.events.filter import EventFilter, topic_matches
-from tidegate_tui.events.filter_parser import FILTER_CHARS_MAX, TERMS_MAX, Comparison, Operator, parse, quoted
+from tidegate_tui.events.filter import (
+    FILTER_CHARS_MAX,
+    TERMS_MAX,
+    Comparison,
+    EventFilter,
+    FilterError,
+    Operator,
+    parse,
+    quoted,
+    topic_matches,
+)
 from tidegate_wire.mqtt.topic_tree import TopicTree
 
 WARM = event(

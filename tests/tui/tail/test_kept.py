@@ -9,13 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tui.tail.scripted import event, readings
-from tidegate_tui.events.buffer import ROW_BYTES, EventBuffer, Row
-from tidegate_tui.events.difference import VALUES_MAX, Difference, LastPayloads, difference, difference_lines
+from tidegate_tui.events.fields import VALUES_MAX, Difference, LastPayloads, difference, difference_lines
 from tidegate_tui.events.filter import EventFilter
-from tidegate_tui.events.lines import plain
-from tidegate_tui.events.plot import plot_lines
-from tidegate_tui.events.series import SLOTS_MAX, FieldSeries, Point
-from tidegate_tui.events.tail_state import TailState
+from tidegate_tui.events.plot import SLOTS_MAX, FieldSeries, Point, plot_lines
+from tidegate_tui.events.tail_state import ROW_BYTES, EventBuffer, Row, TailState
+from tidegate_tui.text import plain
 
 
 def row(number: int, payload_bytes: int = 10, before: bytes | None = None) -> Row:

@@ -15,12 +15,12 @@ from textual.strip import Strip
 
 from tests.tui.tail.scripted import readings
 from tests.tui.tail.test_stories import stage
-from tidegate_tui.events.buffer import BYTES_MAX, EVENTS_MAX, ROW_BYTES
-from tidegate_tui.events.difference import REMEMBERED_BYTES_MAX
+from tidegate_tui.events.fields import REMEMBERED_BYTES_MAX
 from tidegate_tui.events.filter import EventFilter
-from tidegate_tui.events.series import SLOTS_MAX, FieldSeries
+from tidegate_tui.events.plot import SLOTS_MAX, FieldSeries
+from tidegate_tui.events.tail_state import BYTES_MAX, EVENTS_MAX, ROW_BYTES
 from tidegate_tui.screens.tail import DRAWS_PER_S, EVENTS_A_TURN
-from tidegate_tui.widgets.event_list import EventList
+from tidegate_tui.widgets.tail import EventList
 
 RATE_HZ = 5_000
 SECONDS = 3

@@ -11,11 +11,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tui.tail.scripted import HOSTILE
-from tidegate_tui.events.binary import guess, hex_dump
-from tidegate_tui.events.json_text import LINES_MAX, NotJsonError, examine, lay_out
-from tidegate_tui.events.lines import Ink, plain
-from tidegate_tui.events.payload import DUMP_BYTES_MAX, PayloadKind, PayloadText, one_line, payload_text
-from tidegate_tui.text import safe_text
+from tidegate_tui.events.payload import (
+    DUMP_BYTES_MAX,
+    LINES_MAX,
+    NotJsonError,
+    PayloadKind,
+    PayloadText,
+    examine,
+    guess,
+    hex_dump,
+    lay_out,
+    one_line,
+    payload_text,
+)
+from tidegate_tui.text import Ink, plain, safe_text
 
 DIRECTIONS_AND_INVISIBLES = (
     "\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069\u200b\u200c\u200d\u200e\u200f\ufeff\u061c"

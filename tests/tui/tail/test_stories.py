@@ -15,10 +15,10 @@ from tests.tui.pictures import CORE, healthy_picture, lost_core_picture, now_ms,
 from tests.tui.tail.scripted import HOSTILE, STREAM, ScriptedFeed, event, readings, trace_of
 from tidegate.event import Event
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.events.buffer import EVENTS_MAX
+from tidegate_tui.events.tail_state import EVENTS_MAX
 from tidegate_tui.model import LossView, Picture, TailFrom
 from tidegate_tui.screens.tail import TailScreen
-from tidegate_tui.widgets.event_list import EventList
+from tidegate_tui.widgets.tail import EventList
 
 DEADLINE_S = 20.0
 

@@ -14,18 +14,15 @@ from tests.tui.pictures import NOW_MS, healthy_picture, outage_picture, stream
 from tests.tui.tail.scripted import HOSTILE, event, trace_of
 from tidegate.event import Event
 from tidegate_tui import signs
-from tidegate_tui.commands import event_command, tail_command
-from tidegate_tui.events.buffer import Row
-from tidegate_tui.events.event_text import event_lines
-from tidegate_tui.events.export import COLUMNS, export_rows
+from tidegate_tui.events.event_text import columns_for, event_lines, header_line, row_line
 from tidegate_tui.events.fields import numeric_paths, parsed
-from tidegate_tui.events.lines import Ink, Line, Piece, cut_line, plain
-from tidegate_tui.events.row_text import columns_for, header_line, row_line
-from tidegate_tui.events.timeline import CLOCK_WENT_BACK, CLOCKS_DIFFER, clock_spans, stations
-from tidegate_tui.events.timeline_text import timeline_lines
-from tidegate_tui.events.verdict import verdict
+from tidegate_tui.events.tail_state import COLUMNS, Row, export_rows
+from tidegate_tui.events.timeline import CLOCK_WENT_BACK, CLOCKS_DIFFER, clock_spans, stations, timeline_lines
+from tidegate_tui.export import event_command, tail_command
 from tidegate_tui.model import Freshness, Health, IntegrityRow, LossView, Source, TailFrom, Trace, TraceStep
-from tidegate_tui.screens.tail_choices import proposed_stream
+from tidegate_tui.screens.integrity import verdict
+from tidegate_tui.screens.tail import proposed_stream
+from tidegate_tui.text import Ink, Line, Piece, cut_line, plain
 
 EVENT = event({"temperature": 1})
 

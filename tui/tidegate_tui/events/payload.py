@@ -1,18 +1,281 @@
 """A payload as lines that are safe to draw: JSON laid out, text, or a hex dump; never interpreted, always bounded.
 
+`examine` reads the text with `json` first, so the tokens always follow each other rightly: laying out can't fail.
+
 However large the payload is, only its first part is looked at: 10 MB take as long as a few hundred KiB.
 """
 
 from __future__ import annotations
 
+import json
+import math
+import re
+import struct
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final, NamedTuple
 
-from tidegate_tui.events import json_text
-from tidegate_tui.events.binary import guess, hex_dump
-from tidegate_tui.events.lines import Ink, Line, Piece
-from tidegate_tui.text import safe_text
+from tidegate_tui.text import Ink, Line, Piece, safe_text
+
+# Bytes that are no text: a hex dump, and a guess at what they are.
+
+_SIGNATURES: Final[tuple[tuple[bytes, str], ...]] = (
+    (b"\x1f\x8b", "gzip"),
+    (b"\x28\xb5\x2f\xfd", "a zstd frame"),
+    (b"\x04\x22\x4d\x18", "an LZ4 frame"),
+    (b"BZh", "bzip2"),
+    (b"\xfd7zXZ\x00", "xz"),
+    (b"PK\x03\x04", "a ZIP archive"),
+    (b"\x89PNG\r\n\x1a\n", "a PNG image"),
+    (b"\xff\xd8\xff", "a JPEG image"),
+    (b"GIF8", "a GIF image"),
+    (b"%PDF-", "a PDF document"),
+    (b"\x7fELF", "an ELF program"),
+    (b"SQLite format 3\x00", "an SQLite database"),
+    (b"OggS", "an Ogg stream"),
+    (b"\x00asm", "WebAssembly"),
+    (b"\x00\x00\x00\x00", "zeros first: a Confluent schema-registry frame, or plain zeros"),
+)
+_WIDE_DUMP_COLUMNS: Final = 78
+"""What a dump of 16 bytes a line takes; narrower views get 8."""
+
+
+def guess(data: bytes) -> str:
+    """What the bytes may be, in words; empty where nothing speaks for anything."""
+    for signature, name in _SIGNATURES:
+        if data.startswith(signature):
+            return name
+    for look in (_as_zlib, _as_numbers, _as_map):
+        found = look(data)
+        if found:
+            return found
+    return ""
+
+
+def _as_zlib(data: bytes) -> str:
+    """RFC 1950, section 2.2: method 8, and the header's two bytes divide by 31."""
+    if len(data) > 6 and data[0] & 0x0F == 8 and data[0] >> 4 <= 7 and int.from_bytes(data[:2], "big") % 31 == 0:
+        return "zlib"
+    return ""
+
+
+def _as_numbers(data: bytes) -> str:
+    """A sensor's value as it stands in its memory: the readings that are plausible."""
+    formats = {2: ("<h", ">h"), 4: ("<f", ">f", "<i", ">i"), 8: ("<d", ">d", "<q", ">q")}.get(len(data))
+    if formats is None:
+        return ""
+    names = {"h": "int16", "f": "float32", "i": "int32", "d": "float64", "q": "int64"}
+    readings = []
+    for shape in formats:
+        (value,) = struct.unpack(shape, data)
+        if isinstance(value, float) and not (math.isfinite(value) and 1e-6 <= abs(value) < 1e9):
+            continue
+        if isinstance(value, int) and len(data) > 2 and abs(value) > 10**12:
+            continue
+        order = "little" if shape[0] == "<" else "big"
+        readings.append(
+            f"{names[shape[1]]} {order}-endian {value:.7g}"
+            if isinstance(value, float)
+            else f"{names[shape[1]]} {order}-endian {value:,}"
+        )
+    return "; ".join(readings[:3])
+
+
+def _as_map(data: bytes) -> str:
+    """MessagePack and CBOR both write a small map of named fields as its length, then a short text."""
+    if len(data) < 4:
+        return ""
+    first, second = data[0], data[1]
+    if 0x81 <= first <= 0x8F and 0xA1 <= second <= 0xBF and _is_name(data[2 : 2 + (second & 0x1F)]):
+        return "MessagePack, a map"
+    if (0xA1 <= first <= 0xB7 or first == 0xBF) and 0x61 <= second <= 0x77 and _is_name(data[2 : 2 + (second & 0x1F)]):
+        return "CBOR, a map"
+    return ""
+
+
+def _is_name(text: bytes) -> bool:
+    return bool(text) and text.isascii() and text.decode("ascii").isprintable()
+
+
+def hex_dump(data: bytes, columns: int) -> list[Line]:
+    """Offset, bytes, and their ASCII, 16 bytes a line where there is room for it."""
+    per_line = 16 if columns >= _WIDE_DUMP_COLUMNS else 8
+    return [_dump_line(data[start : start + per_line], start, per_line) for start in range(0, len(data), per_line)]
+
+
+def _dump_line(chunk: bytes, start: int, per_line: int) -> Line:
+    pairs = [f"{byte:02x}" for byte in chunk] + ["  "] * (per_line - len(chunk))
+    groups = "  ".join(" ".join(pairs[first : first + 8]) for first in range(0, per_line, 8))
+    text = "".join(chr(byte) if 0x20 <= byte < 0x7F else "." for byte in chunk)
+    return (Piece(f"{start:06x}  ", Ink.MUTED), Piece(groups, Ink.NUMBER), Piece("  "), Piece(text, Ink.STRING))
+
+
+# JSON laid out and coloured from its own characters, so that it shows what was sent: numbers as they were written,
+# keys twice where they are there twice.
+
+LINES_MAX: Final = 2_000
+"""Lines that are laid out; nobody reads more, and each costs time when the screen is drawn."""
+STRING_CHARS_MAX: Final = 2_000
+"""Of one string; the rest is counted."""
+INDENT_LEVELS_MAX: Final = 20
+"""Deeper levels are not moved further to the right, where nobody would find them."""
+_ROW_CHARS_MAX: Final = 60
+"""An array of plain values stays on one line up to this length."""
+
+_TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|[\[\]{}:,]|[^\s\[\]{}:,"]+', re.DOTALL)
+_WORDS: Final = frozenset(("true", "false", "null", "NaN", "Infinity", "-Infinity"))
+
+
+class JsonFacts(NamedTuple):
+    """What a person should know of a JSON text beside its values."""
+
+    duplicate_keys: tuple[str, ...]
+    beyond_standard: tuple[str, ...]
+    """NaN and the like, which most readers of JSON refuse."""
+
+
+class NotJsonError(ValueError):
+    """The text is not JSON, or nested deeper than can be read."""
+
+
+def examine(text: str) -> JsonFacts:
+    """Whether a text is JSON, and what is odd about it.
+
+    Raises:
+        NotJsonError: it is not.
+    """
+    duplicates: dict[str, None] = {}
+    beyond: dict[str, None] = {}
+
+    def look_at_keys(pairs: list[tuple[str, Any]]) -> None:
+        if len(dict(pairs)) != len(pairs):
+            counts = Counter(key for key, _ in pairs)
+            duplicates.update((key, None) for key, count in counts.items() if count > 1)
+
+    def note_word(word: str) -> None:
+        beyond[word] = None
+
+    try:  # numbers are not needed, and Python refuses to make very long ones: their length does
+        json.loads(text, object_pairs_hook=look_at_keys, parse_constant=note_word, parse_int=len, parse_float=len)
+    except RecursionError as error:
+        raise NotJsonError("it is nested deeper than can be read") from error
+    except ValueError as error:
+        raise NotJsonError(str(error)) from error
+    return JsonFacts(tuple(duplicates), tuple(beyond))
+
+
+class LaidOut(NamedTuple):
+    """JSON as lines; `complete` is False where there were more than could be laid out."""
+
+    lines: list[Line]
+    complete: bool
+
+
+def lay_out(text: str) -> LaidOut:
+    """A text that `examine` found to be JSON, a value a line."""
+    layout = _Layout(_TOKEN.findall(text))
+    return LaidOut(layout.lines, layout.complete)
+
+
+class _Layout:
+    """Walks over the tokens once; never recursive, however deep the values are nested."""
+
+    def __init__(self, tokens: Sequence[str]) -> None:
+        self.lines: list[Line] = []
+        self._tokens = tokens
+        self._line: list[Piece] = []
+        self._depth = 0
+        position = 0
+        while position < len(tokens) and len(self.lines) < LINES_MAX:
+            position = self._take(position)
+        self.complete = position == len(tokens)
+        if self._line and self.complete:
+            self._end_line()
+
+    def _take(self, position: int) -> int:
+        """Lay out the token at `position`; returns where the next one is."""
+        token = self._tokens[position]
+        if token in ("{", "["):
+            return self._open(position)
+        if token in ("}", "]"):
+            self._end_line()
+            self._depth -= 1
+            self._indent()
+            self._line.append(Piece(token, Ink.MUTED))
+        elif token == ",":
+            self._line.append(Piece(",", Ink.MUTED))
+            self._end_line()
+            self._indent()
+        elif token == ":":
+            self._line.append(Piece(": ", Ink.MUTED))
+        else:
+            is_key = position + 1 < len(self._tokens) and self._tokens[position + 1] == ":"
+            self._line.extend(_value(token, Ink.KEY if is_key else Ink.STRING))
+        return position + 1
+
+    def _open(self, position: int) -> int:
+        token = self._tokens[position]
+        if self._tokens[position + 1] in ("}", "]"):
+            self._line.append(Piece(token + self._tokens[position + 1], Ink.MUTED))
+            return position + 2
+        if token == "[" and (end := self._end_of_row(position)) is not None:
+            for inner in self._tokens[position:end]:
+                self._line.extend(
+                    (Piece(", " if inner == "," else inner, Ink.MUTED),) if inner in "[,]" else _value(inner)
+                )
+            return end
+        self._line.append(Piece(token, Ink.MUTED))
+        self._end_line()
+        self._depth += 1
+        self._indent()
+        return position + 1
+
+    def _end_of_row(self, start: int) -> int | None:
+        """Where a short array of plain values ends; None: it is none."""
+        chars = 0
+        for position in range(start + 1, len(self._tokens)):
+            token = self._tokens[position]
+            if token == "]":
+                return position + 1
+            chars += len(token)
+            if token in ("{", "[") or chars > _ROW_CHARS_MAX:
+                return None
+        return None
+
+    def _indent(self) -> None:
+        levels = min(self._depth, INDENT_LEVELS_MAX)
+        if levels:
+            self._line.append(Piece("  " * levels))
+        if self._depth > INDENT_LEVELS_MAX:
+            self._line.append(Piece(f"({self._depth}) ", Ink.NOTE))
+
+    def _end_line(self) -> None:
+        self.lines.append(tuple(self._line))
+        self._line = []
+
+
+def _value(token: str, string_ink: Ink = Ink.STRING) -> tuple[Piece, ...]:
+    if not token.startswith('"'):
+        ink = Ink.WORD if token in _WORDS else Ink.NUMBER
+        return _cut(token, ink)
+    if "\\" in token:
+        token = json.dumps(json.loads(token), ensure_ascii=False)  # \u00b0 as the sign it means, quotes still escaped
+    return _cut(token, string_ink)
+
+
+def _cut(text: str, ink: Ink) -> tuple[Piece, ...]:
+    if len(text) <= STRING_CHARS_MAX:
+        return (Piece(safe_text(text, STRING_CHARS_MAX), ink),)
+    more = len(text) - STRING_CHARS_MAX
+    return (
+        Piece(safe_text(text[:STRING_CHARS_MAX], STRING_CHARS_MAX), ink),
+        Piece(f" {more:,} characters more", Ink.NOTE),
+    )
+
+
+# A payload as lines that are safe to draw.
 
 JSON_BYTES_MAX: Final = 256 * 1024
 """Larger JSON is shown as text: laying it out would hold up the keyboard."""
@@ -104,24 +367,24 @@ def _looks_binary(text: str) -> bool:
 
 def _json(payload: bytes, text: str) -> PayloadText:
     try:
-        facts = json_text.examine(text)
-    except json_text.NotJsonError as error:
+        facts = examine(text)
+    except NotJsonError as error:
         looks_like_it = text.lstrip()[:1] in ("{", "[")
         return _plain_text(payload, text, (f"not JSON: {safe_text(str(error), 120)}",) if looks_like_it else ())
-    laid_out = json_text.lay_out(text)
+    laid_out = lay_out(text)
     notes = [f"key {safe_text(key, 40)!r} is there more than once" for key in facts.duplicate_keys[:3]]
     notes += [f"{word} is not JSON by the standard" for word in facts.beyond_standard]
     if not laid_out.complete:
-        notes.append(f"only the first {json_text.LINES_MAX:,} lines are laid out")
+        notes.append(f"only the first {LINES_MAX:,} lines are laid out")
     return PayloadText(kind=PayloadKind.JSON, lines=tuple(laid_out.lines), notes=tuple(notes))
 
 
 def _plain_text(payload: bytes, text: str, notes: tuple[str, ...]) -> PayloadText:
     head = text[:TEXT_BYTES_MAX]
-    lines = [_text_line(line) for line in head.split("\n")[: json_text.LINES_MAX]]
+    lines = [_text_line(line) for line in head.split("\n")[:LINES_MAX]]
     shown_bytes = len(head.encode())
-    if head.count("\n") >= json_text.LINES_MAX:
-        shown_bytes = len("\n".join(head.split("\n")[: json_text.LINES_MAX]).encode())
+    if head.count("\n") >= LINES_MAX:
+        shown_bytes = len("\n".join(head.split("\n")[:LINES_MAX]).encode())
     return PayloadText(
         kind=PayloadKind.TEXT, lines=tuple(lines), notes=notes, cut_bytes=max(0, len(payload) - shown_bytes)
     )

@@ -2,23 +2,19 @@
 
 Without I/O, clocks given in:
 
-    rates.py watermarks.py    counters to rates and histories; when an offset was written
-    reports.py                what edges and bridges say, from JSON
-    edges.py bridges.py       these reports, and the views of them
-    streams.py nodes.py groups.py elections.py    what the cluster answers, and the views of it
-    integrity.py              gaps, doubles and disorder in what was read
-    audit_scope.py            what of it to read, and from where
-    catching_up.py            what still matters of a compacted stream's records
-    hops.py alerts.py         the way as a whole; what a person should know
-    world.py                  all of it, and the picture
+    reports.py edges.py     what edges and bridges say, and the views of it
+    cluster.py groups.py    what the cluster answers, and the views of it
+    rates.py                counters to rates and histories
+    integrity.py            gaps, doubles and disorder in what was read
+    alerts.py               what a person should know
+    world.py                all of it, and the picture
 
 And around them:
 
-    poller.py                 asks the cluster, each subject at its own pace
-    own_streams.py            reads `tidegate.edges`, `tidegate.bridges`, `tidegate.losses` as they grow
-    auditor.py                reads everything, in a thread
-    tailing.py tracing.py     for one screen at a time
-    kafka_feed.py             `KafkaFeed`, which runs them
+    poller.py               asks the cluster, each subject at its own pace
+    readers.py tracing.py   read the gateway's own streams, a tail, one event's way
+    auditor.py              reads everything, in a thread
+    kafka_feed.py           `KafkaFeed`, which runs them
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from tidegate_tui.feed.cluster import DISK_NEARLY_FULL
 from tidegate_tui.feed.edges import NEARLY_FULL, SILENT_AFTER_MS
-from tidegate_tui.feed.nodes import DISK_NEARLY_FULL
 from tidegate_tui.model import (
     Alert,
     BridgeView,

@@ -18,11 +18,69 @@ from typing import Final
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from tidegate.kafka_admin import Place
-from tidegate.kafka_settings import tls_settings
+from tidegate.kafka_settings import login_settings
+from tidegate_tui.feed.cluster import StreamBook
 from tidegate_tui.feed.integrity import Audited, Integrity
-from tidegate_wire.tls import TlsIdentity
+from tidegate_tui.model import TailFrom
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_SEQUENCE
 from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
+
+# What the audit reads, and from where: it follows the streams as they come and go.
+
+AUDIT_BACK: Final = 100
+"""Events of each partition before its end from which the audit begins, so that there is something to see at once."""
+
+GONE_AFTER_S: Final = 60.0
+"""A node that just started may not know a stream yet, and what the audit read until then is the proof of an outage."""
+
+
+class AuditScope:
+    """Knows what is read already."""
+
+    def __init__(self, streams: StreamBook, start: TailFrom) -> None:
+        self._streams = streams
+        self._start = start
+        self._followed: dict[str, set[int]] = {}
+        self._at_first: frozenset[str] | None = None
+        self._missing_since_s: dict[str, float] = {}
+
+    def added(self) -> dict[Place, tuple[int, int]]:
+        """Partitions that are to be read from now on: where to begin, and where each ends now.
+
+        A stream that came into being later is read whole.
+        """
+        places = self._streams.user_places()
+        if self._at_first is None and any(self._streams.bounds(place) is not None for place in places):
+            self._at_first = frozenset(place.topic for place in places)
+        found: dict[Place, tuple[int, int]] = {}
+        for place in places:
+            known = self._followed.setdefault(place.topic, set())
+            bounds = self._streams.bounds(place)
+            if bounds is None or place.partition in known:
+                continue
+            known.add(place.partition)
+            start, end = bounds
+            is_new = self._at_first is not None and place.topic not in self._at_first
+            begins = start if is_new or self._start is TailFrom.EARLIEST else max(start, end - AUDIT_BACK)
+            found[place] = begins, end
+        return found
+
+    def gone(self, now_s: float) -> list[str]:
+        """Streams that have been missing, or had fewer partitions, for long enough; `now_s` is monotonic."""
+        missing = [
+            stream
+            for stream, partitions in self._followed.items()
+            if partitions and self._streams.partition_count(stream) <= max(partitions)
+        ]
+        self._missing_since_s = {stream: self._missing_since_s.get(stream, now_s) for stream in missing}
+        gone = [stream for stream, since_s in self._missing_since_s.items() if now_s - since_s >= GONE_AFTER_S]
+        for stream in gone:
+            del self._followed[stream], self._missing_since_s[stream]
+        return gone
+
+
+# Reads every stream of devices' events in a thread of its own.
 
 BATCH_EVENTS_MAX: Final = 500
 """Looked at in one go: some 5 ms, as long as Python lets a thread run before another's turn."""
@@ -45,9 +103,9 @@ _Command = Callable[["_Audit"], None]
 class Auditor:
     """The event loop's side; `found` is called on it."""
 
-    def __init__(self, core: str, found: Found, *, tls: TlsIdentity | None = None) -> None:
+    def __init__(self, core: str, found: Found, *, login: Login | None = None) -> None:
         self._core = core
-        self._tls = tls
+        self._login = login
         self._found = found
         self._commands: queue.SimpleQueue[_Command] = queue.SimpleQueue()
         self._stop = threading.Event()
@@ -86,7 +144,7 @@ class Auditor:
             await asyncio.shield(working)
 
     def _audit(self, hand_over: Found) -> _Audit:
-        return _Audit(self._core, self._commands, self._stop, hand_over, tls=self._tls)
+        return _Audit(self._core, self._commands, self._stop, hand_over, login=self._login)
 
 
 class _Audit:
@@ -99,7 +157,7 @@ class _Audit:
         stop: threading.Event,
         hand_over: Found,
         *,
-        tls: TlsIdentity | None,
+        login: Login | None,
     ) -> None:
         self.integrity = Integrity()
         self._commands = commands
@@ -125,7 +183,7 @@ class _Audit:
                 "log_level": 0,
                 "error_cb": _pass_over,
             }
-            | tls_settings(tls)
+            | login_settings(login or Login())
         )
 
     def run(self) -> None:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tidegate.kafka_admin import GroupInfo, GroupListing, MemberInfo, Place
+from tidegate_tui.feed.cluster import StreamBook
 from tidegate_tui.feed.rates import CounterRate, RateHistory
-from tidegate_tui.feed.streams import StreamBook
 from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView
 
 GROUPS_MAX: Final = 1_000

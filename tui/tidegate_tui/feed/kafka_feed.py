@@ -11,19 +11,17 @@ from typing import Final
 from tidegate import Event
 from tidegate.errors import ConfigError, TidegateError
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, Place, move_leader, reset_offsets
-from tidegate_tui.feed.audit_scope import AuditScope
-from tidegate_tui.feed.auditor import Auditor
+from tidegate_tui.feed.auditor import Auditor, AuditScope
 from tidegate_tui.feed.integrity import Audited
-from tidegate_tui.feed.own_streams import OwnStreamReader
 from tidegate_tui.feed.poller import Poller, wall_ms
-from tidegate_tui.feed.tailing import tail
+from tidegate_tui.feed.readers import OwnStreamReader, tail
 from tidegate_tui.feed.tracing import journey_or_reason, trace_of
 from tidegate_tui.feed.world import World
 from tidegate_tui.model import LinkState, Picture, Source, TailFrom, Trace
 from tidegate_tui.units import count
 from tidegate_wire.address import AddressError
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.tls import TlsIdentity
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
 PICTURE_INTERVAL_S: Final = 0.25
@@ -41,25 +39,25 @@ class KafkaFeed:
     Args:
         core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`.
         audit_from: Where the audit of integrity begins.
-        tls: Who the monitor is, for a core in TLS.
+        login: How the monitor gets in.
 
     Raises:
         ConfigError: `core` is no list of addresses.
     """
 
-    def __init__(self, core: str, *, audit_from: TailFrom = TailFrom.LATEST, tls: TlsIdentity | None = None) -> None:
+    def __init__(self, core: str, *, audit_from: TailFrom = TailFrom.LATEST, login: Login | None = None) -> None:
         try:
-            self._admin = KafkaAdmin(core, tls=tls)
+            self._admin = KafkaAdmin(core, login=login)
         except AddressError as error:
             raise ConfigError(f"core: {error}") from error
         self._core = core
-        self._tls = tls
+        self._login = login
         self._world = World(core, wall_ms())
         self._picture = self._world.picture(wall_ms(), time.monotonic())
         self._subscribers: list[Callable[[Picture], None]] = []
         self._changed = asyncio.Event()
         self._poller = Poller(self._admin, self._world, self._polled)
-        self._auditor = Auditor(core, self._audited, tls=tls)
+        self._auditor = Auditor(core, self._audited, login=login)
         self._scope = AuditScope(self._world.streams, audit_from)
         self._readers = [
             OwnStreamReader(
@@ -68,7 +66,7 @@ class KafkaFeed:
                 compacted=stream != LOSS_STREAM,
                 end_of=self._end_of,
                 taker=_OwnStream(self, stream),
-                tls=tls,
+                login=login,
             )
             for stream in _SOURCES
         ]
@@ -174,13 +172,13 @@ class KafkaFeed:
         Raises:
             UnknownStreamError: (while iterating) the core does not have the stream.
         """
-        return tail(self._core, stream, start, self._world.streams, tls=self._tls)
+        return tail(self._core, stream, start, self._world.streams, login=self._login)
 
     async def trace(self, event: Event) -> Trace:
         """What is known of an event's way, read anew."""
         place = Place(event.stream, event.partition)
         journey, why_none = await journey_or_reason(
-            self._core, event, has_batches=self._world.streams.has(BATCHES_STREAM), tls=self._tls
+            self._core, event, has_batches=self._world.streams.has(BATCHES_STREAM), login=self._login
         )
         high_watermark: int | None = None
         with contextlib.suppress(TidegateError):

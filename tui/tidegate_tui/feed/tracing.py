@@ -17,7 +17,7 @@ from tidegate import Consumer, Event
 from tidegate.errors import TidegateError
 from tidegate_tui.model import GroupView, Trace, TraceStep
 from tidegate_tui.units import count
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.uplink.event import BATCHES_STREAM
 
 SEARCH_TIMEOUT_S: Final = 5.0
@@ -68,7 +68,7 @@ def decode_journey(payload: bytes, event: Event) -> Journey | None:
     )
 
 
-async def find_journey(core: str, event: Event, *, tls: TlsIdentity | None = None) -> Journey | None:
+async def find_journey(core: str, event: Event, *, login: Login | None = None) -> Journey | None:
     """Search `tidegate.batches` from about the time at which the edge took the event in.
 
     Raises:
@@ -86,7 +86,7 @@ async def find_journey(core: str, event: Event, *, tls: TlsIdentity | None = Non
     try:
         async with (
             asyncio.timeout(SEARCH_TIMEOUT_S),
-            Consumer(BATCHES_STREAM, core=core, start=start, until_end=True, tls=tls) as consumer,
+            Consumer(BATCHES_STREAM, core=core, start=start, until_end=True, login=login) as consumer,
         ):
             async for records in consumer.batches():
                 for record in records:
@@ -179,13 +179,13 @@ def _in_a_group(event: Event, group: GroupView) -> list[TraceStep]:
 
 
 async def journey_or_reason(
-    core: str, event: Event, *, has_batches: bool, tls: TlsIdentity | None = None
+    core: str, event: Event, *, has_batches: bool, login: Login | None = None
 ) -> tuple[Journey | None, str]:
     """The journey, or why there is none, in words."""
     if not has_batches:
         return None, f"this cluster has no stream {BATCHES_STREAM}"
     try:
-        journey = await find_journey(core, event, tls=tls)
+        journey = await find_journey(core, event, login=login)
     except TidegateError as error:
         return None, str(error)
     return (

@@ -3,32 +3,165 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
 from tidegate_tui.feed.alerts import AlertBook, Situation
-from tidegate_tui.feed.bridges import BridgeBook
+from tidegate_tui.feed.cluster import NodeBook, StreamBook
 from tidegate_tui.feed.edges import EdgeBook
 from tidegate_tui.feed.groups import GroupBook
-from tidegate_tui.feed.hops import HopBook
 from tidegate_tui.feed.integrity import Audited
-from tidegate_tui.feed.nodes import NodeBook
-from tidegate_tui.feed.reports import decode_bridge, decode_edge, decode_loss
-from tidegate_tui.feed.streams import StreamBook
+from tidegate_tui.feed.rates import RateHistory
+from tidegate_tui.feed.reports import BridgeBook, decode_bridge, decode_edge, decode_loss
 from tidegate_tui.model import (
+    BridgeView,
     EdgeStreamView,
     EdgeView,
     Freshness,
+    GroupView,
     Health,
+    Hop,
     IntegrityRow,
     Link,
     LinkState,
     LossView,
+    NodeView,
     Picture,
     Source,
+    StreamView,
 )
+from tidegate_tui.units import count, rough_span
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
+
+# The way of an event as five hops: devices, edges, bridges, core, groups.
+
+NAMES: Final = ("devices", "edges", "bridges", "core", "groups")
+
+
+class HopBook:
+    """Keeps each hop's rate of the last two minutes."""
+
+    def __init__(self) -> None:
+        self._histories = {name: RateHistory() for name in NAMES}
+        self._now_s: float | None = None
+
+    def hops(
+        self,
+        *,
+        link: LinkState,
+        edges: Sequence[EdgeView],
+        buffered: int,
+        bridges: Sequence[BridgeView],
+        streams: Sequence[StreamView],
+        nodes: Sequence[NodeView],
+        groups: Sequence[GroupView],
+        now_s: float,
+    ) -> tuple[Hop, ...]:
+        """The hops now; `buffered` is what the edges hold, `now_s` is monotonic.
+
+        While the core can't be reached the histories stand still, because nothing is known of that time.
+        """
+        self._now_s = None if link is LinkState.LOST else now_s
+        return (
+            self._devices(edges),
+            self._edges(edges, buffered),
+            self._bridges(bridges),
+            self._core(link, streams, nodes, groups),
+            self._groups(groups),
+        )
+
+    def _hop(
+        self, name: str, health: Health, counts: tuple[int, int], per_s: float, *, buffered: int = 0, note: str = ""
+    ) -> Hop:
+        history = self._histories[name]
+        if self._now_s is not None:
+            history.add(per_s, self._now_s)
+        return Hop(
+            name=name,
+            health=health,
+            count=counts[0],
+            count_ok=counts[1],
+            rate_per_s=per_s,
+            history=history.values,
+            buffered_events=buffered,
+            note=note,
+        )
+
+    def _devices(self, edges: Sequence[EdgeView]) -> Hop:
+        """Of the devices of edges that are heard: whether the others are connected is not known."""
+        known = sum(edge.devices_known for edge in edges if edge.online)
+        connected = sum(edge.devices_connected for edge in edges if edge.online)
+        unheard = sum(edge.devices_known for edge in edges if not edge.online)
+        per_s = sum((edge.rate_in_per_s for edge in edges), 0.0)
+        if not known:
+            return self._hop("devices", Health.UNKNOWN, (unheard, 0), per_s)
+        note = f"{count(unheard)} unheard" if unheard else f"{count(known - connected)} away"
+        health = Health.OK if connected else Health.WARNING
+        return self._hop("devices", health, (known, connected), per_s, note=note if known + unheard > connected else "")
+
+    def _edges(self, edges: Sequence[EdgeView], buffered: int) -> Hop:
+        online = sum(edge.online for edge in edges)
+        per_s = sum((edge.rate_out_per_s for edge in edges), 0.0)
+        offline = len(edges) - online
+        return self._hop(
+            "edges",
+            _health([edge.health for edge in edges]),
+            (len(edges), online),
+            per_s,
+            buffered=buffered,
+            note=f"{offline} offline" if offline else "",
+        )
+
+    def _bridges(self, bridges: Sequence[BridgeView]) -> Hop:
+        healths = [bridge.health for bridge in bridges]
+        running = sum(health is Health.OK for health in healths)
+        per_s = sum((bridge.rate_per_s for bridge in bridges), 0.0)
+        in_flight = sum(bridge.batches_in_flight for bridge in bridges)
+        note = f"{count(in_flight)} in flight" if in_flight else ""
+        return self._hop("bridges", _health(healths), (len(bridges), running), per_s, note=note)
+
+    def _core(
+        self,
+        link: LinkState,
+        streams: Sequence[StreamView],
+        nodes: Sequence[NodeView],
+        groups: Sequence[GroupView],
+    ) -> Hop:
+        own = [stream for stream in streams if not stream.internal]
+        reachable = sum(node.reachable for node in nodes)
+        waiting = max((group.lag_events or 0 for group in groups), default=0)
+        health = _health([*(node.health for node in nodes), *(stream.health for stream in streams)])
+        if link is LinkState.LOST:
+            health, reachable = Health.DOWN, 0
+        elif any(stream.health is Health.DOWN for stream in streams):
+            health = Health.DOWN
+        note = f"{len(own)} stream{'' if len(own) == 1 else 's'}"
+        per_s = sum((stream.rate_per_s for stream in own), 0.0)
+        return self._hop("core", health, (len(nodes), reachable), per_s, buffered=waiting, note=note)
+
+    def _groups(self, groups: Sequence[GroupView]) -> Hop:
+        healths = [group.health for group in groups]
+        fine = sum(health is Health.OK for health in healths)
+        slowest = max((group.lag_s or 0.0 for group in groups), default=0.0)
+        note = f"lag {rough_span(slowest)}" if slowest >= 1 else ""
+        per_s = sum((group.rate_per_s for group in groups), 0.0)
+        return self._hop("groups", _health(healths), (len(groups), fine), per_s, note=note)
+
+
+def _health(healths: Iterable[Health]) -> Health:
+    """Down if all are, a warning if any is not all right, unknown if there are none."""
+    seen = set(healths)
+    if not seen:
+        return Health.UNKNOWN
+    if seen == {Health.DOWN}:
+        return Health.DOWN
+    if Health.DOWN in seen or Health.WARNING in seen:
+        return Health.WARNING
+    return Health.OK if Health.OK in seen else Health.UNKNOWN
+
+
+# All that the feed knows.
 
 OWN_STREAMS: Final = (EDGES_STREAM, BRIDGES_STREAM, LOSS_STREAM, BATCHES_STREAM)
 """What a cluster has if a gateway writes to it."""

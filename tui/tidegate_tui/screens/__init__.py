@@ -1,13 +1,36 @@
-"""The screens of the monitor, in the order of their keys."""
+"""The screens of the monitor, in the order of their keys, and what each is given."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
+from tidegate_tui.model import Feed
+from tidegate_tui.signs import Signs
+
 if TYPE_CHECKING:
-    from tidegate_tui.context import MonitorContext
     from tidegate_tui.screens.base import MonitorScreen
+
+# What every screen is given: where pictures come from, what it may do, how it may draw.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MonitorContext:
+    """Given to each screen when it is made."""
+
+    feed: Feed
+    core: str
+    """The addresses of the core as a person typed them, for commands to copy."""
+    write: bool
+    """Whether it may change anything in the cluster."""
+    signs: Signs
+    now_ms: Callable[[], int]
+    """The monitor's clock, ms since the Unix epoch; ages on the screen are measured against it."""
+
+
+# The screens of the monitor, in the order of their keys.
 
 
 class Place(NamedTuple):

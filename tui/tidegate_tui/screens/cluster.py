@@ -8,13 +8,13 @@ from textual.app import ComposeResult
 from textual.content import Content
 
 from tidegate_tui import units
-from tidegate_tui.commands import cluster_command
+from tidegate_tui.export import cluster_command
 from tidegate_tui.model import BridgeView, Election, Health, NodeView, Picture, Source
-from tidegate_tui.screens.table_screen import DetailScreen
+from tidegate_tui.screens.base import DetailScreen
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, Row
-from tidegate_tui.widgets.table_pane import TablePane
+from tidegate_tui.widgets.table import TablePane
 
 _NODES: Final = (
     Column(name="node", title="Node", width=6, right=True),

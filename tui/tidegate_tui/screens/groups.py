@@ -11,18 +11,16 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
-from tidegate_tui.changes import ask_to_reset
-from tidegate_tui.commands import group_command
-from tidegate_tui.context import MonitorContext
+from tidegate_tui.dialogs import ask_to_reset
+from tidegate_tui.export import group_command
 from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView, Picture, Source
-from tidegate_tui.screens.table_screen import DetailScreen, TableScreen
+from tidegate_tui.screens import MonitorContext
+from tidegate_tui.screens.base import DetailScreen, TableScreen
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.charts import HistoryChart
-from tidegate_tui.widgets.facts import facts
+from tidegate_tui.widgets.panels import HistoryChart, facts
 from tidegate_tui.widgets.rows import Cell, Column, Row
-from tidegate_tui.widgets.table import LiveTable
-from tidegate_tui.widgets.table_pane import TablePane
+from tidegate_tui.widgets.table import LiveTable, TablePane
 
 _COLUMNS: Final = (
     Column(name="group", title="Group", width=16, grows=3),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Final, cast
 
 from textual.app import ComposeResult
@@ -10,23 +11,99 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
-from tidegate_tui.commands import losses_command
-from tidegate_tui.context import MonitorContext
-from tidegate_tui.events.filter_parser import quoted
-from tidegate_tui.events.verdict import verdict
-from tidegate_tui.model import Freshness, Health, IntegrityRow, LossView, Picture, Source
-from tidegate_tui.screens.base import Export, MonitorScreen
+from tidegate_tui.events.filter import quoted
+from tidegate_tui.export import Export, losses_command
+from tidegate_tui.model import SEVERITY, Freshness, Health, IntegrityRow, LossView, Picture, Source
+from tidegate_tui.screens import MonitorContext
+from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, Row
-from tidegate_tui.widgets.table import LiveTable
-from tidegate_tui.widgets.table_pane import TablePane
+from tidegate_tui.widgets.table import LiveTable, TablePane, table_export
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 if TYPE_CHECKING:
     from tidegate_tui.screens.tail import TailScreen
 
-_SEVERITY: Final = {Health.OK: 0, Health.UNKNOWN: 1, Health.WARNING: 2, Health.DOWN: 3}
+# Whether every acknowledged event is accounted for, in words.
+
+_NAMED_MAX = 3
+"""Streams of edges that a verdict names; the table has all."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verdict:
+    """The answer, and what it rests on."""
+
+    health: Health
+    text: str
+    details: tuple[str, ...] = ()
+
+
+def verdict(rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool) -> Verdict:
+    """What the table says as a whole; nothing is called good on old numbers (`stale`)."""
+    if not rows:
+        return Verdict(
+            health=Health.UNKNOWN,
+            text="Nothing to compare yet: no edge has reported what it acknowledged",
+            details=("edges report every few seconds, through a bridge, in the stream tidegate.edges",),
+        )
+    details = _sums(rows)
+    gaps = sum(row.gaps for row in rows)
+    missing = [row for row in rows if row.gaps or _unaccounted(row)]
+    if missing:
+        unaccounted = sum(max(row.gaps, _unaccounted(row)) for row in missing)
+        text = f"{unaccounted:,} acknowledged {_events(unaccounted)} not accounted for: {_names(missing)}"
+        return Verdict(health=Health.DOWN, text=text, details=details)
+    assert gaps == 0
+    wrong = [row for row in rows if row.doubles or row.out_of_order]
+    if wrong:
+        doubles = sum(row.doubles for row in wrong)
+        unordered = sum(row.out_of_order for row in wrong)
+        parts = [f"{doubles:,} came twice"] if doubles else []
+        parts += [f"{unordered:,} out of order"] if unordered else []
+        return Verdict(
+            health=Health.DOWN, text=f"None is missing, but {' and '.join(parts)}: {_names(wrong)}", details=details
+        )
+    lost = max(sum(row.lost for row in rows), sum(loss.count for loss in losses))
+    if lost:
+        text = f"Every acknowledged event is accounted for; {lost:,} of them are written down as lost, with the reason"
+        return Verdict(health=Health.WARNING, text=text, details=details)
+    if stale:
+        text = "Every acknowledged event was accounted for when the edges and the streams were last heard"
+        return Verdict(health=Health.UNKNOWN, text=text, details=details)
+    return Verdict(health=Health.OK, text="Every acknowledged event is accounted for", details=details)
+
+
+def _sums(rows: Sequence[IntegrityRow]) -> tuple[str, ...]:
+    acknowledged = sum(row.acknowledged for row in rows)
+    committed = sum(row.committed for row in rows)
+    buffered = sum(row.buffered for row in rows)
+    read = sum(row.read for row in rows)
+    lost = " or written down as lost" if any(row.lost for row in rows) else ""
+    held = f"{acknowledged:,} acknowledged: {committed:,} with the core{lost}, {buffered:,} still at edges"
+    if not read:
+        return (held, "the monitor has read none of them back yet")
+    return (held, f"{read:,} read back by this monitor and compared, sequence by sequence")
+
+
+def _unaccounted(row: IntegrityRow) -> int:
+    """Acknowledged, and neither with the core, nor lost on record, nor buffered."""
+    return max(0, row.acknowledged - row.committed - row.buffered)
+
+
+def _names(rows: Sequence[IntegrityRow]) -> str:
+    names = [f"{safe_text(row.edge, 30)}/{safe_text(row.stream, 30)}" for row in rows[:_NAMED_MAX]]
+    more = len(rows) - len(names)
+    return ", ".join(names) + (f" and {more:,} more" if more else "")
+
+
+def _events(number: int) -> str:
+    return "event is" if number == 1 else "events are"
+
+
+# Whether anything was lost.
+
 
 COLUMNS: Final = (
     Column(name="health", title="Health", width=9, descending=True),
@@ -140,11 +217,7 @@ class IntegrityScreen(MonitorScreen):
     def export(self) -> Export | None:
         """The table that the cursor is in."""
         table = self._table()
-        if not table.rows:
-            return None
-        rows = [[cell.value for cell in row.cells] for row in table.shown_rows]
-        name = "losses" if table.id == "losses-table" else "integrity"
-        return Export(name=name, columns=[column.name for column in table.columns], rows=rows)
+        return table_export("losses" if table.id == "losses-table" else "integrity", table) if table.rows else None
 
     def _table(self) -> LiveTable:
         """The one that has the keyboard."""
@@ -170,7 +243,7 @@ def _row(row: IntegrityRow, signs: Signs) -> Row:
     return Row(
         key=_key(row),
         cells=(
-            Cell(signs.health(row.health), _SEVERITY[row.health], health_tone(row.health)),
+            Cell(signs.health(row.health), SEVERITY[row.health], health_tone(row.health)),
             Cell(safe_text(row.edge, 100), row.edge, Tone.STRONG),
             Cell(safe_text(row.stream, 100), row.stream),
             _count(row.acknowledged),

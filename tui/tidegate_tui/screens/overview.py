@@ -11,17 +11,14 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
-from tidegate_tui.commands import edge_list_command
-from tidegate_tui.model import Alert, Health, LinkState, Picture, Source
-from tidegate_tui.screens.base import Export, MonitorScreen
+from tidegate_tui.export import Export, edge_list_command
+from tidegate_tui.model import SEVERITY, Alert, Health, LinkState, Picture, Source
+from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.signs import Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.charts import HistoryChart, WaitingPanel
-from tidegate_tui.widgets.export_rows import row_text, table_export
+from tidegate_tui.widgets.panels import HistoryChart, HopBox, WaitingPanel, WayPicture
 from tidegate_tui.widgets.rows import Cell, Column, Row
-from tidegate_tui.widgets.table import LiveTable
-from tidegate_tui.widgets.table_pane import TablePane
-from tidegate_tui.widgets.way import HopBox, WayPicture
+from tidegate_tui.widgets.table import LiveTable, TablePane, row_text, table_export
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 _COLUMNS: Final = (
@@ -29,7 +26,7 @@ _COLUMNS: Final = (
     Column(name="what", title="What", width=56, grows=1),
     Column(name="since_ms", title="For", width=11, right=True, rank=1),
 )
-_SEVERITY: Final = {Health.OK: 0, Health.UNKNOWN: 1, Health.WARNING: 2, Health.DOWN: 3}
+
 _SCREEN_OF_STATION: Final = {
     "devices": "edges",
     "edges": "edges",
@@ -97,7 +94,7 @@ class OverviewScreen(MonitorScreen):
         return Row(
             f"{alert.subject} {alert.since_ms}",
             (
-                Cell(self.context.signs.health(alert.health), _SEVERITY[alert.health], tone),
+                Cell(self.context.signs.health(alert.health), SEVERITY[alert.health], tone),
                 Cell(safe_text(alert.text), alert.text, Tone.STRONG if alert.health is Health.DOWN else Tone.PLAIN),
                 Cell(units.age(alert.since_ms, now_ms), now_ms - alert.since_ms, Tone.MUTED),
             ),

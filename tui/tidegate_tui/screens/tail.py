@@ -10,35 +10,25 @@ from textual import work
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.containers import Container, Vertical
+from textual.content import Content
 from textual.timer import Timer
 from textual.widgets import Static
 from textual.worker import Worker
 
 from tidegate.event import Event
-from tidegate_tui.commands import event_command, tail_command
-from tidegate_tui.context import MonitorContext
-from tidegate_tui.events.errors import FilterError
-from tidegate_tui.events.export import COLUMNS, export_rows
+from tidegate_tui import units
+from tidegate_tui.dialogs import ChoiceScreen
 from tidegate_tui.events.fields import numeric_paths, parsed
-from tidegate_tui.events.lines import plain
-from tidegate_tui.events.series import FieldSeries
-from tidegate_tui.events.tail_state import TailState
-from tidegate_tui.model import Picture, Source, TailFrom
-from tidegate_tui.screens.base import Export, MonitorScreen
-from tidegate_tui.screens.tail_choices import (
-    plot_choices,
-    plot_option,
-    proposed_stream,
-    stream_option,
-    streams_in_order,
-)
-from tidegate_tui.screens.tail_status import nothing_text, status_line
-from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.choice import ChoiceScreen
-from tidegate_tui.widgets.event_detail import EventDetail
-from tidegate_tui.widgets.event_list import EventList
-from tidegate_tui.widgets.filter_line import FilterLine
-from tidegate_tui.widgets.plot_view import PlotView
+from tidegate_tui.events.filter import FilterError
+from tidegate_tui.events.plot import FieldSeries
+from tidegate_tui.events.tail_state import COLUMNS, TailState, export_rows
+from tidegate_tui.export import Export, event_command, tail_command
+from tidegate_tui.model import Freshness, Health, LinkState, Picture, Source, StreamView, TailFrom
+from tidegate_tui.screens import MonitorContext
+from tidegate_tui.screens.base import MonitorScreen
+from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
+from tidegate_tui.text import fitted, plain, safe_text
+from tidegate_tui.widgets.tail import EventDetail, EventList, FilterLine, PlotView
 from tidegate_wire.errors import TidegateError
 
 if TYPE_CHECKING:
@@ -423,3 +413,108 @@ class TailScreen(MonitorScreen):
         """All that is kept and passes the filter."""
         rows = list(self.state.held if self.frozen else self.state.followed.copy())
         return Export(name=f"tail-{self.stream}", columns=COLUMNS, rows=export_rows(rows)) if rows else None
+
+
+# What may be chosen in a tail: streams, and the fields of an event that can be plotted.
+
+_OWN_PREFIX = "tidegate."
+
+
+def streams_in_order(picture: Picture) -> list[StreamView]:
+    """Streams of events first, then Tidegate's own, then Kafka's internal ones."""
+    return sorted(
+        picture.streams, key=lambda stream: (stream.internal, stream.name.startswith(_OWN_PREFIX), stream.name)
+    )
+
+
+def proposed_stream(picture: Picture) -> str:
+    """The stream to begin with: the busiest of those with events of devices; empty where none is known yet."""
+    if picture.freshness.get(Source.STREAMS, Freshness()).read_at_ms is None:
+        return ""  # their names are there before what they hold
+    streams = [stream for stream in picture.streams if not stream.internal and not stream.name.startswith(_OWN_PREFIX)]
+    return max(streams, key=lambda stream: (stream.rate_per_s, stream.events, stream.name)).name if streams else ""
+
+
+def stream_option(stream: StreamView, *, selected: bool) -> Content:
+    """A stream in the list to choose from."""
+    return Content.assemble(
+        (fitted(safe_text(stream.name, 80), 36), "bold" if selected else ""),
+        (f"{units.rate(stream.rate_per_s):>10}  {units.count(stream.events):>9}", tone_style(Tone.MUTED)),
+    )
+
+
+def plot_choices(paths: list[str], device: str) -> list[tuple[str, str | None]]:
+    """Each field of this device, then of all devices; events without a device have only the latter."""
+    of_all: list[tuple[str, str | None]] = [(path, None) for path in paths]
+    return [*[(path, device) for path in paths], *of_all] if device else of_all
+
+
+def plot_option(path: str, device: str | None) -> Content:
+    """A field in the list to choose from."""
+    name = "the payload itself" if path == "." else safe_text(path, 28)
+    who = "all devices" if device is None else safe_text(device, 28)
+    return Content.assemble((fitted(name, 28) + "  ", "bold"), (who, tone_style(Tone.MUTED)))
+
+
+# The line over a tail: which stream, whether it follows, how many came, match, are kept and were let go.
+
+_NAMED_MAX = 12
+
+
+def status_line(
+    state: TailState,
+    stream: str,
+    *,
+    start: TailFrom,
+    link: LinkState,
+    rate_per_s: float | None,
+    refused: bool,
+    signs: Signs,
+) -> Content:
+    """What is drawn; counts that say nothing are left out."""
+    if not stream or refused:
+        name = safe_text(stream, 30) or "no stream"
+        return Content.assemble((name, "bold"), "  ", (f"{signs.dot} not followed", tone_style(Tone.MUTED)))
+    health, word = _state_of(state, link)
+    counts = [f"{units.count(state.seen)} seen"]
+    if state.filter:
+        counts.append(f"{units.count(state.matching)} match")
+    counts.append(f"{units.count(state.shown)} kept")
+    if state.let_go:
+        counts.append(f"{units.count(state.let_go)} let go")
+    rate = "" if rate_per_s is None else f"  {units.rate(rate_per_s)}"
+    return Content.assemble(
+        (safe_text(stream, 30), "bold"),
+        " from its start" if start is TailFrom.EARLIEST else "",
+        "  ",
+        (f"{signs.healths[health]} {word}", tone_style(health_tone(health))),
+        rate,
+        "  ",
+        (f" {signs.dot} ".join(counts), tone_style(Tone.MUTED)),
+    )
+
+
+def _state_of(state: TailState, link: LinkState) -> tuple[Health, str]:
+    if state.frozen:
+        return Health.WARNING, f"frozen, {units.count(state.came_while_frozen)} came since"
+    if link is LinkState.LOST:
+        return Health.DOWN, "reconnecting"
+    if not state.seen:
+        return Health.UNKNOWN, "waiting for the first event"
+    return Health.OK, "live"
+
+
+def nothing_text(stream: str, known: tuple[str, ...], refusal: str, hint: str) -> Content:
+    """What stands in place of the list when the stream can't be followed."""
+    if not stream:
+        return Content(
+            "No stream to follow yet: this cluster has none.\n\nAn edge makes one when its first event comes."
+        )
+    parts = [f"{safe_text(stream, 60)}: {refusal}\n\n"]
+    if hint:
+        parts.append(f"{hint}\n\n")
+    elif known:
+        names = "\n".join(f"  {safe_text(name, 60)}" for name in known[:_NAMED_MAX])
+        parts.append(f"This cluster has:\n{names}\n\n")
+    parts.append("s chooses another stream, n tries this one again")
+    return Content("".join(parts))

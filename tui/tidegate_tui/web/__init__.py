@@ -1,5 +1,148 @@
-"""The monitor in a browser: textual-serve with our own page and our own door."""
+"""The monitor in a browser: textual-serve's server, with a page that needs no other host, and a guarded door.
 
-from tidegate_tui.web.server import WebSettings, serve
+Each browser tab gets a process of its own that runs the same command. A web page from elsewhere must not reach it: a
+browser lets any page open a WebSocket to 127.0.0.1, so the Origin must be the page that we served, and where we listen
+on loopback the Host must name loopback (against DNS that is rebound).
+"""
 
-__all__ = ["WebSettings", "serve"]
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from aiohttp import WSCloseCode, web
+from textual_serve.server import Server
+
+from tidegate_wire.address import Address
+from tidegate_wire.errors import ConfigError
+
+SESSIONS_MAX: Final = 8
+"""Browser tabs at once: each is a process of about 80 MB that reads the whole cluster."""
+SHUTDOWN_S: Final = 5.0
+"""How long open tabs have to end when the server stops."""
+_SECURITY_HEADERS: Final = {
+    # Nothing is ever loaded from another host; the page's own script and style stand in it.
+    "Content-Security-Policy": (
+        "default-src 'self'; script-src 'self' 'unsafe-inline'; style-src 'self' 'unsafe-inline'; "
+        "font-src 'self' data:; img-src 'self' data:; connect-src 'self' ws: wss:; frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+}
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WebSettings:
+    """Where to serve, and what."""
+
+    listen: Address
+    command: str
+    """The shell command that runs the monitor in a terminal."""
+    title: str
+
+
+async def serve(settings: WebSettings, on_ready: Callable[[str], None]) -> None:
+    """Serve until cancelled; `on_ready` is given the page's URL.
+
+    Raises:
+        ConfigError: the address can't be listened on.
+    """
+    server = _MonitorServer(settings)
+    runner = web.AppRunner(await server.make_app(), shutdown_timeout=SHUTDOWN_S, access_log=None)
+    await runner.setup()
+    try:
+        try:
+            await web.TCPSite(runner, settings.listen.host, settings.listen.port).start()
+        except OSError as error:
+            raise ConfigError(
+                f"--web: can't listen on {settings.listen}: {error.strerror or error}",
+                hint="choose another port, for example --web 127.0.0.1:8001, or 0 for any that is free",
+            ) from error
+        host, port = runner.addresses[0][:2]
+        on_ready(f"http://{Address(host, port)}/")
+        await asyncio.get_running_loop().create_future()
+    finally:
+        await runner.cleanup()
+
+
+class _MonitorServer(Server):
+    """textual-serve's server with our page and our door."""
+
+    def __init__(self, settings: WebSettings) -> None:
+        super().__init__(
+            settings.command,
+            host=settings.listen.host,
+            port=settings.listen.port,
+            title=settings.title,
+            templates_path=Path(__file__).parent,
+        )
+        self._on_loopback = _is_loopback(settings.listen.host)
+        self._open: set[asyncio.Task[Any]] = set()
+
+    async def make_app(self) -> web.Application:
+        """The aiohttp application."""
+        app = await self._make_app()
+        app.middlewares.append(self._guard)
+        return app
+
+    async def on_startup(self, app: web.Application) -> None:
+        """textual-serve prints its name here; ours is printed by whoever called."""
+
+    async def on_shutdown(self, app: web.Application) -> None:  # noqa: ARG002 # the seam's
+        """End all open tabs, so that their processes end."""
+        for task in self._open:
+            task.cancel()
+        if self._open:
+            await asyncio.wait(self._open, timeout=SHUTDOWN_S)
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if self._on_loopback and not _is_loopback(_host_of(f"//{request.host}")):
+            raise web.HTTPForbidden(text=f"{request.host} is not this machine's own name; use 127.0.0.1 or localhost\n")
+        response = await handler(request)
+        if not response.prepared:
+            response.headers.update(_SECURITY_HEADERS)
+        return response
+
+    async def handle_websocket(self, request: web.Request) -> web.WebSocketResponse:
+        """A tab: only from the page that we served, and not too many at once."""
+        origin = request.headers.get("Origin", "")
+        if origin.partition("://")[2] != request.host:
+            raise web.HTTPForbidden(text="this is only for the page that came from here\n")
+        if len(self._open) >= SESSIONS_MAX:
+            refused = web.WebSocketResponse()
+            await refused.prepare(request)
+            message = f"{SESSIONS_MAX} tabs are open already"
+            await refused.close(code=WSCloseCode.TRY_AGAIN_LATER, message=message.encode())
+            return refused
+        task = asyncio.current_task()
+        assert task is not None
+        self._open.add(task)
+        try:
+            return await super().handle_websocket(request)
+        finally:
+            self._open.discard(task)
+
+
+def _host_of(url: str) -> str:
+    """The host of a URL; empty where it has none, or is no URL."""
+    try:
+        return urlsplit(url).hostname or ""
+    except ValueError:
+        return ""
+
+
+def _is_loopback(host: str) -> bool:
+    if host == "localhost" or host.endswith(".localhost"):
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False

@@ -14,7 +14,7 @@ from textual.geometry import Size
 from textual.scroll_view import ScrollView
 from textual.strip import Strip
 
-from tidegate_tui.events.lines import Ink, Line, Piece
+from tidegate_tui.text import Ink, Line, Piece
 
 
 class InkView(ScrollView, can_focus=True):

@@ -12,12 +12,18 @@ from typing import ClassVar
 from rich.segment import Segment
 from rich.style import Style
 from textual import events
+from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
+from textual.containers import Horizontal, Vertical
+from textual.content import Content
 from textual.geometry import Region, Size
 from textual.message import Message
 from textual.scroll_view import ScrollView
 from textual.strip import Strip
+from textual.widgets import Input, Static
 
+from tidegate_tui import units
+from tidegate_tui.export import Export
 from tidegate_tui.signs import Signs, Tone
 from tidegate_tui.text import fitted
 from tidegate_tui.widgets.rows import Column, Placed, Row, RowFilter, place_columns, sorted_rows
@@ -61,35 +67,15 @@ class LiveTable(ScrollView, can_focus=True):
     class Opened(Message):
         """Enter or a double click on a row."""
 
-        def __init__(self, table: LiveTable, row: Row) -> None:
+        def __init__(self, row: Row) -> None:
             super().__init__()
-            self.table = table
             self.row = row
-
-        @property
-        def control(self) -> LiveTable:
-            """The table."""
-            return self.table
 
     class Highlighted(Message):
         """The cursor is on another row, or on none."""
 
-        def __init__(self, table: LiveTable, row: Row | None) -> None:
-            super().__init__()
-            self.table = table
-            self.row = row
-
-        @property
-        def control(self) -> LiveTable:
-            """The table."""
-            return self.table
-
     class ViewChanged(Message):
         """Sorting, the filter or the number of rows changed."""
-
-        def __init__(self, table: LiveTable) -> None:
-            super().__init__()
-            self.table = table
 
     class FilterWanted(Message):
         """`/` was pressed, or Esc (`clear`)."""
@@ -186,7 +172,7 @@ class LiveTable(ScrollView, can_focus=True):
             self.refresh()
         else:
             self._repaint_changed(before, old_cursor)
-        self.post_message(self.ViewChanged(self))
+        self.post_message(self.ViewChanged())
 
     def _find_cursor(self) -> None:
         """Follow the row that the cursor was on; if it is gone, stay where it was."""
@@ -200,7 +186,7 @@ class LiveTable(ScrollView, can_focus=True):
         key = None if selected is None else selected.key
         if key != self._cursor_key and (key is not None or self._rows == ()):
             self._cursor_key = key
-            self.post_message(self.Highlighted(self, selected))
+            self.post_message(self.Highlighted())
 
     def _repaint_changed(self, before: Sequence[Row], old_cursor: int) -> None:
         first = self.scroll_offset.y
@@ -319,7 +305,7 @@ class LiveTable(ScrollView, can_focus=True):
         self._refresh_row(before)
         self._refresh_row(index)
         self._scroll_to_cursor()
-        self.post_message(self.Highlighted(self, self._shown[index]))
+        self.post_message(self.Highlighted())
 
     def _refresh_row(self, index: int) -> None:
         line = index - self.scroll_offset.y + HEADER_LINES
@@ -353,7 +339,7 @@ class LiveTable(ScrollView, can_focus=True):
     def action_open(self) -> None:
         """Say that the row is to be looked at closer."""
         if self.selected is not None:
-            self.post_message(self.Opened(self, self.selected))
+            self.post_message(self.Opened(self.selected))
 
     def action_filter(self) -> None:
         """Ask for a filter."""
@@ -411,3 +397,134 @@ class LiveTable(ScrollView, can_focus=True):
             self._move_cursor(index)
             if event.chain >= 2:
                 self.action_open()
+
+
+# A table with its title line and its filter.
+
+
+class FilterInput(Input):
+    """The line in which a filter is typed; Esc clears it, Enter and the arrow keys go back to the table."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("escape", "leave(True)", "Clear", key_display="Esc"),
+        Binding("enter,down,up", "leave(False)", "To the table", key_display="Enter"),
+    ]
+
+    def action_leave(self, clear: bool) -> None:
+        """Back to the table."""
+        pane = self.query_ancestor(TablePane)
+        if clear:
+            self.value = ""
+        pane.close_filter()
+
+
+class TablePane(Vertical):
+    """Args:
+    noun: what a row is, in the plural: `edges`.
+    columns, sort, empty: the table's.
+    """
+
+    def __init__(
+        self,
+        noun: str,
+        columns: Sequence[Column],
+        signs: Signs,
+        *,
+        sort: str,
+        empty: str,
+        id: str,  # noqa: A002 # Textual's name
+    ) -> None:
+        super().__init__(id=id)
+        self._noun = noun
+        self._about = Content("")
+        self._signs = signs
+        self.table = LiveTable(columns, signs, sort=sort, empty=empty, id=f"{id}-table")
+        self._title_drawn = Content("")
+
+    def compose(self) -> ComposeResult:
+        """Title, filter, table."""
+        yield Static(classes="pane-title")
+        with Horizontal(classes="pane-filter"):
+            yield Static("/", classes="pane-filter-sign")
+            yield FilterInput(placeholder="words that a row must hold; -word must not", compact=True)
+        yield self.table
+
+    def on_mount(self) -> None:
+        """No filter at first."""
+        self.query_one(".pane-filter").display = False
+        self._draw_title()
+
+    def set_rows(self, rows: Sequence[Row], about: Content | None = None) -> None:
+        """New values for the table, and words for its title line."""
+        if about is not None:
+            self._about = about
+        self.table.set_rows(rows)
+
+    def on_live_table_view_changed(self, message: LiveTable.ViewChanged) -> None:
+        """The title says how many rows there are and how they are sorted."""
+        message.stop()
+        self._draw_title()
+
+    def on_live_table_filter_wanted(self, message: LiveTable.FilterWanted) -> None:
+        """`/` opens the filter; Esc on the table clears it."""
+        message.stop()
+        line = self.query_one(FilterInput)
+        if message.clear:
+            line.value = ""
+            self.table.set_filter("")
+            self.close_filter()
+        else:
+            self.query_one(".pane-filter").display = True
+            line.focus()
+
+    def on_input_changed(self, message: Input.Changed) -> None:
+        """Each letter filters."""
+        message.stop()
+        self.table.set_filter(message.value)
+
+    def close_filter(self) -> None:
+        """Keys go to the table again; an empty filter line is put away."""
+        self.query_one(".pane-filter").display = bool(self.query_one(FilterInput).value)
+        self.table.focus()
+
+    def _draw_title(self) -> None:
+        table = self.table
+        shown, all_rows = len(table.shown_rows), len(table.rows)
+        number = units.number_of(all_rows, self._noun)
+        if shown != all_rows:
+            number = f"{units.count(shown)} of {number}"
+        column = table.columns[table.sort_index]
+        arrow = self._signs.falling if table.descending else self._signs.rising
+        title = Content.assemble(
+            (number, "bold"),
+            (f"  by {column.title[:1].lower()}{column.title[1:]} {arrow}", "$foreground-muted"),
+            "  " if self._about else "",
+            self._about,
+        )
+        if not title.is_same(self._title_drawn):
+            self._title_drawn = title
+            self.query_one(".pane-title", Static).update(title, layout=False)
+
+
+# What is copied and exported from a table.
+
+
+def row_text(table: LiveTable) -> str | None:
+    """The selected row as text: `title: value` for each column, tab-separated."""
+    row = table.selected
+    if row is None:
+        return None
+    return "\t".join(
+        f"{column.title}: {cell.text.strip()}"
+        for column, cell in zip(table.columns, row.cells, strict=True)
+        if cell.text
+    )
+
+
+def table_export(name: str, table: LiveTable) -> Export:
+    """All rows that the filter lets through, in their order, with their values unrounded."""
+    return Export(
+        name=name,
+        columns=[column.name for column in table.columns],
+        rows=[[cell.value for cell in row.cells] for row in table.shown_rows],
+    )

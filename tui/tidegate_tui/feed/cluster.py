@@ -1,4 +1,4 @@
-"""Streams and partitions, from what the cluster answers. Without I/O: the clock is given in."""
+"""Streams, partitions, elections and nodes, from what the cluster answers. Without I/O: the clock is given in."""
 
 from __future__ import annotations
 
@@ -7,10 +7,53 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tidegate.kafka_admin import ClusterInfo, DiskUsage, PartitionInfo, Place, TopicInfo
-from tidegate_tui.feed.elections import ElectionWatch
-from tidegate_tui.feed.rates import CounterRate, RateHistory
-from tidegate_tui.feed.watermarks import WatermarkHistory
-from tidegate_tui.model import Health, PartitionView, StreamView
+from tidegate_tui.feed.rates import CounterRate, RateHistory, WatermarkHistory
+from tidegate_tui.model import Election, Health, NodeView, PartitionView, StreamView
+
+# Elections, seen from outside: a partition whose leader epoch grew between two looks.
+
+ELECTIONS_MAX: Final = 200
+"""That are kept; a node's death is one for each partition that it led."""
+
+
+class ElectionWatch:
+    """Knows who led each partition when it was looked at last."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[str, int], tuple[int, int | None]] = {}
+        self.elections: tuple[Election, ...] = ()
+        """Those that were seen, oldest first."""
+
+    def look(self, leaders: Iterable[tuple[str, int, int, int | None]], now_ms: int) -> None:
+        """Stream, partition, leader epoch (-1: not told) and leader (None: nobody just now) of each partition.
+
+        A partition without a leader is waited for: the election is over when there is one. A node that has not heard
+        of an election yet answers with an older epoch, and is passed over.
+        """
+        known = self._known
+        seen: list[Election] = []
+        for stream, partition, epoch, leader in leaders:
+            key = (stream, partition)
+            before = known.get(key)
+            if leader is None or before == (epoch, leader) or (before is not None and 0 <= epoch < before[0]):
+                continue
+            known[key] = (epoch, leader)
+            if before is not None:
+                seen.append(
+                    Election(
+                        at_ms=now_ms, stream=stream, partition=partition, epoch=epoch, leader=leader, before=before[1]
+                    )
+                )
+        if seen:
+            self.elections = (*self.elections, *seen)[-ELECTIONS_MAX:]
+
+    def forget(self, streams: Iterable[str]) -> None:
+        """These streams were deleted; ones of the same name would begin anew."""
+        gone = set(streams)
+        self._known = {key: known for key, known in self._known.items() if key[0] not in gone}
+
+
+# Streams and partitions, from what the cluster answers.
 
 PARTITIONS_MAX: Final = 20_000
 """That are followed, in the order of the streams' names; beyond it a stream is shown without its numbers."""
@@ -184,7 +227,7 @@ def _stream_view(name: str, stream: _Stream) -> StreamView:
         size_bytes=sum(sizes) if sizes else None,
         rate_per_s=sum(view.rate_per_s for view in views),
         history=stream.history.values,
-        health=_health(views),
+        health=_stream_health(views),
     )
 
 
@@ -204,7 +247,7 @@ def _partition_view(name: str, partition: _Partition) -> PartitionView:
     )
 
 
-def _health(partitions: Iterable[PartitionView]) -> Health:
+def _stream_health(partitions: Iterable[PartitionView]) -> Health:
     health = Health.OK
     for view in partitions:
         if view.leader is None:
@@ -212,3 +255,105 @@ def _health(partitions: Iterable[PartitionView]) -> Health:
         if len(view.in_step) < len(view.replicas):
             health = Health.WARNING
     return health
+
+
+# The cluster's nodes, from Metadata, from how fast they answer, and from their disks.
+
+DISK_NEARLY_FULL: Final = 0.9
+"""Of a node's disk: what is left is days at best."""
+
+NODES_MAX: Final = 1_000
+
+
+@dataclass(slots=True)
+class _Node:
+    address: str = ""
+    answer_ms: float | None = None
+    reachable: bool | None = None
+    disk: DiskUsage | None = None
+
+
+class NodeBook:
+    """All nodes; give it answers, take views."""
+
+    def __init__(self) -> None:
+        self._nodes: dict[int, _Node] = {}
+        self.controller: int | None = None
+
+    def describe(self, cluster: ClusterInfo) -> None:
+        """A Metadata answer. A node that it does not name any more stays known while it has replicas: it died."""
+        for node_id, address in cluster.nodes.items():
+            self._node(node_id).address = str(address)
+        missing = cluster.missing_nodes
+        for node_id in missing:
+            self._node(node_id).reachable = False
+        for node_id in self._nodes.keys() - cluster.nodes.keys() - missing:
+            del self._nodes[node_id]
+        self.controller = cluster.controller
+
+    def _node(self, node_id: int) -> _Node:
+        node = self._nodes.get(node_id)
+        if node is None:
+            node = _Node()
+            if len(self._nodes) < NODES_MAX:
+                self._nodes[node_id] = node
+        return node
+
+    def probed(self, node_id: int, answer_ms: float | None) -> None:
+        """How long a node took to answer; None: it did not."""
+        node = self._node(node_id)
+        node.answer_ms, node.reachable = answer_ms, answer_ms is not None
+
+    def measured(self, node_id: int, disk: DiskUsage) -> None:
+        """A node's disk."""
+        self._node(node_id).disk = disk
+
+    def views(self, streams: Iterable[StreamView]) -> tuple[NodeView, ...]:
+        """By id."""
+        leads = dict.fromkeys(self._nodes, 0)
+        replicas, behind = dict(leads), dict(leads)
+        for stream in streams:
+            for part in stream.partitions:
+                if part.leader in leads:
+                    leads[part.leader] += 1
+                for replica in part.replicas:
+                    if replica in replicas:
+                        replicas[replica] += 1
+                        behind[replica] += replica not in part.in_step
+        return tuple(
+            self._view(node_id, node, leads, replicas, behind) for node_id, node in sorted(self._nodes.items())
+        )
+
+    def _view(
+        self,
+        node_id: int,
+        node: _Node,
+        leads: Mapping[int, int],
+        replicas: Mapping[int, int],
+        behind: Mapping[int, int],
+    ) -> NodeView:
+        disk = node.disk
+        total, free = (None, None) if disk is None else (disk.total_bytes, disk.free_bytes)
+        return NodeView(
+            node_id=node_id,
+            address=node.address,
+            reachable=bool(node.reachable),
+            is_controller=node_id == self.controller,
+            leads=leads[node_id],
+            replicas=replicas[node_id],
+            behind=behind[node_id],
+            disk_used_bytes=None if disk is None else sum(disk.sizes.values()),
+            disk_free_bytes=free,
+            disk_total_bytes=total,
+            answer_ms=node.answer_ms,
+            health=_node_health(node, behind[node_id], total, free),
+        )
+
+
+def _node_health(node: _Node, behind: int, total: int | None, free: int | None) -> Health:
+    if node.reachable is None:
+        return Health.UNKNOWN
+    if not node.reachable:
+        return Health.DOWN
+    nearly_full = total is not None and free is not None and 1 - free / total > DISK_NEARLY_FULL
+    return Health.WARNING if behind or nearly_full else Health.OK

@@ -1,0 +1,460 @@
+"""What the tail is made of: the list, the selected event, the filter line and the plot."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import ClassVar, Final
+
+from rich.cells import cell_len
+from rich.style import Style
+from textual import events
+from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import Horizontal, Vertical
+from textual.content import Content
+from textual.events import Click, MouseScrollUp, Resize
+from textual.geometry import Size
+from textual.message import Message
+from textual.strip import Strip
+from textual.widgets import Input, Static
+
+from tidegate_tui import units
+from tidegate_tui.events.event_text import Column, columns_for, event_lines, header_line, row_line
+from tidegate_tui.events.fields import difference, difference_lines
+from tidegate_tui.events.filter import EXAMPLES, FILTER_CHARS_MAX, EventFilter, FilterError
+from tidegate_tui.events.payload import payload_text
+from tidegate_tui.events.plot import FieldSeries, plot_lines
+from tidegate_tui.events.tail_state import EventBuffer, Row
+from tidegate_tui.model import Health
+from tidegate_tui.signs import Signs, Tone, tone_style
+from tidegate_tui.text import Ink, Line, Piece, safe_text
+from tidegate_tui.widgets.ink_view import InkView, LinesView
+
+# The list of a tail: it follows the newest event, or stands still where a person looks.
+
+
+class EventList(InkView):
+    """Rows of a tail, the newest at the bottom. Each draw costs what is seen, not what is kept."""
+
+    COMPONENT_CLASSES: ClassVar[set[str]] = {"event-list--selected", "event-list--header"}
+    DEFAULT_CSS = """
+    EventList {
+        overflow-y: scroll;
+        & > .event-list--selected { background: $primary 25%; }
+        &:focus > .event-list--selected { background: $primary 40%; }
+        & > .event-list--header { background: $surface; }
+    }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("up,k", "move(-1)", "Up", show=False),
+        Binding("down,j", "move(1)", "Down", show=False),
+        Binding("pageup", "page(-1)", "Page up", show=False),
+        Binding("pagedown", "page(1)", "Page down", show=False),
+        Binding("home,g", "edge(-1)", "Oldest", show=False),
+        Binding("end,G", "edge(1)", "Newest", show=False),
+    ]
+
+    class Away(Message):
+        """A person moves away from the newest event: the list has to stand still."""
+
+        def __init__(self, steps: int) -> None:
+            super().__init__()
+            self.steps = steps
+
+    class Selected(Message):
+        """Another event is selected in a list that stands still."""
+
+    def __init__(self, signs: Signs, *, id: str | None = None) -> None:  # noqa: A002 # Textual's name for it
+        super().__init__(id=id)
+        self._signs = signs
+        self._rows: Sequence[Row] | EventBuffer = ()
+        self._following = True
+        self._cursor = 0
+        self._columns: tuple[Column, ...] = ()
+
+    @property
+    def selected(self) -> Row | None:
+        """The row that detail, copy and trace are about."""
+        if not len(self._rows):
+            return None
+        return self._rows[-1] if self._following else self._rows[min(self._cursor, len(self._rows) - 1)]
+
+    def follow(self, rows: EventBuffer) -> None:
+        """Show the newest of these rows."""
+        self._rows, self._following = rows, True
+        self._lay_out()
+
+    def hold(self, rows: Sequence[Row], number: int | None) -> None:
+        """Stand still on these rows, at the one with that number, else at the newest."""
+        self.scroll_to(y=self._top, animate=False, immediate=True)
+        self._rows, self._following = rows, False
+        self._cursor = next(
+            (place for place in range(len(rows) - 1, -1, -1) if rows[place].number == number), max(0, len(rows) - 1)
+        )
+        self._lay_out()
+
+    def move(self, steps: int) -> None:
+        """Select the row that many further down."""
+        self._cursor = max(0, min(len(self._rows) - 1, self._cursor + steps))
+        self._show_cursor()
+        self.post_message(self.Selected())
+
+    def on_resize(self, event: Resize) -> None:
+        """Other columns may fit."""
+        self._columns = columns_for(event.size.width)
+        self._lay_out()
+
+    def render_line(self, y: int) -> Strip:
+        """The header, or an event."""
+        width = self.size.width
+        base = self.base_style
+        if y == 0:
+            header = base + self.ground("event-list--header")
+            return Strip(self.ink_segments(header_line(self._columns), header)).adjust_cell_length(width, header)
+        place = self._top + y - 1
+        if place >= len(self._rows):
+            return Strip.blank(width, base)
+        row = self._rows[place]
+        return self._strip(row, width, base, selected=row is self.selected)
+
+    async def on_click(self, event: Click) -> None:
+        """Select the row under the mouse."""
+        place = self._top + event.y - 1
+        if event.y > 0 and place < len(self._rows):
+            if self._following:
+                self.post_message(self.Away(place - len(self._rows) + 1))
+            else:
+                self.move(place - self._cursor)
+
+    def on_mouse_scroll_up(self, event: MouseScrollUp) -> None:
+        """Scrolling back stops following."""
+        if self._following:
+            event.prevent_default()
+            self.post_message(self.Away(-3))
+
+    def action_move(self, steps: int) -> None:
+        """Select another row; from the newest only upwards, and the list stands still then."""
+        if not self._following:
+            self.move(steps)
+        elif steps < 0:
+            self.post_message(self.Away(steps))
+
+    def action_page(self, pages: int) -> None:
+        """Select a row one page away."""
+        self.action_move(pages * max(1, self.size.height - 2))
+
+    def action_edge(self, side: int) -> None:
+        """Select the oldest or the newest row."""
+        self.action_move(side * len(self._rows))
+
+    @property
+    def _top(self) -> int:
+        """The row in the first line; the newest is in the last one while the list follows."""
+        if self._following:
+            return max(0, len(self._rows) - max(1, self.size.height - 1))
+        return self.scroll_offset.y
+
+    def _lay_out(self) -> None:
+        # A new virtual size lays the whole screen out anew. While the list follows, only the scroll bar is drawn from
+        # it: it grows in few steps then, and the one that a full buffer had while it was held stays.
+        length, lines = len(self._rows), self.virtual_size.height
+        if not self._following:
+            lines = length + 1
+        elif not length < lines <= 2 * length + 1:
+            lines = (1 << length.bit_length()) + 1
+        self.virtual_size = Size(0, lines)
+        if self._following:
+            if self.scroll_offset.y != self.max_scroll_y:
+                self.scroll_to(y=self.max_scroll_y, animate=False, immediate=True)
+            self.refresh()
+        else:
+            self._show_cursor()
+
+    def _show_cursor(self) -> None:
+        """Scroll as little as needed for the selected row to be seen."""
+        height = max(1, self.size.height - 1)
+        top = self.scroll_offset.y
+        wanted = max(self._cursor - height + 1, min(top, self._cursor))
+        if wanted != top:
+            self.scroll_to(y=wanted, animate=False, immediate=True)
+        self.refresh()
+
+    def _strip(self, row: Row, width: int, base: Style, *, selected: bool) -> Strip:
+        if selected:
+            base += self.ground("event-list--selected")
+        line = row_line(row.event, self._columns, width - 2, ellipsis=self._signs.ellipsis)
+        mark = Piece(f"{self._signs.pointer if selected else ' '} ", Ink.STRONG)
+        return Strip(self.ink_segments((mark, *line), base)).adjust_cell_length(width, base)
+
+
+# The selected event: its payload, what changed since the one before, or its headers.
+
+
+class DetailView(StrEnum):
+    """What of an event is shown."""
+
+    PAYLOAD = "Payload"
+    DIFFERENCE = "Difference"
+    HEADERS = "Headers"
+
+
+_ORDER: Final = tuple(DetailView)
+
+
+class EventDetail(Vertical):
+    """A title with the three views, and the lines of one of them."""
+
+    DEFAULT_CSS = """
+    EventDetail {
+        & .detail--title { height: 1; background: $surface; padding: 0 1; }
+        & LinesView { height: 1fr; padding: 0 1; }
+    }
+    """
+
+    def __init__(self, signs: Signs) -> None:
+        super().__init__()
+        self._signs = signs
+        self._row: Row | None = None
+        self.view = DetailView.PAYLOAD
+        self.kind = ""
+
+    def compose(self) -> ComposeResult:
+        """Title and lines."""
+        yield Static(classes="detail--title")
+        yield LinesView()
+
+    def show(self, row: Row | None) -> None:
+        """Draw an event; the same one again costs nothing."""
+        if row is self._row and row is not None:
+            return
+        keep_place = row is not None and self._row is not None and row.event.device == self._row.event.device
+        self._row = row
+        self._draw(keep_place=keep_place)
+
+    def next_view(self) -> None:
+        """Show the next of the three."""
+        self.view = _ORDER[(_ORDER.index(self.view) + 1) % len(_ORDER)]
+        self._draw(keep_place=False)
+
+    @property
+    def lines(self) -> Sequence[Line]:
+        """What is shown, for copying."""
+        return self.query_one(LinesView).lines
+
+    def on_resize(self, event: events.Resize) -> None:
+        """A hex dump has other columns in another width."""
+        del event
+        self._draw(keep_place=True)
+
+    def on_click(self, event: events.Click) -> None:
+        """A click on the title shows the next view."""
+        if event.y == 0:
+            self.next_view()
+
+    def _draw(self, *, keep_place: bool) -> None:
+        self.query_one(LinesView).show(self._content(), keep_place=keep_place)
+        self.query_one(".detail--title", Static).update(self._title(), layout=False)
+
+    def _content(self) -> Sequence[Line]:
+        row = self._row
+        if row is None:
+            return [(Piece("no event yet", Ink.NOTE),)]
+        match self.view:
+            case DetailView.PAYLOAD:
+                return self._payload(row)
+            case DetailView.DIFFERENCE:
+                return difference_lines(difference(row.before, row.event.payload), arrow=self._signs.arrow_head)
+            case DetailView.HEADERS:
+                return event_lines(row.event)
+
+    def _payload(self, row: Row) -> list[Line]:
+        text = payload_text(row.event.payload, max(20, self.size.width - 3))
+        self.kind = text.kind.value
+        sign = self._signs.healths[Health.WARNING]
+        lines: list[Line] = [(Piece(f"{sign} {note}", Ink.WARNING),) for note in text.notes]
+        lines.extend(text.lines)
+        if text.cut_bytes:
+            lines.append((Piece(f"{self._signs.ellipsis} {text.cut_bytes:,} bytes more", Ink.WARNING),))
+        return lines
+
+    def _title(self) -> Content:
+        parts: list[Content] = []
+        for view in _ORDER:
+            style = "bold underline $accent" if view is self.view else tone_style(Tone.MUTED)
+            parts.append(Content.styled(view.value, style))
+        title = Content("  ").join(parts)
+        row = self._row
+        if row is None:
+            return title
+        name = safe_text(row.event.device, 40) or "no key"
+        facts = [units.size(len(row.event.payload)), f"{row.event.partition}:{row.event.offset}"]
+        if self.view is DetailView.PAYLOAD:
+            facts[0] += f" {self.kind}"
+        room = self.size.width - 5 - title.cell_length - cell_len(name)
+        while facts and room < sum(len(fact) + 2 for fact in facts):
+            facts.pop()
+        return Content.assemble(
+            title, "   ", (name, "bold"), ("".join(f"  {fact}" for fact in facts), tone_style(Tone.MUTED))
+        )
+
+
+# The filter line of a tail: typed under `/`, refused with a caret below the place that is not understood.
+
+_PROMPT = " filter / "
+
+
+class FilterInput(Input):
+    """Says in the key bar what ends the typing."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("enter", "submit", "Set the filter", key_display="Enter")]
+
+
+class FilterLine(Vertical):
+    """Hidden until it is opened; stays while a filter is set."""
+
+    DEFAULT_CSS = """
+    FilterLine {
+        display: none;
+        height: auto;
+        background: $surface;
+        &.-open, &.-set { display: block; }
+        & Horizontal { height: 1; }
+        & .filter--prompt { width: auto; color: $accent; text-style: bold; }
+        & Input { border: none; height: 1; padding: 0; background: $surface; width: 1fr; &:focus { border: none; } }
+        & .filter--hint { display: none; height: auto; max-height: 3; color: $foreground 60%; }
+        &.-open .filter--hint { display: block; }
+        &.-wrong .filter--hint { color: $error; }
+    }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Leave it as it was", key_display="Esc")]
+
+    class Changed(Message):
+        """A filter was set, or taken away."""
+
+        def __init__(self, wanted: EventFilter) -> None:
+            super().__init__()
+            self.wanted = wanted
+
+    class Left(Message):
+        """The line was left as it was."""
+
+    def __init__(self, *, id: str | None = None) -> None:  # noqa: A002 # Textual's name for it
+        super().__init__(id=id)
+        self._set = ""
+
+    def compose(self) -> ComposeResult:
+        """Prompt, input, and a hint that is an error when there is one."""
+        with Horizontal():
+            yield Static(_PROMPT, classes="filter--prompt")
+            yield FilterInput(max_length=FILTER_CHARS_MAX, compact=True)
+        yield Static(Content(""), classes="filter--hint")
+
+    def open(self) -> None:
+        """Let the filter be typed."""
+        self.add_class("-open")
+        self._explain(None)
+        self.query_one(Input).focus()
+
+    def on_input_changed(self, event: Input.Changed) -> None:
+        """Say at once what is not understood."""
+        event.stop()
+        try:
+            EventFilter(event.value)
+        except FilterError as error:
+            self._explain(error)
+        else:
+            self._explain(None)
+
+    def on_input_submitted(self, event: Input.Submitted) -> None:
+        """Set it, if it is one."""
+        event.stop()
+        try:
+            self.set(event.value)
+        except FilterError as error:
+            self._explain(error)
+
+    def action_leave(self) -> None:
+        """Leave the filter as it was."""
+        self.query_one(Input).value = self._set
+        self._close()
+        self.post_message(self.Left())
+
+    def set(self, text: str) -> None:
+        """Set this filter as if it had been typed; an empty one takes it away.
+
+        Raises:
+            FilterError: it is none.
+        """
+        wanted = EventFilter(text)
+        self._set = text
+        self.query_one(Input).value = text
+        self._close()
+        self.post_message(self.Changed(wanted))
+
+    def _close(self) -> None:
+        self.remove_class("-open", "-wrong")
+        self.set_class(bool(self._set.strip()), "-set")
+
+    def _explain(self, error: FilterError | None) -> None:
+        self.set_class(error is not None, "-wrong")
+        hint = self.query_one(".filter--hint", Static)
+        if error is None:
+            hint.update(Content(f" {EXAMPLES}"))
+            return
+        caret = " " * len(_PROMPT) + error.pointer
+        hint.update(Content(f"{caret[: max(1, self.size.width - 1)]}\n {error}\n {error.hint}"))
+
+
+# A numeric field over time.
+
+
+class PlotView(Vertical):
+    """A title and the plot."""
+
+    DEFAULT_CSS = """
+    PlotView {
+        & .plot--title { height: 1; background: $surface; padding: 0 1; }
+        & LinesView { height: 1fr; padding: 0 1; overflow-y: hidden; }
+    }
+    """
+
+    def __init__(self, signs: Signs) -> None:
+        super().__init__()
+        self._signs = signs
+        self._series: FieldSeries | None = None
+        self._drawn: tuple[FieldSeries, int, Size] | None = None
+
+    def compose(self) -> ComposeResult:
+        """Title and plot."""
+        yield Static(classes="plot--title")
+        yield LinesView()
+
+    def on_resize(self, event: Resize) -> None:
+        """The plot fills the view."""
+        del event
+        if self._series is not None:
+            self.show(self._series)
+
+    def show(self, series: FieldSeries) -> None:
+        """Draw the series; one that is as it was costs nothing."""
+        self._series = series
+        now = (series, series.values, self.size)
+        if now == self._drawn or self.size.height < 2:
+            return
+        self._drawn = now
+        points = series.points()
+        lines = plot_lines(points, self.size.width - 2, self.size.height - 1, ascii_only=self._signs.ascii_only)
+        self.query_one(LinesView).show(lines, keep_place=True)
+        who = "all devices" if series.device is None else safe_text(series.device, 40)
+        facts = [f"{series.values:,} values"]
+        if points:
+            facts.insert(0, f"last {points[-1].last:,.6g}")
+        if series.too_old:
+            facts.append(f"{series.too_old:,} older than what is kept")
+        title = Content.assemble(
+            (safe_text(series.path, 40), "bold $accent"),
+            f"  {who}  ",
+            (f" {self._signs.dot} ".join(facts), tone_style(Tone.MUTED)),
+        )
+        self.query_one(".plot--title", Static).update(title, layout=False)
