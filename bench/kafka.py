@@ -69,7 +69,7 @@ def produce(core: str, topic: str, message_bytes: int, count: int) -> float:
             "linger.ms": 10,
             "batch.size": 1_000_000,
             "queue.buffering.max.messages": 2_000_000,
-            "queue.buffering.max.kbytes": 1_000_000,
+            "queue.buffering.max.kbytes": 65_536,  # with more, the client spends its time on getting memory
             "error_cb": failures.append,
         }
     )
@@ -82,7 +82,7 @@ def produce(core: str, topic: str, message_bytes: int, count: int) -> float:
                 producer.produce(topic, value)
                 break
             except BufferError:
-                producer.poll(0.1)
+                producer.poll(0.005)
         if number % BATCH == 0:
             producer.poll(0)
     left = producer.flush(120)

@@ -294,7 +294,7 @@ def virtual_time(seed: int) -> Iterator[VirtualLoop]:
         patch.object(time, "monotonic_ns", lambda: int(loop.time() * 1e9)),
         patch.object(time, "time_ns", wall_clock_ns),
         patch.object(time, "time", lambda: wall_clock_ns() / 1e9),
-        patch("tidegate_core.log.flusher.ThreadPoolExecutor", VirtualExecutor),
+        patch("tidegate_core.log.flusher.Threads", VirtualExecutor),
         patch("tidegate_core.log_manager.ThreadPoolExecutor", VirtualExecutor),
         patch("tidegate_core.replication.vote_store.ThreadPoolExecutor", VirtualExecutor),
         patch("tidegate_core.scrubber.ThreadPoolExecutor", VirtualExecutor),

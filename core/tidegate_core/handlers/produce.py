@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from tidegate_core.access.acls import ResourceType
 from tidegate_core.access.needs import NEEDS
 from tidegate_core.access.rights import Rights
 from tidegate_core.errors import InvalidRecord
@@ -27,6 +26,7 @@ from tidegate_core.protocol.produce import (
 from tidegate_core.protocol.versions import PRODUCE_SERVED_FROM, Api
 from tidegate_core.results import AppendResult
 from tidegate_wire.identifiers import LeaderEpoch, Offset
+from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 
 _ACKS: Final = frozenset({-1, 0, 1})

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import queue
+import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -89,6 +91,32 @@ _Done = tuple[Syncable, SyncJob, Exception | None, float]
 """A job that was run, what went wrong, and how many seconds it took."""
 
 
+class Threads:
+    """A pool without futures: those of `run_in_executor` take more processor time than a small sync does."""
+
+    def __init__(self, count: int) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._threads = [threading.Thread(target=self._work, name="flush", daemon=True) for _ in range(count)]
+        for thread in self._threads:
+            thread.start()
+
+    def submit(self, job: Callable[[], None]) -> None:
+        """Have `job` run, which tells of its end by itself, and raises nothing."""
+        self._jobs.put(job)
+
+    def shutdown(self) -> None:
+        """Return when all jobs are done, and the threads have ended."""
+        for _ in self._threads:
+            self._jobs.put(None)
+        for thread in self._threads:
+            thread.join()
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            job()
+            del job  # or an idle thread keeps a deleted partition in memory
+
+
 class Flusher:
     """Owned by the event loop's thread."""
 
@@ -96,7 +124,7 @@ class Flusher:
         self.seconds = Histogram()
         """Of syncs, one for each partition that had something to sync."""
         self._loop = asyncio.get_running_loop()
-        self._pool = ThreadPoolExecutor(SYNC_THREADS, thread_name_prefix="flush")
+        self._pool = Threads(SYNC_THREADS)
         self._idle_threads = SYNC_THREADS
         self._requested: dict[Syncable, None] = {}
         self._syncing: set[Syncable] = set()
@@ -149,15 +177,30 @@ class Flusher:
                 self._syncing.add(partition)
         if group:
             self._idle_threads -= 1
-            self._loop.run_in_executor(self._pool, _sync_all, group).add_done_callback(self._end_group)
+            self._pool.submit(partial(self._sync, group))
 
-    def _end_group(self, future: asyncio.Future[Sequence[_Done]]) -> None:
+    def _sync(self, group: Sequence[tuple[Syncable, SyncJob]]) -> None:
+        """In a thread."""
+        self._tell(partial(self._end_group, _sync_all(group)))
+
+    def _checkpoint(self, group: Sequence[tuple[Syncable, SyncJob]]) -> None:
+        """In a thread."""
+        for _, job in group:
+            try:
+                job.write_checkpoint()
+            except Exception:  # the thread is needed for the next sync
+                _logger.exception("checkpoint_failed", offset=job.end.offset)
+        self._tell(partial(self._end_checkpoints, [partition for partition, _ in group]))
+
+    def _tell(self, callback: Callable[[], None]) -> None:
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(callback)
+
+    def _end_group(self, done: Sequence[_Done]) -> None:
         """Tell whoever waits for the syncs; the checkpoints come after, so that nobody waits for those."""
-        done = future.result()
         with_checkpoint = [(partition, job) for partition, job, error, _ in done if job.checkpoint and error is None]
         if with_checkpoint:
-            written = self._loop.run_in_executor(self._pool, _checkpoint_all, with_checkpoint)
-            written.add_done_callback(self._end_checkpoints)
+            self._pool.submit(partial(self._checkpoint, with_checkpoint))
         else:
             self._idle_threads += 1
         for partition, job, error, seconds in done:
@@ -166,9 +209,9 @@ class Flusher:
             partition.end_sync(job, error)
         self._start()
 
-    def _end_checkpoints(self, future: asyncio.Future[Sequence[Syncable]]) -> None:
+    def _end_checkpoints(self, partitions: Sequence[Syncable]) -> None:
         self._idle_threads += 1
-        for partition in future.result():
+        for partition in partitions:
             partition.end_checkpoint()
         self._start()
 
@@ -185,10 +228,3 @@ def _sync_all(group: Sequence[tuple[Syncable, SyncJob]]) -> Sequence[_Done]:
             failure = error
         done.append((partition, job, failure, time.perf_counter() - started_s))
     return done
-
-
-def _checkpoint_all(group: Sequence[tuple[Syncable, SyncJob]]) -> Sequence[Syncable]:
-    """In a thread."""
-    for _, job in group:
-        job.write_checkpoint()
-    return [partition for partition, _ in group]

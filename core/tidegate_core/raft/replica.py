@@ -85,6 +85,9 @@ class FetchVerdict:
     diverging: tuple[LeaderEpoch, Offset] | None = None
 
 
+_ACCEPTED: Final = FetchVerdict()
+
+
 @dataclass(frozen=True, slots=True)
 class Request:
     """To be sent to `voter`."""
@@ -516,7 +519,7 @@ class Replica:
         if progress.end_offset != offset:
             progress.end_offset = offset
             self._move_high_watermark()
-        return FetchVerdict()
+        return _ACCEPTED
 
     def on_session(self, follower: NodeId) -> None:
         """A follower's node fetches anew, perhaps from another disk: it has what it says from now on."""

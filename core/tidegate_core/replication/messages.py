@@ -138,9 +138,10 @@ class Done:
 
 
 # Replication. A session is one follower's fetches from one leader, incremental as in KIP-227.
+# Its four messages are made for every record, and frozen ones take three times as long to make.
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FollowerPosition:
     """Where a follower stands in one partition: everything before `offset` is on its disk."""
 
@@ -153,7 +154,7 @@ class FollowerPosition:
     log_start_offset: Offset
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReplicaFetch:
     """Positions that changed since the last request of the session, all of them in its first one."""
 
@@ -169,7 +170,7 @@ class ReplicaFetch:
     """No longer followed here, or, with a position, followed anew: what was said of them before may not be known."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FetchedReplica:
     """News of one partition. With an error, `epoch` and `leader` say whom to follow, if that is known.
 
@@ -191,7 +192,7 @@ class FetchedReplica:
     """Whole record batches, back to back."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReplicaFetched:
     """The answer to a ReplicaFetch. `fetch_session_id_not_found`: begin a new session."""
 

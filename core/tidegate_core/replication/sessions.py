@@ -3,6 +3,9 @@
 A request names only the positions that changed, an answer only the partitions that have news, so that a thousand idle
 partitions cost nothing (KIP-227). News wakes the request that waits; without any it is answered after its time, which
 is what tells both nodes that the other one is there.
+
+A follower that confirms a few records only after a majority has them is a spare: it rests for a moment, and then takes
+all that came meanwhile with one fetch and one sync. So a stream of small writes costs little more than on two nodes.
 """
 
 from __future__ import annotations
@@ -44,6 +47,12 @@ PARTITION_BYTES_MAX: Final = 4 * 1024 * 1024
 
 IN_STEP_BYTES: Final = 16 * 1024 * 1024
 """A follower that lacks more than this recovers: that is throttled, what keeps step is not."""
+
+REST_S: Final = 0.005
+"""How long a spare follower's fetch is held: what a commit is late by, once, when the faster follower stalls."""
+
+REST_BYTES_MAX: Final = 32 * 1024
+"""After a larger answer a follower does not rest: it has enough to do with each fetch."""
 
 SNAPSHOTS_MAX: Final = 4
 """Held at once while followers fetch their pieces; a follower whose snapshot had to go begins again."""
@@ -104,14 +113,28 @@ class FollowerSession:
         """Partitions that have records, or a new state, for the follower."""
         self.watermarks: dict[ReplicaKey, None] = {}
         """Partitions of which the follower may learn with the next answer, which is not hastened for them."""
+        self.answer_bytes = 0
+        """Of the records in the last answer."""
+        self.is_resting = False
+        self.is_recalled = False
+        """The follower has more to ask for: its request is to be answered, even without news."""
         self.wakeup = Wakeup()
         """Of the request that waits."""
 
-    def has_news(self, key: ReplicaKey) -> None:
-        """Answer the request that waits."""
+    def has_news(self, key: ReplicaKey, *, can_wait: bool = False) -> None:
+        """Answer the request that waits; after the follower's rest, if the news `can_wait`."""
         if key in self.followed:
             self.news[key] = None
-            self.wakeup.wake()
+            if not can_wait:
+                self.wakeup.wake()
+
+    async def rest(self) -> None:
+        """Let records gather for a moment."""
+        self.is_resting = True
+        try:
+            await self.wakeup.wait(REST_S)
+        finally:
+            self.is_resting = False
 
     def end(self) -> None:
         """Another session takes its place."""
@@ -155,16 +178,31 @@ class FollowerSessions:
         session = self._session(sender, request)
         if session is None:
             return ReplicaFetched(ErrorCode.fetch_session_id_not_found, ())
+        is_spare = self._is_spare(session, request)
         answers = self._take_positions(session, request)
+        session.answer_bytes, session.is_recalled = 0, False
+        if is_spare and not answers and all(_can_spare_one(session.followed[key].hosted) for key in session.news):
+            await session.rest()
         if not answers and session.news:
             answers = self._gather(session, request.bytes_max)
         if not answers:
-            await session.wakeup.wait(min(request.wait_ms, WAIT_MS_MAX) / 1000)
+            if not session.is_recalled:
+                await session.wakeup.wait(min(request.wait_ms, WAIT_MS_MAX) / 1000)
             answers = self._gather(session, request.bytes_max)
             answers += self._watermarks(session)
         if self._sessions.get(sender) is not session:
             return ReplicaFetched(ErrorCode.fetch_session_id_not_found, ())
         return ReplicaFetched(ErrorCode.none, answers)
+
+    def _is_spare(self, session: FollowerSession, request: ReplicaFetch) -> bool:
+        """Whether all that a follower confirms was committed without it. Never two at a time: one may be needed."""
+        if not (0 < session.answer_bytes <= REST_BYTES_MAX and request.positions and request.wait_ms):
+            return False
+        for position in request.positions:
+            hosted = self._hosted.get(position.key)
+            if hosted is None or position.offset > hosted.replica.high_watermark:
+                return False
+        return not any(other.is_resting for other in self._sessions.values())
 
     def _session(self, sender: NodeId, request: ReplicaFetch) -> FollowerSession | None:
         session = self._sessions.get(sender)
@@ -307,7 +345,9 @@ class FollowerSessions:
                 answers.append(self._answer(followed, error=ErrorCode.kafka_storage_error))
                 return 0
         answers.append(self._answer(followed, buffers=buffers))
-        return sum(map(len, buffers))
+        size_bytes = sum(map(len, buffers))
+        session.answer_bytes += size_bytes
+        return size_bytes
 
     def _watermarks(self, session: FollowerSession) -> list[FetchedReplica]:
         """What moved without records to send: only told when the request's time is over."""
@@ -353,9 +393,8 @@ class FollowerSessions:
     @staticmethod
     def appended(hosted: HostedReplica) -> None:
         """The leader wrote records: hand them on."""
-        key = hosted.key
         for session in hosted.sessions:
-            session.has_news(key)
+            session.has_news(hosted.key, can_wait=session.is_resting and _can_spare_one(hosted))
 
     @staticmethod
     def watermark_moved(hosted: HostedReplica) -> None:
@@ -378,6 +417,7 @@ class FollowerSessions:
         """Answer the follower's request that waits, so that it may make another one."""
         session = self._sessions.get(follower)
         if session is not None:
+            session.is_recalled = True
             session.wakeup.wake()
 
     def removed(self, hosted: HostedReplica) -> None:
@@ -386,6 +426,11 @@ class FollowerSessions:
             session.followed.pop(hosted.key, None)
             session.news.pop(hosted.key, None)
         hosted.sessions.clear()
+
+
+def _can_spare_one(hosted: HostedReplica) -> bool:
+    """Whether nobody waits for a particular follower, as for one of two voters, or for each node with the metadata."""
+    return len(hosted.partition.voters) > 2 and hosted.key != METADATA_KEY
 
 
 class Snapshots:

@@ -154,14 +154,14 @@ class Watch:
 
     def _check_quorums(self, now_ms: int) -> None:
         limit_ms = int(self._timing.election_timeout_ms * HEARD_FACTOR)
-        unheard = frozenset(node for node, at_ms in self._last_fetch_ms.items() if now_ms - at_ms > limit_ms)
+        heard = {self._node_id, *(node for node, at_ms in self._last_fetch_ms.items() if now_ms - at_ms <= limit_ms)}
         for hosted in list(self._hosted.values()):
             if not hosted.replica.is_leader or len(hosted.partition.voters) < 2:
                 continue
             if now_ms - hosted.led_since_ms <= limit_ms:
                 self._remind(hosted, now_ms)
-            else:
-                hosted.replica.check_quorum(lambda node: node in self._last_fetch_ms and node not in unheard, now_ms)
+            elif not heard.issuperset(hosted.partition.voters):
+                hosted.replica.check_quorum(heard.__contains__, now_ms)
                 self._settle(hosted)
 
     def _remind(self, hosted: HostedReplica, now_ms: int) -> None:
