@@ -36,7 +36,8 @@ _LENGTH: Final = struct.Struct(">i")
 _API_KEY: Final = struct.Struct(">h")
 LENGTH_BYTES: Final = _LENGTH.size
 FRAME_BYTES_FIRST: Final = 64 * 1024
-"""What is set aside for a frame before its bytes come; it doubles as they do, so that a length alone costs little."""
+"""What is set aside for a frame before its bytes come; it doubles as they do, so that a length alone costs little.
+A connection that has sent a large frame gets as much for the next, which saves copying it from buffer to buffer."""
 
 PASSAGE_S: Final = 1.0
 """How long a request is read on although there is no room, before the one nearest to its end is chosen anew: enough for
@@ -45,6 +46,9 @@ a megabyte over a slow link, and not long for those who wait."""
 WRITE_BYTES_HIGH: Final = 128 * 1024
 """What asyncio may hold of an answer, beyond what the kernel does, before the connection's task waits: little, as it
 may be held for every connection, and enough to keep a socket busy."""
+
+WRITE_PIECE_BYTES: Final = 512 * 1024
+"""Given to asyncio at once: it copies what the socket does not take."""
 
 JOINED_BYTES_MAX: Final = 64 * 1024
 """Answers up to here go to the socket in one piece; joining larger ones costs more than the system calls it saves."""
@@ -206,7 +210,8 @@ class Connection(asyncio.BufferedProtocol):
         self._rest = rest[taken:]
 
     def _begin_frame(self, length: int, first: memoryview) -> None:
-        size = min(length, max(FRAME_BYTES_FIRST, 2 * len(first)))
+        earned = 0 if self._server.half_read.is_full else self._frame_bytes
+        size = min(length, max(FRAME_BYTES_FIRST, 2 * len(first), 2 * earned))
         self._frame = bytearray(size)
         self._frame[: len(first)] = first
         self._frame_bytes = length
@@ -403,8 +408,12 @@ class Connection(asyncio.BufferedProtocol):
         self._server.answers.take(size_bytes)
         try:
             for buffer in buffers:
-                await self._can_write.wait()
-                self._transport.write(buffer)
+                view = memoryview(buffer)
+                for at in range(0, len(view), WRITE_PIECE_BYTES):
+                    await self._can_write.wait()
+                    if self._transport.is_closing():
+                        return
+                    self._transport.write(view[at : at + WRITE_PIECE_BYTES])
             await self._can_write.wait()
         finally:
             self._server.answers.give_back(size_bytes)

@@ -349,6 +349,8 @@ class LogManager:
             return open_partition(topic, index, directory, config, replace(self._storage, files=files))
         except OSError as error:
             problem = storage_error(error, f"{directory} can't be opened")
+        except StorageError as error:
+            problem = error
         except DamagedFile as error:
             problem = PartitionDamaged(str(error), hint="nothing was deleted; restore the file from a copy")
         finally:

@@ -9,10 +9,28 @@ the one that is nearest to its end; clients that send half a request and stop ar
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import heapq
 import itertools
 from collections import deque
 from collections.abc import Callable
+from typing import Final
+
+BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
+FREED_BYTES_KEPT: Final = 32 * 1024 * 1024
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
+
+
+def keep_freed_buffers() -> None:
+    """Have glibc use the memory of large requests and answers again, instead of giving it back after each.
+
+    Fresh memory costs a page fault for every 4 KiB, which is half the work of a fetch.
+    """
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None:
+        mallopt(_M_MMAP_THRESHOLD, BUFFER_BYTES_MAX)
+        mallopt(_M_TRIM_THRESHOLD, FREED_BYTES_KEPT)
 
 
 class InFlight:

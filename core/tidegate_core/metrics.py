@@ -68,6 +68,14 @@ REPLICAS: Final = gauge("tidegate_core_replicas", "Replicas here, by their state
 ELECTIONS_WON: Final = counter(
     "tidegate_core_elections_won_total", "Elections of any partition that this node won since its start."
 )
+DISK_FROM_THE_PAST: Final = counter(
+    "tidegate_core_disk_from_the_past_total",
+    "Times that this node's disk was found to be a copy, or to lack what it had confirmed.",
+)
+RECORDS_DIVERGED: Final = counter(
+    "tidegate_core_records_diverged_total",
+    "Records that were committed here and missing at a later leader; they are kept in files of their own.",
+)
 IS_CONTROLLER: Final = gauge("tidegate_core_is_controller", "1 on the node that leads the cluster's metadata.")
 HEARS_CONTROLLER: Final = gauge(
     "tidegate_core_hears_controller", "1 while the metadata's leader is known to this node and answers it."
@@ -136,6 +144,8 @@ METRICS: Final = (
     FAILED_PARTITIONS,
     REPLICAS,
     ELECTIONS_WON,
+    DISK_FROM_THE_PAST,
+    RECORDS_DIVERGED,
     IS_CONTROLLER,
     HEARS_CONTROLLER,
     IS_CUT_OFF,
@@ -222,6 +232,8 @@ def _of_cluster(node: Node) -> list[Reading]:
     return [
         LEADERLESS_PARTITIONS.of(leaderless),
         ELECTIONS_WON.of(replicas.elections_won),
+        DISK_FROM_THE_PAST.of(replicas.times_from_the_past),
+        RECORDS_DIVERGED.of(replicas.records_diverged),
         IS_CONTROLLER.of(node.controller.is_active),
         HEARS_CONTROLLER.of(replicas.hears_controller),
         IS_CUT_OFF.of(replicas.is_cut_off),

@@ -14,6 +14,7 @@ from tidegate_core.cluster_node import ClusterNode
 from tidegate_core.data_dir import DataDir, new_cluster_id
 from tidegate_core.handlers.peer import PeerServer
 from tidegate_core.log_manager import wall_clock_ms
+from tidegate_core.memory import keep_freed_buffers
 from tidegate_core.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.metrics import CoreMetrics
 from tidegate_core.replication.bootstrap import Greeter, find_cluster
@@ -92,6 +93,7 @@ async def run(settings: CoreSettings) -> None:
         stack.callback(registering.cancel)
         await asyncio.wait([registering], timeout=CONTROLLER_WAIT_S)
         further = {"listeners": {name: str(at) for name, at in listeners.items()}} if listeners else {}
+        keep_freed_buffers()
         gc.collect()
         gc.freeze()  # what is there by now stays: later collections, which hold up everything, need not look at it
         announce_ready(

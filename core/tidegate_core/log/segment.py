@@ -61,8 +61,7 @@ CHUNK_BYTES: Final = 4 * 1024 * 1024
 _RESUME_POINTS_MAX: Final = 64
 """Readers of one segment whose next position is remembered; one more and all look it up in the index again."""
 
-_LENGTH: Final = struct.Struct(">i")
-_LENGTH_AT: Final = 8
+_EXTENT: Final = struct.Struct(">qi11xi")  # base offset, length, last offset delta
 _LENGTH_PREFIX_BYTES: Final = 12
 _CRC_START: Final = 21
 
@@ -373,21 +372,20 @@ class Segment:
         if start >= end.byte:
             return b"", True
         size = min(max(bytes_max, 0), end.byte - start)
-        data = self._pread(min(max(size, HEADER_BYTES), end.byte - start), start)
+        data: bytes | None = None
         next_offset: int = end.offset
         if start < self.trusted_from and start + max(size, 1) > self.checked_to:
+            data = self._pread(min(max(size, HEADER_BYTES), end.byte - start), start)
             data, next_offset = self._checked_batches(data, start, size, offset, end)
             size = len(data)
         elif start + size < end.byte:
-            size, next_offset = self._whole_batches(data, start, size)
-            if size > len(data):
-                data = self._pread(size, start)
+            size, next_offset = self._whole_batches(start, size, end.byte)
         if size > bytes_max and not at_least_one:
             return b"", False
         if len(self._resume) >= _RESUME_POINTS_MAX:
             self._resume.clear()
         self._resume[next_offset] = start + size
-        return data if len(data) == size else data[:size], start + size == end.byte
+        return self._pread(size, start) if data is None else data, start + size == end.byte
 
     def _pread(self, size: int, position: int) -> bytes:
         data = os.pread(self._files.get(self), size, position)
@@ -395,25 +393,25 @@ class Segment:
             raise self.damaged(position + len(data), f"the file ends here, and was {self.size_bytes} bytes long")
         return data
 
-    def _whole_batches(self, data: bytes, start: int, size: int) -> tuple[int, int]:
-        """How many of the `size` bytes read from `start` are whole batches (the first always), and the next offset.
+    def _whole_batches(self, start: int, size: int, end_byte: int) -> tuple[int, int]:
+        """How many of `size` bytes from `start` are whole batches (the first always), and the next offset.
 
-        Only for bytes that are known to be good. Begins at the last place that the index knows.
+        Only for bytes that are known to be good. Reads just the headers behind the last place that the index knows, so
+        that the batches themselves are read once, into a buffer of their size.
         """
-        at, next_offset = 0, -1
-        boundary = self.load_index().boundary_at_or_below(start + size)
-        if boundary is not None and boundary[0] > start:
-            at, next_offset = boundary[0] - start, boundary[1]
-        last = -1
-        while at == 0 or at + _LENGTH_PREFIX_BYTES <= size:
-            (length,) = _LENGTH.unpack_from(data, at + _LENGTH_AT)
+        limit = start + size
+        first, next_offset = max(self.load_index().boundary_at_or_below(limit) or (start, -1), (start, -1))
+        headers = self._pread(min(min(limit - first, INDEX_INTERVAL_BYTES) + HEADER_BYTES, end_byte - first), first)
+        at = 0
+        while at + HEADER_BYTES <= len(headers):
+            base_offset, length, last_delta = _EXTENT.unpack_from(headers, at)
             after = at + length + _LENGTH_PREFIX_BYTES
-            if after > size and at > 0:
+            if not at + HEADER_BYTES <= after <= end_byte - first:
+                raise self.damaged(first + at, f"a batch of {length} bytes does not fit there")
+            if first + after > limit and first + at > start:
                 break
-            last, at = at, after
-        if last >= 0:
-            next_offset = BatchHeader.parse(data, last).last_offset + 1
-        return at, next_offset
+            at, next_offset = after, base_offset + last_delta + 1
+        return first + at - start, next_offset
 
     def _checked_batches(
         self, data: bytes, start: int, size: int, offset: Offset, end: LogPosition
