@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -61,28 +60,18 @@ class Router:
     def events(self, messages: Sequence[ReceivedMessage], now_ms: int) -> list[Event]:
         """What of a group of messages is to be stored, in order; all were received at `now_ms`."""
         events: list[Event] = []
-        known = self._known
+        known, new = self._known, tuple.__new__  # twice as fast as `Event(...)`
         for message in messages:
             topic = message.topic
             stream = known[topic] if topic in known else self.stream_of(topic)
             if stream is None:
                 continue
-            properties = message.user_properties
-            events.append(
-                Event(
-                    stream,
-                    message.client_id,
-                    topic,
-                    _event_time_ms(properties, now_ms) if properties else now_ms,
-                    now_ms,
-                    message.payload,
-                    message.packet_id,
-                    json.dumps(device_headers(message), ensure_ascii=False)
-                    if properties or message.content_type is not None
-                    else None,
-                    message.dup,
-                )
-            )
+            time_ms, headers = now_ms, None
+            if message.user_properties or message.content_type is not None:
+                time_ms, headers = _event_time_ms(message.user_properties, now_ms), device_headers(message)
+            device, payload = message.client_id, message.payload
+            fields = (stream, device, topic, time_ms, now_ms, payload, message.packet_id, headers, message.dup)
+            events.append(new(Event, fields))
         return events
 
     def _find(self, topic: str) -> str | None:

@@ -14,7 +14,7 @@ import pytest
 from tests.edge.support import event, open_log, small_disk, stored, until
 from tests.edge.test_event_log import cut
 from tidegate_edge.errors import EventLogClosed
-from tidegate_edge.event_log import EventLog, SettleCut
+from tidegate_edge.event_log import Change, EventLog, SettleCut
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_wire.uplink.event import LOSS_STREAM
 
@@ -108,6 +108,21 @@ async def test_bytes_on_disk_are_limited_too(tmp_path: Path) -> None:
         )
 
 
+async def test_what_the_host_folds_its_notes_into_takes_no_room_from_events(tmp_path: Path) -> None:
+    class Fold(Change):
+        def apply(self, transaction):
+            transaction.connection.execute("CREATE TABLE kept (note)")
+            transaction.connection.execute("INSERT INTO kept VALUES (?)", transaction.take_notes())
+
+    limits = small_disk(backlog_bytes_max=MIB, when_full="drop_oldest")
+    async with open_log(tmp_path, limits=limits) as log:
+        await log.append([event(1)], bytes(3 * MIB))
+        await log.change(Fold())
+    async with open_log(tmp_path, limits=limits) as log:
+        await log.append([event(2)])
+        assert len(await stored(log)) == 2
+
+
 async def test_too_little_free_space_makes_appends_wait_and_cuts_go_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,6 +166,7 @@ async def fill(log: EventLog) -> tuple[int, asyncio.Task[None]]:
     while True:
         numbers = range(acknowledged * 100 + 1, acknowledged * 100 + 101)
         task = asyncio.create_task(log.append([event(n, payload=b'"%d%s"' % (n, b"x" * 300)) for n in numbers]))
+        await until(lambda task=task: task.done() or bool(log.blocked), "the append ends or waits")
         done, _ = await asyncio.wait({task}, timeout=1.0)
         if not done:
             return acknowledged, task

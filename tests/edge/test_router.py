@@ -78,7 +78,7 @@ def test_the_event_time_is_the_devices_where_it_can_be(text: str, time_ms: int) 
 
 
 def test_user_properties_are_kept_as_they_came() -> None:
-    assert one(user_properties=(("a", "\u00b0"), ("a", "2"))).headers == '[["a", "\u00b0"], ["a", "2"]]'
+    assert one(user_properties=(("a", "\u00b0"), ("a", "2"))).headers == (("a", "\u00b0"), ("a", "2"))
     assert one().headers is None
 
 

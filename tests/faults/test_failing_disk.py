@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway
-from tests.support.injection import failing_syncs
+from tests.support.injection import failing_syncs, injected
 from tests.support.processes import wait_until
 from tests.support.seeds import seeded
 from tidegate_wire.mqtt.packets import Puback
@@ -61,3 +61,18 @@ def test_an_event_whose_sync_failed_is_not_acknowledged_and_what_was_acknowledge
         assert device.receive(Puback).packet_id == 101
         gateway.wait_drained(20)
         assert [event.payload for event in gateway.read(DEFAULT_STREAM)] == [*safe, b"unsafe"]
+
+
+@pytest.mark.slow
+@pytest.mark.peer("strace")
+def test_a_used_up_quota_is_waited_out_like_a_full_disk(tmp_path: Path) -> None:
+    with Gateway(tmp_path) as gateway, Device(gateway.ports["edge"], "pump-7") as device:
+        gateway.start("edge")
+        device.connect()
+        device.publish_acknowledged([b"before"])
+        edge = gateway.part("edge")
+        with injected(edge.pid, tmp_path / "strace.log", ["pwrite64", "fallocate"], "error=EDQUOT"):
+            device.publish(b"meanwhile", packet_id=101)
+            wait_until(lambda: "disk_full" in edge.output(), 30, "the edge says that it has no room")
+        assert device.receive(Puback).packet_id == 101
+        assert gateway.query_edge("SELECT payload FROM all_events") == [(b"before",), (b"meanwhile",)]

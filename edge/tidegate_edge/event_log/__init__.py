@@ -2,9 +2,8 @@
 
 from tidegate_edge.event_log.changes import Change, CutRows, LoseMessage, RefuseEvent, SettleCut, TakeProducer
 from tidegate_edge.event_log.cuts import CutBatch, EncodedBatch, Refusal
-from tidegate_edge.event_log.event import Event
+from tidegate_edge.event_log.event import Event, Rows
 from tidegate_edge.event_log.log import EventLog
-from tidegate_edge.event_log.reader import Rows
 from tidegate_edge.event_log.state import LogLimits, LogStats, StreamState, WhenFull
 
 __all__ = [

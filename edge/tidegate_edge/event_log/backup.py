@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import quote
 
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed
-from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of
+from tidegate_edge.event_log.database import read_only
+from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, verify
 from tidegate_edge.event_log.space import replace_database, sync
 from tidegate_wire.errors import ConfigError
 
@@ -43,7 +43,7 @@ def back_up(data_dir: Path, target: Path) -> Backup:
         if target.resolve().parent == data_dir.resolve() and target.name.startswith(f"{path.stem}."):
             raise ConfigError(f"{target} is a name of the event log's own", hint="name a file on another disk")
         partial.touch(0o600)
-        with closing(_read_only(path)) as source, closing(sqlite3.connect(partial)) as copy:
+        with closing(read_only(path)) as source, closing(sqlite3.connect(partial)) as copy:
             source.backup(copy)
             copy.execute("PRAGMA journal_mode = DELETE")  # one file, which can be read on a read-only medium
         backup = _examine(partial, path)
@@ -75,7 +75,7 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False) -> Backup:
                     f"{data_dir} has an event log, perhaps with events that the core does not have",
                     hint="--replace moves it aside",
                 )
-            with closing(_read_only(source)) as original, closing(sqlite3.connect(partial)) as copy:
+            with closing(read_only(source)) as original, closing(sqlite3.connect(partial)) as copy:
                 original.backup(copy)
             if os.geteuid() == 0:  # the edge runs as whoever owns its directory
                 owner = data_dir.stat()
@@ -105,15 +105,8 @@ def _copying(source: Path, target: Path) -> Iterator[Path]:
         raise EventLogDamaged(f"{source} is no healthy event log: {error}", hint="nothing was changed") from error
 
 
-def _read_only(path: Path) -> sqlite3.Connection:
-    return sqlite3.connect(f"file:{quote(str(path))}?mode=ro", uri=True)
-
-
 def _examine(path: Path, shown_as: Path) -> Backup:
-    with closing(_read_only(path)) as connection:
+    with closing(read_only(path)) as connection:
         edge = owner_of(connection, shown_as)
-        (finding,) = connection.execute("PRAGMA quick_check(1)").fetchone()
-        if finding != "ok":
-            raise sqlite3.DatabaseError(finding)
-        (events,) = connection.execute("SELECT count(*) FROM all_events").fetchone()
+        events = verify(connection)
     return Backup(edge=edge, events=events, size_bytes=path.stat().st_size)

@@ -1,19 +1,26 @@
-"""What the uplink asks of the log, other than to read: each is applied within the writer's next transaction."""
+"""What is asked of the log other than to append and to read: each is applied in the order of asking."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, TypeVar
 
 from tidegate_edge.errors import CutConflict
-from tidegate_edge.event_log.cuts import CutBatch, EncodedBatch, Refusal, insert_batches
-from tidegate_edge.event_log.event import Event
-from tidegate_edge.event_log.state import HeldProducer, LossReason, StreamState
+from tidegate_edge.event_log.cuts import (
+    CUTS_RECOGNISED,
+    IMPLIED_APPENDS_MAX,
+    IMPLIED_BYTES_MAX,
+    CutBatch,
+    CutPlan,
+    EncodedBatch,
+    Refusal,
+)
+from tidegate_edge.event_log.state import HeldProducer, LogState, LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
-from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
-from tidegate_wire.uplink.event import partition_for
+from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
+from tidegate_wire.records import HEADER_BYTES, SEQUENCE_MAX
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -27,6 +34,23 @@ class Change(ABC, Generic[T_co]):
     @abstractmethod
     def apply(self, transaction: Transaction) -> T_co:
         """Do it within `transaction`."""
+
+    def can_wait(self, _state: LogState, /) -> bool:
+        """Whether it may be answered before it is on disk. Then `apply` changes the state only, and no table."""
+        return False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Flush(Change[None]):
+    """Have a transaction for what waits."""
+
+    is_last: bool = False
+    """No cut follows, so that none is to be implied."""
+
+    def apply(self, transaction: Transaction) -> None:
+        """The transaction itself does the rest."""
+        if self.is_last:
+            _drop_plans(transaction)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +69,9 @@ class TakeProducer(Change[None]):
             " ON CONFLICT (key) DO UPDATE SET value = excluded.value",
             (self.producer_id, self.producer_epoch, self.cluster),
         )
-        transaction.producer = HeldProducer(self.producer_id, self.producer_epoch, self.cluster)
+        transaction.state.producer = HeldProducer(self.producer_id, self.producer_epoch, self.cluster)
+        _drop_plans(transaction)
+        transaction.state.implies_cuts = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,8 +90,21 @@ class CutRows(Change[tuple[CutBatch, ...]]):
     target_bytes: int = 0
     """How large the stream's next cut may be, before compression."""
 
+    def can_wait(self, state: LogState, /) -> bool:
+        """If it is the cut that the disk implies."""
+        stream = state.streams[self.stream]
+        plan = stream.plan
+        return (
+            stream.is_cut_implied
+            and plan is not None
+            and (self.producer_id, self.producer_epoch, self.device_partitions) == plan[:3]
+            and (self.read_from, self.last_sequence + 1) == (stream.first_uncut, stream.next_sequence)
+            and all(batch.base_sequence == plan.base_sequences.get(batch.partition, 0) for batch in self.batches)
+            and (self.device_partitions > 0 or self.batches[0].partition == plan.partition)
+        )
+
     def apply(self, transaction: Transaction) -> tuple[CutBatch, ...]:
-        """Insert the batches; the rows count as cut from here on.
+        """The rows count as cut from here on.
 
         Raises:
             CutConflict: the stream's oldest uncut rows are others by now.
@@ -73,7 +112,7 @@ class CutRows(Change[tuple[CutBatch, ...]]):
         state = transaction.stream(self.stream)
         if state.first_uncut != self.read_from:
             raise CutConflict(f"{self.stream}: rows from {self.read_from} were read, {state.first_uncut} is the first")
-        cut = transaction.next_batch
+        cut = transaction.state.next_batch
         batches = tuple(
             CutBatch(
                 number=cut + index,
@@ -92,12 +131,21 @@ class CutRows(Change[tuple[CutBatch, ...]]):
             )
             for index, encoded in enumerate(self.batches)
         )
-        insert_batches(transaction.connection, batches)
-        transaction.next_batch += len(batches)
-        transaction.made_cuts[cut] = batches
+        transaction.state.next_batch += len(batches)
+        state.batches += batches
+        state.last_cuts = (*state.last_cuts, cut)[1 - CUTS_RECOGNISED :]
         state.first_uncut = EventSequence(self.last_sequence + 1)
-        state.uncut -= sum(batch.record_count for batch in batches)
+        state.plan, state.is_cut_implied = self._next_plan(state), False
         return batches
+
+    def _next_plan(self, stream: StreamState) -> CutPlan:
+        producer = self.producer_id, self.producer_epoch
+        bases = dict(stream.plan.base_sequences) if stream.plan and stream.plan[:2] == producer else {}
+        for batch in self.batches:
+            bases[batch.partition] = BatchSequence((batch.base_sequence + batch.record_count) & SEQUENCE_MAX)
+        bytes_left = -1 if stream.uncut else min(self.target_bytes, IMPLIED_BYTES_MAX) - HEADER_BYTES
+        partition = self.batches[0].partition
+        return CutPlan(*producer, self.device_partitions, partition, bases, bytes_left, IMPLIED_APPENDS_MAX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,9 +161,13 @@ class SettleCut(Change[None]):
     stored_records: Mapping[int, int] = field(default_factory=dict)
     """Of returned batches, by number: so many of the first records are in the core all the same, and leave the log."""
 
+    def can_wait(self, _state: LogState, /) -> bool:
+        """If all is stored: after a crash the batches are sent again, and recognised."""
+        return not (self.returned or self.refused)
+
     def apply(self, transaction: Transaction) -> None:
-        """Delete rows and batches; write loss records."""
-        batches = transaction.cut(self.cut)
+        """Forget the batches; write loss records."""
+        batches = [batch for batch in transaction.state.batches if batch.cut == self.cut]
         state = transaction.stream(batches[0].stream)
         for batch in batches:
             if (refusal := self.refused.get(batch.number)) is not None:
@@ -131,30 +183,22 @@ class SettleCut(Change[None]):
         if self.returned:
             self._return_rows(transaction, state, batches)
         else:
-            transaction.delete_range(state, batches[0].first_sequence, batches[0].last_sequence)
-        transaction.connection.execute("DELETE FROM batches WHERE cut = ?", (self.cut,))
-        transaction.settled_cuts.add(self.cut)
+            state.events -= sum(batch.record_count for batch in batches)
+            state.settled += ((batches[0].first_sequence, batches[0].last_sequence),)
+        if self.returned or self.refused:
+            _drop_plans(transaction)
+        state.batches = tuple(batch for batch in state.batches if batch.cut != self.cut)
 
     def _return_rows(self, transaction: Transaction, state: StreamState, batches: Sequence[CutBatch]) -> None:
         first, last = batches[0].first_sequence, batches[0].last_sequence
-        partitions = batches[0].device_partitions
-        if partitions:
-            returned = {batch.partition for batch in batches if batch.number in self.returned}
-            rows = transaction.connection.execute(
-                f"SELECT sequence, device FROM {state.table} WHERE sequence BETWEEN ? AND ?", (first, last)
-            ).fetchall()
-            gone = [sequence for sequence, device in rows if partition_for(device, partitions) not in returned]
-            transaction.delete_rows(state, gone)
+        rows = transaction.read(state, first, last)
+        staying: set[int] = set()
         for batch in batches:
-            if count := self.stored_records.get(batch.number):
-                rows = transaction.connection.execute(
-                    f"SELECT sequence, device FROM {state.table} WHERE sequence BETWEEN ? AND ?", (first, last)
-                ).fetchall()
-                own = [
-                    n for n, device in rows if not partitions or partition_for(device, partitions) == batch.partition
-                ]
-                state.uncut -= transaction.delete_rows(state, own[:count])
-        state.uncut += sum(batch.record_count for batch in batches if batch.number in self.returned)
+            if batch.number in self.returned:
+                staying.update(batch.own(rows).sequences[self.stored_records.get(batch.number, 0) :])
+        if len(staying) < len(rows):
+            kept = rows.pick([at for at, sequence in enumerate(rows.sequences) if sequence in staying])
+            state.events -= transaction.remove(state, first, last, but=kept)
         state.first_uncut = min(state.first_uncut, first)
 
 
@@ -180,13 +224,13 @@ class RefuseEvent(Change[None]):
         _keep_refused(
             transaction, self.stream, self.partition, self.sequence, self.sequence, record_count=1, refusal=self.refusal
         )
-        state.uncut -= transaction.delete_range(state, self.sequence, self.sequence)
+        state.events -= transaction.remove(state, self.sequence, self.sequence)
         state.first_uncut = EventSequence(self.sequence + 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoseMessage(Change[None]):
-    """Write a loss record for a message that was too large to be stored, and so has no sequence."""
+    """Write a loss record for messages that could not be stored, and so have no sequence."""
 
     stream: str
     device: str
@@ -202,23 +246,12 @@ class LoseMessage(Change[None]):
         transaction.add_loss(self.stream, 0, 0, self.count, why=self.why, reason=self.reason, **facts)
 
 
-@dataclass(frozen=True, slots=True)
-class AddNote(Change[None]):
-    """Keep a note of the log's host."""
-
-    note: bytes
-
-    def apply(self, transaction: Transaction) -> None:
-        """Behind those that there are."""
-        transaction.add_note(self.note)
-
-
-class Group(NamedTuple):
-    """What is committed together, or waits together for room."""
-
-    events: Sequence[Event]
-    changes: Sequence[Change[Any]]
-    note: bytes
+def _drop_plans(transaction: Transaction) -> None:
+    """The next cuts will not follow the last ones."""
+    transaction.state.implies_cuts = False
+    for stream in list(transaction.state.streams.values()):
+        if stream.plan is not None:
+            transaction.stream(stream.name).plan = None
 
 
 def _keep_refused(

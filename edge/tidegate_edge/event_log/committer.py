@@ -1,38 +1,43 @@
-"""Runs transactions on the writer's connection. Everything here happens on its thread, one call at a time.
+"""Runs transactions on the writer's connection, one call at a time; all but `defer` on the connection's thread.
 
 After a failed transaction nothing of it is left, in the file or in memory. What the failure means is told apart here:
-a full disk (`DiskFull`) and somebody else's lock (`Locked`) pass; anything else ends the log (`EventLogFailed`),
-because after a failed fsync the kernel may report success for pages that it has dropped.
+a full disk or quota (`DiskFull`) and somebody else's lock (`Locked`) pass; anything else ends the log
+(`EventLogFailed`), because after a failed fsync the kernel may report success for pages that it has dropped.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import takewhile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from tidegate_edge.errors import CutConflict, EventLogFailed
-from tidegate_edge.event_log.changes import Change, Group
-from tidegate_edge.event_log.cuts import CutBatch, load_batches
-from tidegate_edge.event_log.schema import PAGE_BYTES, table_of
-from tidegate_edge.event_log.space import Reserve, free_bytes
-from tidegate_edge.event_log.state import HeldProducer, LogLimits, LogStats, LossReason, StreamState
-from tidegate_edge.event_log.transaction import Transaction, used_bytes
-from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
+from tidegate_edge.event_log.changes import Change, Flush
+from tidegate_edge.event_log.event import Event, EventEncoder
+from tidegate_edge.event_log.schema import used_bytes
+from tidegate_edge.event_log.space import Reserve, free_bytes, is_out_of_space
+from tidegate_edge.event_log.state import LogLimits, LogState
+from tidegate_edge.event_log.transaction import Transaction
+from tidegate_edge.event_log.wal import preallocate, reaches
 
-CHECKPOINT_BYTES: Final = 8 * 1024 * 1024
-"""Bytes written, about, after which the write-ahead log is copied into the database: seldom enough that the two fsyncs
-do not show. The file keeps about this size, which SQLite writes over from the start, so that it need not grow again."""
+CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
+"""Of the write-ahead log, at which it is copied into the database and begun anew: seldom enough that the two fsyncs do
+not show."""
 
 VACUUM_SLACK_BYTES: Final = 4 * 1024 * 1024
 """Free pages kept in the file for the next events; what is above goes back to the file system."""
 
-VACUUM_PAGES: Final = 512
-"""Pages given back in one go (2 MiB): appends wait for it some ten milliseconds."""
+VACUUM_BYTES: Final = 2 * 1024 * 1024
+"""Given back in one go: appends wait for it some ten milliseconds."""
+
+_LOOK_BYTES: Final = 256 * 1024
+"""Written, by estimate, between two looks at how far the write-ahead log has come."""
+
+_COMMIT_BYTES: Final = 7_000
+"""What a small commit costs the disk, about."""
 
 _TRUNCATE_WAL: Final = "PRAGMA wal_checkpoint(TRUNCATE)"
 
@@ -47,8 +52,14 @@ class Locked(Exception):  # noqa: N818  # a state
     """Another process holds a lock on the database, such as a person in the sqlite3 shell; nothing was written."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Committed:
+class Group(NamedTuple):
+    """What is committed together, or waits together for room."""
+
+    events: Sequence[Event]
+    note: bytes
+
+
+class Committed(NamedTuple):
     """The outcome of one transaction."""
 
     groups: int
@@ -57,59 +68,39 @@ class Committed:
     """For each change what it gave, or the `CutConflict` that it met."""
     blocked: Blocked
     """Why the other groups have to wait."""
-    stats: LogStats
-    needs_maintenance: bool
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Maintained:
-    """What `maintain` left."""
-
-    wal_bytes: int | None
-    """Size of the write-ahead log, where a checkpoint looked at it."""
-    needs_more: bool
 
 
 class Committer:
-    """The writer's side of the log; owns the connection's transactions and what they leave behind in memory."""
+    """The writer's side of the log; owns the connection's transactions and the state that they leave."""
 
     def __init__(
-        self, connection: sqlite3.Connection, path: Path, edge: str, streams: Sequence[str], limits: LogLimits
+        self, connection: sqlite3.Connection, path: Path, edge: str, state: LogState, limits: LogLimits
     ) -> None:
-        self._connection = connection
-        self._directory = path.parent
-        self._edge = edge
+        self.state = state
         self.limits = limits
+        self.estimated_bytes = 0
+        """Written to the disk since the log was opened, for kernels that do not count."""
+        self._connection = connection
+        self._path = path
+        self._directory = path.parent
+        self._encoder = EventEncoder(edge)
         self._reserve = Reserve(path, limits.reserve_bytes)
-        self._meta = dict(connection.execute("SELECT key, value FROM meta").fetchall())
-        self.batches = tuple(load_batches(connection))
-        self._cuts: dict[int, tuple[CutBatch, ...]] = {}
-        for batch in self.batches:
-            self._cuts[batch.cut] = (*self._cuts.get(batch.cut, ()), batch)
-        self._next_batch = self.batches[-1].number + 1 if self.batches else 1
-        self._streams = {name: self._load_stream(name) for name in streams}
-        self._lost_events = int(self._meta["lost_events"])
-        self._losses: dict[LossReason, int] = {"backlog_full": 0, "refused": 0}
-        self._producer: HeldProducer | None = None
-        if "producer_id" in self._meta:
-            self._producer = HeldProducer(
-                ProducerId(self._meta["producer_id"]),
-                ProducerEpoch(self._meta["producer_epoch"]),
-                str(self._meta.get("producer_cluster", "")),
-            )
-        self._written_bytes = 0
-        self._has_vacuumed = False
-        self._reserve.hold()
+        self._looked_at_bytes = 0
+        self._is_checkpoint_due = self._has_vacuumed = self._is_shrunk = False
+        with self._if_possible():
+            connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # a torn commit is left behind for good
+            wal_bytes = CHECKPOINT_BYTES + _LOOK_BYTES
+            if self._reserve.hold() and free_bytes(self._directory) > limits.disk_free_bytes_min + 4 * wal_bytes:
+                connection.execute("BEGIN IMMEDIATE")  # nobody else appends to it meanwhile
+                preallocate(path, wal_bytes)
+                connection.execute("COMMIT")
 
-    def stats(self) -> LogStats:
-        """The log as of the last commit."""
-        return LogStats(
-            streams=dict(self._streams),
-            used_bytes=used_bytes(self._connection),
-            lost_events=self._lost_events,
-            losses=dict(self._losses),
-            producer=self._producer,
-        )
+    def defer(self, change: Change[Any]) -> Any:
+        """Apply a change that `can_wait` to the state alone; the next transaction writes it."""
+        transaction = self._begin()
+        result = _apply(change, transaction)
+        self.state = transaction.state
+        return result
 
     def commit(self, groups: Sequence[Group], changes: Sequence[Change[Any]]) -> Committed:
         """One transaction: every change, and as many groups as there is room for.
@@ -120,67 +111,52 @@ class Committer:
             EventLogFailed: the log can't be used any more.
         """
         blocked: Blocked = ""
-        if any(group.events for group in groups) and not (
-            free_bytes(self._directory) >= self.limits.disk_free_bytes_min and self._reserve.hold()
-        ):
-            blocked, groups = "disk_full", list(takewhile(lambda group: not group.events, groups))
         transaction = self._begin()
         try:
+            has_space = bool(groups) and self._has_space()
             self._connection.execute("BEGIN IMMEDIATE")
             results = [_apply(change, transaction) for change in changes]
             appended = 0
-            for group in groups:
-                if group.events and not transaction.has_room():
-                    blocked = "backlog_full"
+            for events, note in groups:
+                if events and not (has_space and transaction.has_room()):
+                    blocked = "backlog_full" if has_space else "disk_full"
                     break
-                transaction.append(group.events)
-                for change in group.changes:
-                    change.apply(transaction)
-                if group.note:
-                    transaction.add_note(group.note)
+                transaction.append(events)
+                if note:
+                    transaction.add_note(note)
                 appended += 1
-            transaction.finish()
+            transaction.finish(copies_states=any(isinstance(change, Flush) and change.is_last for change in changes))
             self._connection.execute("COMMIT")
-        except sqlite3.Error as error:
+            self.state = transaction.state
+            self.estimated_bytes += _COMMIT_BYTES + 2 * transaction.spilled_bytes
+            if changes or self.estimated_bytes - self._looked_at_bytes >= _LOOK_BYTES:
+                self._look_at_wal()
+        except (sqlite3.Error, OSError) as error:
             raise self._roll_back(error) from error
-        self._take_over(transaction)
-        return Committed(
-            groups=appended,
-            results=results,
-            blocked=blocked,
-            stats=self.stats(),
-            needs_maintenance=self._has_vacuumed
-            or self._written_bytes >= CHECKPOINT_BYTES
-            or self._excess_pages()[0] >= VACUUM_PAGES,
-        )
+        self._is_shrunk &= not has_space
+        return Committed(appended, results, blocked)
 
-    def maintain(self, *, is_idle: bool) -> Maintained:
-        """Give free pages back and copy the write-ahead log into the database, as much as is due.
+    def needs_maintenance(self, *, is_idle: bool) -> bool:
+        """Whether `maintain` has something to do."""
+        return self._is_checkpoint_due or self._wants_vacuum(is_idle=is_idle) or (is_idle and self._has_vacuumed)
 
-        Both make appends wait: giving back moves pages in use to the front, and the file itself only shrinks with a
-        copy and its fsyncs. So while the log is busy, only what costs little is done: pages go back when most of the
-        file is free, and the copy is made when enough was written for one anyway.
+    def maintain(self, *, is_idle: bool) -> int | None:
+        """Give free pages back and copy the write-ahead log into the database, as much as is due. Returns the size of
+        the write-ahead log, where a checkpoint looked at it.
 
         Raises:
             EventLogFailed: the log can't be used any more.
         """
         wal_bytes = None
-        excess, in_use = self._excess_pages()
-        is_excessive = excess >= VACUUM_PAGES
-        try:
-            if is_excessive and (is_idle or excess > in_use):
-                # It gives a row without columns for each page, at which `execute` would stop after the first.
-                self._connection.executescript(f"PRAGMA incremental_vacuum({VACUUM_PAGES})")
+        with self._if_possible():
+            if self._wants_vacuum(is_idle=is_idle):
+                self._vacuum(VACUUM_BYTES // self.state.page_bytes)
                 self._has_vacuumed = True
-                self._written_bytes += VACUUM_PAGES * PAGE_BYTES
-            if self._written_bytes >= CHECKPOINT_BYTES or (self._has_vacuumed and is_idle and not is_excessive):
-                wal_bytes, _ = self._checkpoint()
-        except sqlite3.Error as error:
-            outcome = self._roll_back(error)
-            if isinstance(outcome, EventLogFailed):
-                raise outcome from error  # otherwise a full disk or a reader: it is tried again
-        self._reserve.hold()
-        return Maintained(wal_bytes=wal_bytes, needs_more=is_excessive or self._has_vacuumed)
+                self._look_at_wal()
+        with self._if_possible():
+            if self._is_checkpoint_due or (is_idle and self._has_vacuumed and not self._wants_vacuum(is_idle=True)):
+                wal_bytes = self._checkpoint()
+        return wal_bytes
 
     def shrink(self) -> None:
         """Give back what the log's own files hold and do not use: the slack, and the write-ahead log's file.
@@ -190,126 +166,109 @@ class Committer:
         Raises:
             EventLogFailed: the log can't be used any more.
         """
-        try:
-            for statement in (_TRUNCATE_WAL, "PRAGMA incremental_vacuum", _TRUNCATE_WAL):
-                self._connection.executescript(statement)
-        except sqlite3.Error as error:
-            outcome = self._roll_back(error)
-            if isinstance(outcome, EventLogFailed):
-                raise outcome from error
-        self._written_bytes = 0
+        if self._is_shrunk and not self.state.free_bytes:
+            return
+        with self._if_possible():
+            self._connection.executescript(_TRUNCATE_WAL)
+            self._vacuum(0)
+            self._is_shrunk = not self._connection.execute(_TRUNCATE_WAL).fetchone()[0]
 
     def make_space(self) -> bool:
         """After `DiskFull`: give the reserve up, and empty the write-ahead log with it; whether there was a reserve.
 
-        The log's pages need room in the database before the log's own file can be given back; this is why the reserve
+        The log's pages need room in the database before the log's own file can be used again; this is why the reserve
         is larger than the log usually becomes.
 
         Raises:
             EventLogFailed: the log can't be used any more.
         """
         was_held = self._reserve.release()
-        try:
-            self._connection.execute(_TRUNCATE_WAL).fetchall()
-        except sqlite3.Error as error:
-            outcome = self._roll_back(error)
-            if isinstance(outcome, EventLogFailed):
-                raise outcome from error
+        with self._if_possible():
+            self._connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
         return was_held
 
     def _begin(self) -> Transaction:
-        return Transaction(
-            self._connection,
-            edge=self._edge,
-            streams=self._streams,
-            cuts=self._cuts,
-            next_batch=self._next_batch,
-            lost_events=self._lost_events,
-            producer=self._producer,
-            limits=self.limits,
-            now_ms=time.time_ns() // 1_000_000,
-        )
+        return Transaction(self._connection, self.state, self._encoder, self.limits, time.time_ns() // 1_000_000)
 
-    def _take_over(self, transaction: Transaction) -> None:
-        self._streams.update(transaction.staged)
-        self._cuts.update(transaction.made_cuts)
-        for cut in transaction.settled_cuts:
-            del self._cuts[cut]
-        self._next_batch = transaction.next_batch
-        self._lost_events = transaction.lost_events
-        for why, count in transaction.losses.items():
-            self._losses[why] = self._losses.get(why, 0) + count
-        self._producer = transaction.producer
-        self._written_bytes += transaction.written_bytes
+    def _has_space(self) -> bool:
+        return free_bytes(self._directory) >= max(1, self.limits.disk_free_bytes_min) and self._reserve.hold()
 
-    def _roll_back(self, error: sqlite3.Error) -> Exception:
-        try:
-            if self._connection.in_transaction:
-                self._connection.execute("ROLLBACK")
-        except sqlite3.Error as second:
-            error = second
-        code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
-        if code == sqlite3.SQLITE_FULL:
-            return DiskFull(str(error))
-        if code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
-            return Locked(str(error))
-        return failure(error, self._directory)
+    def _look_at_wal(self) -> None:
+        self._looked_at_bytes = self.estimated_bytes
+        self._is_checkpoint_due = reaches(self._path, CHECKPOINT_BYTES, self.state.page_bytes)
 
-    def _load_stream(self, name: str) -> StreamState:
-        table = table_of(name)
-        next_sequence, events = self._connection.execute(
-            "SELECT next_sequence, events FROM streams WHERE name = ?", (name,)
-        ).fetchone()
-        (last,) = self._connection.execute(f"SELECT max(sequence) FROM {table}").fetchone()
-        if last is not None and last >= next_sequence:  # what was appended since; sequences have no gaps
-            events += last + 1 - next_sequence
-            next_sequence = last + 1
-        batches = [batch for batch in self.batches if batch.stream == name]
-        last_cut = max((batch.last_sequence for batch in batches), default=0)
-        (first_uncut,) = self._connection.execute(
-            f"SELECT min(sequence) FROM {table} WHERE sequence > ?", (last_cut,)
-        ).fetchone()
-        return StreamState(
-            name=name,
-            table=table,
-            next_sequence=EventSequence(next_sequence),
-            first_uncut=EventSequence(first_uncut or next_sequence),
-            events=events,
-            uncut=events - sum(batch.record_count for batch in batches),
-        )
+    def _wants_vacuum(self, *, is_idle: bool) -> bool:
+        """Giving back moves pages in use to the front, and appends wait for it: so only once most of the file is free,
+        and while the log is busy only along with a checkpoint.
+        """
+        excess_bytes = self.state.free_bytes - VACUUM_SLACK_BYTES
+        return (is_idle or self._is_checkpoint_due) and excess_bytes >= max(VACUUM_BYTES, self.state.used_bytes)
 
-    def _excess_pages(self) -> tuple[int, int]:
-        """Free pages beyond the slack (below 0 if there are fewer), and pages in use."""
-        (free_pages,) = self._connection.execute("PRAGMA freelist_count").fetchone()
-        (pages,) = self._connection.execute("PRAGMA page_count").fetchone()
-        return free_pages - VACUUM_SLACK_BYTES // PAGE_BYTES, pages - free_pages
+    def _vacuum(self, pages: int) -> None:
+        # It gives a row without columns for each page, at which `execute` would stop after the first.
+        self._connection.executescript(f"PRAGMA incremental_vacuum({pages})")
+        state = self.state.copy()
+        state.file_bytes, state.free_bytes = used_bytes(self._connection, state.page_bytes)
+        self.state = state
 
-    def _checkpoint(self) -> tuple[int, bool]:
-        """Copy the write-ahead log into the database; its size in bytes, and whether all of it was copied."""
-        self._written_bytes = 0
+    def _checkpoint(self) -> int:
+        """Copy the write-ahead log into the database; its size in bytes."""
+        self._is_checkpoint_due = False
+        with self._if_possible():
+            transaction = self._begin()
+            self._connection.execute("BEGIN IMMEDIATE")
+            transaction.finish(copies_states=True)
+            self._connection.execute("COMMIT")
+            self.state = transaction.state
         _, frames, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        if frames * PAGE_BYTES > self.limits.wal_bytes_max:
+        if frames * self.state.page_bytes > self.limits.wal_bytes_max:
             # Readers come so thick that SQLite finds no moment to begin again at the start: wait for one.
             _, frames, copied = self._connection.execute(_TRUNCATE_WAL).fetchone()
         if frames == copied:
             self._has_vacuumed = False
-        return frames * PAGE_BYTES, frames == copied
+        return int(frames) * self.state.page_bytes
+
+    @contextmanager
+    def _if_possible(self) -> Iterator[None]:
+        """For upkeep, which a full disk or somebody's lock only puts off."""
+        try:
+            yield
+        except (sqlite3.Error, OSError) as error:
+            outcome = self._roll_back(error)
+            if isinstance(outcome, EventLogFailed):
+                raise outcome from error
+
+    def _roll_back(self, error: sqlite3.Error | OSError) -> Exception:
+        is_full = is_out_of_space(error)
+        try:
+            if self._connection.in_transaction:
+                self._connection.execute("ROLLBACK")
+        except sqlite3.Error as second:
+            return failure(second, self._directory)
+        if is_full:
+            return DiskFull(f"the disk or the quota is used up ({error})")
+        return Locked(str(error)) if is_locked(error) else failure(error, self._directory)
 
 
-def failure(error: sqlite3.Error, directory: Path) -> EventLogFailed:
+def is_locked(error: Exception) -> bool:
+    """Whether another connection was in the way."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
+
+
+def failure(error: Exception, directory: Path) -> EventLogFailed:
     """What a person is told when the log can't go on."""
     name = getattr(error, "sqlite_errorname", type(error).__name__)
-    damaged = name in {"SQLITE_CORRUPT", "SQLITE_NOTADB"} or name.startswith("SQLITE_CORRUPT")
-    hint = (
-        f"copy {directory} to another disk first; then `sqlite3 event-log.db .recover` shows what can be read"
-        if damaged
-        else f"look at the disk of {directory} (dmesg, df); nothing acknowledged is lost, start again once it works"
+    return EventLogFailed(
+        f"the event log in {directory} can't be used: {error} ({name})",
+        hint=f"look at the disk of {directory} (dmesg, df) and start again: the edge checks the log, and keeps all that"
+        " can be read",
     )
-    return EventLogFailed(f"the event log in {directory} can't be used: {error} ({name})", hint=hint)
 
 
 def _apply(change: Change[Any], transaction: Transaction) -> Any:
     try:
-        return change.apply(transaction)
+        result = change.apply(transaction)
     except CutConflict as conflict:
         return conflict
+    transaction.end_change()
+    return result

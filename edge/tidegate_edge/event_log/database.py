@@ -19,6 +19,11 @@ _CACHED_STATEMENTS: Final = 128
 T = TypeVar("T")
 
 
+def read_only(path: Path) -> sqlite3.Connection:
+    """A connection for the caller's thread that changes nothing in the file, not even when it is closed."""
+    return sqlite3.connect(f"file:{quote(str(path))}?mode=ro", uri=True, isolation_level=None)
+
+
 class Database:
     """A connection whose work comes in functions: one hop to its thread and back for a whole transaction.
 
@@ -48,8 +53,7 @@ class Database:
         """Run `function` on the connection's thread, to its end even if the caller is cancelled."""
         connection: Any = self._connection
         # aiosqlite offers its thread one statement at a time only; this is how it runs each of them.
-        work = connection._execute(function, connection._conn)
-        result: T = await asyncio.shield(asyncio.ensure_future(work))
+        result: T = await connection._execute(function, connection._conn)
         return result
 
     async def close(self) -> None:

@@ -1,15 +1,43 @@
-"""An event as the log takes it."""
+"""An event as the log takes it, and as it keeps it: the body of its Kafka record, encoded once, at arrival.
+
+Events of consecutive sequences are stored together as a run. Numbers are big-endian, which SQL reads through `hex`:
+
+    CRC-32C (4)   of the stream's name and all that follows
+    first sequence (8), count (4)
+    count + 1 offsets (4 each)   of the bodies within the run, and of its end
+    count event times (8 each), count packet identifiers (2 each), count bodies
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import sqlite3
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from typing import Final, NamedTuple
+
+from crc32c import crc32c
+
+from tidegate_wire.records.varint import SMALL_VARINTS, SMALL_VARINTS_COUNT, decode_varint, encode_varint
+from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC, partition_for
+
+RUN_BYTES: Final = 32 * 1024
+"""Of the bodies of a run, unless one alone is larger: what a damaged page costs, and a small cut has to read."""
+
+RUN_HEADER: Final = struct.Struct(">IqI")
+_OFFSET: Final = struct.Struct(">I")
+_INDEX_BYTES: Final = 14
+
+TEMPLATES_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Memory for the fixed parts of records, some 500 bytes for a pair of device and topic; then all are made again."""
+
+Headers = tuple[tuple[str, str], ...]
 
 
 class Event(NamedTuple):
-    """One event on its way into the log. A tuple because an edge makes one for every message it receives.
-
-    The fields from `device` to `headers` are the columns of a stream's table, in their order (`schema`).
-    """
+    """One event on its way into the log. A tuple because an edge makes one for every message it receives."""
 
     stream: str
     device: str
@@ -22,7 +50,190 @@ class Event(NamedTuple):
     payload: bytes
     packet_id: int
     """The PUBLISH packet's identifier; 0 for QoS 0."""
-    headers: str | None
-    """MQTT 5 user properties as JSON: `[["name", "value"], ...]`; None for none."""
+    headers: Headers | None
+    """Those that follow the edge's own (`device_headers`)."""
     dup: bool = False
     """The device says that it sent this before."""
+
+
+class Damage(sqlite3.DatabaseError):
+    """What was read is not what was written, by our checksums; SQLite has none."""
+
+
+@dataclass(slots=True)
+class Rows:
+    """Events of a stream by column, the oldest first. Never changed once it is handed on."""
+
+    sequences: list[int]
+    event_times_ms: list[int]
+    packet_ids: list[int]
+    bodies: list[bytes]
+
+    def __len__(self) -> int:
+        return len(self.bodies)
+
+    def __getitem__(self, part: slice) -> Rows:
+        return Rows(self.sequences[part], self.event_times_ms[part], self.packet_ids[part], self.bodies[part])
+
+    def __add__(self, later: Rows) -> Rows:
+        if not (self.bodies and later.bodies):
+            return self if self.bodies else later
+        return Rows(
+            self.sequences + later.sequences,
+            self.event_times_ms + later.event_times_ms,
+            self.packet_ids + later.packet_ids,
+            self.bodies + later.bodies,
+        )
+
+    @property
+    def size_bytes(self) -> int:
+        """As one run."""
+        return _bodies_at(len(self)) + sum(map(len, self.bodies)) if self.bodies else 0
+
+    @property
+    def payloads(self) -> list[bytes]:
+        """What the devices published."""
+        return [_field(body, sum(decode_varint(body, 0))) for body in self.bodies]
+
+    def between(self, first: int, last: int) -> Rows:
+        """Those with sequences from `first` to `last`."""
+        start, end = bisect_left(self.sequences, first), bisect_right(self.sequences, last)
+        return self if end - start == len(self.bodies) else self[start:end]
+
+    def pick(self, positions: Sequence[int]) -> Rows:
+        """Those at these positions."""
+        return Rows(
+            [self.sequences[at] for at in positions],
+            [self.event_times_ms[at] for at in positions],
+            [self.packet_ids[at] for at in positions],
+            [self.bodies[at] for at in positions],
+        )
+
+    def by_partition(self, partitions: int) -> dict[int, Rows]:
+        """Dealt out by device, in the order of the partitions."""
+        dealt: dict[int, list[int]] = {}
+        of_device: dict[bytes, list[int]] = {}
+        for position, body in enumerate(self.bodies):
+            device = _field(body, 0)
+            if device not in of_device:
+                of_device[device] = dealt.setdefault(partition_for(device.decode(), partitions), [])
+            of_device[device].append(position)
+        return {partition: self.pick(dealt[partition]) for partition in sorted(dealt)}
+
+    def runs(self) -> Iterator[Rows]:
+        """In parts of consecutive sequences, of at most `RUN_BYTES`."""
+        sequences, offsets = self.sequences, list(accumulate(map(len, self.bodies), initial=0))
+        start = 0
+        while start < len(sequences):
+            end = max(start + 1, bisect_right(offsets, offsets[start] + RUN_BYTES) - 1)
+            if sequences[end - 1] - sequences[start] >= end - start:
+                end = next(at for at in range(start + 1, end) if sequences[at] != sequences[at - 1] + 1)
+            yield self[start:end]
+            start = end
+
+
+NO_ROWS: Final = Rows([], [], [], [])
+
+
+def pack_run(stream: str, rows: Rows) -> bytes:
+    """Rows of consecutive sequences as they are stored."""
+    count = len(rows)
+    offsets = accumulate(map(len, rows.bodies), initial=_bodies_at(count))
+    numbers = (rows.sequences[0], count, *offsets, *rows.event_times_ms, *rows.packet_ids)
+    checked = b"".join([struct.pack(f">qI{count + 1}I{count}q{count}H", *numbers), *rows.bodies])
+    return crc32c(checked, crc32c(stream.encode())).to_bytes(4) + checked
+
+
+def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes]:
+    """First sequence, count and bytes of the run at `start`.
+
+    Raises:
+        Damage: there is none of this stream.
+    """
+    try:
+        crc, first, count = RUN_HEADER.unpack_from(data, start)
+        (size_bytes,) = _OFFSET.unpack_from(data, start + RUN_HEADER.size + _OFFSET.size * count)
+    except (struct.error, TypeError) as error:
+        raise Damage(f"a run of {stream} is cut short") from error
+    run = data[start : start + size_bytes]
+    if size_bytes < RUN_HEADER.size or crc != crc32c(memoryview(run)[4:], crc32c(stream.encode())):
+        raise Damage(f"the checksum of a run of {stream} is wrong")
+    return first, count, run
+
+
+def unpack_runs(stream: str, data: bytes) -> Rows:
+    """The events of runs that follow each other in `data`.
+
+    Raises:
+        Damage: they are not as they were written.
+    """
+    rows = Rows([], [], [], [])
+    start = 0
+    while start < len(data):
+        first, count, run = check_run(stream, data, start)
+        numbers = struct.unpack_from(f">{count + 1}I{count}q{count}H", run, RUN_HEADER.size)
+        rows.sequences += range(first, first + count)
+        rows.event_times_ms += numbers[count + 1 : -count]
+        rows.packet_ids += numbers[-count:]
+        rows.bodies += [run[begin:end] for begin, end in pairwise(numbers[: count + 1])]
+        start += len(run)
+    return rows
+
+
+class EventEncoder:
+    """Makes record bodies of one edge's events, as `tidegate_wire.uplink.event` lays them out."""
+
+    def __init__(self, edge: str) -> None:
+        self.edge = edge
+        self._templates: dict[tuple[str, str], tuple[bytes, bytes]] = {}
+        self._templates_bytes = 0
+
+    def encode(self, sequences: Iterable[int], events: Sequence[Event]) -> Rows:
+        """The events under these sequences."""
+        numbers, times_ms, packet_ids, bodies = list(sequences), [], [], []
+        templates, join, small = self._templates, b"".join, SMALL_VARINTS
+        last_ms, received = None, b""
+        for sequence, event in zip(numbers, events, strict=True):
+            _, device, topic, time_ms, received_ms, payload, packet_id, headers, _ = event
+            if received_ms != last_ms:
+                last_ms, received = received_ms, _texts(HEADER_RECEIVED, str(received_ms))
+            key, lead = templates.get((device, topic)) or self._template(device, topic)
+            tail = received
+            if headers:
+                lead = encode_varint(4 + len(headers)) + lead[1:]
+                tail += join([_texts(*header) for header in headers])
+            size, digits = len(payload), b"%d" % sequence
+            length = small[size] if size < SMALL_VARINTS_COUNT else encode_varint(size)
+            bodies.append(join((key, length, payload, lead, small[len(digits)], digits, tail)))
+            times_ms.append(time_ms)
+            packet_ids.append(packet_id)
+        return Rows(numbers, times_ms, packet_ids, bodies)
+
+    def _template(self, device: str, topic: str) -> tuple[bytes, bytes]:
+        """What stands before the payload, and between it and the sequence."""
+        if self._templates_bytes >= TEMPLATES_BYTES_MAX:
+            self._templates.clear()
+            self._templates_bytes = 0
+        key, lead = (
+            _texts(device),
+            encode_varint(4) + _texts(HEADER_EDGE, self.edge, HEADER_TOPIC, topic, HEADER_SEQUENCE),
+        )
+        self._templates[device, topic] = key, lead
+        self._templates_bytes += 2 * (len(key) + len(lead)) + 350
+        return key, lead
+
+
+def _bodies_at(count: int) -> int:
+    return RUN_HEADER.size + _OFFSET.size + _INDEX_BYTES * count
+
+
+def _texts(*texts: str) -> bytes:
+    encoded = b""
+    for text in map(str.encode, texts):
+        encoded += (SMALL_VARINTS[len(text)] if len(text) < SMALL_VARINTS_COUNT else encode_varint(len(text))) + text
+    return encoded
+
+
+def _field(body: bytes, at: int) -> bytes:
+    size, at = decode_varint(body, at)
+    return body[at : at + size]

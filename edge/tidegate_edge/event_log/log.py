@@ -7,19 +7,18 @@ import sqlite3
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from tidegate_edge.errors import EventLogFailed
-from tidegate_edge.event_log.changes import Change, Group
-from tidegate_edge.event_log.committer import Blocked, Committer, failure
+from tidegate_edge.event_log import runs
+from tidegate_edge.event_log.changes import Change
+from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
 from tidegate_edge.event_log.cuts import CutBatch
 from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import Event
-from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, open_log
-from tidegate_edge.event_log.reader import Rows, oldest_event_time_ms, read_rows
-from tidegate_edge.event_log.schema import table_of
+from tidegate_edge.event_log.event import Event, Rows
+from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, suspect
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
-from tidegate_edge.event_log.wear import Wear, WearBudget
+from tidegate_edge.event_log.wear import Wear
 from tidegate_edge.event_log.writer import Writer
 from tidegate_wire.uplink.event import LOSS_STREAM
 
@@ -27,26 +26,24 @@ T = TypeVar("T")
 
 
 class EventLog:
-    """Events on disk, in a table a stream, from when they are acknowledged to a device until the core has them.
+    """Events on disk, from when they are acknowledged to a device until the core has them.
 
     One connection writes, another reads for the uplink. Close it: its threads would keep the process alive.
     """
 
-    def __init__(self, directory: Path, lock: DirectoryLock, database: Database, committer: Committer) -> None:
-        self.batches: tuple[CutBatch, ...] = committer.batches
-        """What was on its way when the log was opened, in the order of cutting."""
-        self.stats: LogStats
-        """As of the last commit."""
+    def __init__(
+        self, directory: Path, edge: str, lock: DirectoryLock, database: Database, committer: Committer
+    ) -> None:
+        self.batches: tuple[CutBatch, ...] = tuple(sorted(committer.state.batches, key=lambda batch: batch.number))
+        """What may have been on its way when the log was opened, in the order of cutting."""
+        self.stats: LogStats = committer.state
+        """As of the last commit or change."""
+        self._edge = edge
         self._directory = directory
         self._lock = lock
-        limits = committer.limits
-        self._budget = WearBudget(
-            time.monotonic(), bytes_per_day=limits.write_bytes_per_day, interval_ms_max=limits.commit_interval_ms_max
-        )
         self._database = database
         self._reader: Database
         self._writer: Writer
-        self._committer = committer
         self._listeners: list[Callable[[LogStats], None]] = []
         self._failed: asyncio.Future[EventLogFailed] = asyncio.get_running_loop().create_future()
 
@@ -67,11 +64,12 @@ class EventLog:
         lock = DirectoryLock(directory)
         database: Database | None = None
         try:
+            lost_events = await asyncio.to_thread(check_log, path, edge, limits)
             database = await Database.open(path, read_only=False)
             names = (*streams, LOSS_STREAM) if LOSS_STREAM not in streams else tuple(streams)
             committer = await database.run(lambda connection: open_log(connection, path, edge, names, limits))
-            self = cls(directory, lock, database, committer)
-            self.stats = await database.run(lambda _: committer.stats())
+            committer.state.losses = {**committer.state.losses, "damaged": lost_events}
+            self = cls(directory, edge, lock, database, committer)
             self._reader = await Database.open(path, read_only=True)
             await self._reader.run(_configure_reader)
         except BaseException as error:
@@ -79,13 +77,14 @@ class EventLog:
                 await database.close()
             lock.release()
             if isinstance(error, sqlite3.Error):
+                suspect(directory)
                 raise failure(error, directory) from error
             raise
-        self._writer = Writer(database, committer, on_commit=self._committed, on_failure=self._failed.set_result)
+        self._writer = Writer(database, committer, on_commit=self._committed, on_failure=self._fail)
         return self
 
-    async def append(self, events: Sequence[Event], changes: Sequence[Change[Any]] = (), note: bytes = b"") -> None:
-        """Return once the events are on disk, in the order given.
+    async def append(self, events: Sequence[Event], note: bytes = b"") -> None:
+        """Return once the events are on disk, in the order given, and with them the note (`Transaction.add_note`).
 
         Waits while the log or the disk is full. If the caller is cancelled they may be stored all the same.
 
@@ -93,40 +92,29 @@ class EventLog:
             EventLogFailed: the log can't be written.
             EventLogClosed: it is closed, or was closed before there was room.
         """
-        await self._writer.append(Group(events, changes, note))
-
-    def note(self, note: bytes) -> None:
-        """Keep a note with the next transaction, whether or not there is room for events."""
-        self._writer.note(note)
-
-    async def notes(self) -> list[bytes]:
-        """The notes that were committed since `Transaction.clear_notes`, in order."""
-        return await self.query(
-            lambda connection: [row[0] for row in connection.execute("SELECT note FROM host_notes")]
-        )
+        await self._writer.append(Group(events, note))
 
     async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:
-        """Read tables that changes have made, between two transactions.
+        """Read tables that changes have made, as of the last commit.
 
         Raises:
             EventLogFailed: the log can't be read.
         """
-        try:
-            return await self._database.run(read)
-        except sqlite3.Error as error:
-            raise failure(error, self._directory) from error
+        return await self._read(read)
 
     def gather_s(self) -> float:
         """How long a group that begins now is to fill before it is appended, for the wear budget."""
-        return self._budget.gather_s(time.monotonic())
+        return self._writer.budget.gather_s(time.monotonic())
 
     @property
     def wear(self) -> Wear:
         """What the log costs its card."""
-        return self._budget.wear(time.monotonic())
+        now_s = time.monotonic()
+        self._writer.count_wear(now_s)
+        return self._writer.budget.wear(now_s)
 
     async def change(self, change: Change[T]) -> T:
-        """Apply a change (see `changes`) in the writer's next transaction.
+        """Apply a change (see `changes`); it is on disk when this returns, unless it `can_wait`.
 
         Raises:
             CutConflict: as the change says.
@@ -138,15 +126,21 @@ class EventLog:
     async def read(
         self, stream: str, first: int, last: int, convert: Callable[[Rows], T], *, rows_max: int, bytes_max: int
     ) -> T | None:
-        """Read a stream's oldest rows from `first` to `last` and convert them, both on the reader's thread.
+        """Read a stream's oldest rows from `first` to `last` and convert them; None if there is none.
+
+        Both happen on the reader's thread, unless the rows are the few newest, which are in memory.
 
         Raises:
             EventLogFailed: the log can't be read.
         """
+        state = self.stats.streams[stream]
+        first = max(first, state.first_kept)
+        if first >= state.first_in_head and (newest := state.head.between(first, last)):
+            return convert(newest[:rows_max])
 
         def work(connection: sqlite3.Connection) -> T | None:
-            rows = read_rows(connection, table_of(stream), first, last, rows_max=rows_max, bytes_max=bytes_max)
-            return None if rows is None else convert(rows)
+            rows = runs.read(connection, self._edge, state, first, last, rows_max=rows_max, bytes_max=bytes_max)
+            return convert(rows) if rows else None
 
         return await self._read(work)
 
@@ -156,8 +150,12 @@ class EventLog:
         Raises:
             EventLogFailed: the log can't be read.
         """
-        tables = [state.table for state in self.stats.streams.values() if state.events > 0]
-        return await self._read(lambda connection: oldest_event_time_ms(connection, tables))
+        times_ms = [
+            await self.read(name, 0, runs.UNLIMITED, lambda rows: rows.event_times_ms[0], rows_max=1, bytes_max=1)
+            for name, stream in self.stats.streams.items()
+            if stream.events
+        ]
+        return min((time_ms for time_ms in times_ms if time_ms is not None), default=None)
 
     @property
     def commits(self) -> CommitStats:
@@ -180,7 +178,7 @@ class EventLog:
         return self._failed.result() if self._failed.done() else None
 
     def on_commit(self, listener: Callable[[LogStats], None]) -> None:
-        """Call `listener` after every commit."""
+        """Call `listener` whenever `stats` is new."""
         self._listeners.append(listener)
 
     async def failed(self) -> EventLogFailed:
@@ -210,11 +208,14 @@ class EventLog:
             return await self._reader.run(work)
         except sqlite3.Error as error:
             failed = failure(error, self._directory)
-            if not self._failed.done():
-                self._failed.set_result(failed)
+            self._fail(failed)
             raise failed from error
+
+    def _fail(self, error: EventLogFailed) -> None:
+        if not self._failed.done():
+            suspect(self._directory)
+            self._failed.set_result(error)
 
 
 def _configure_reader(connection: sqlite3.Connection) -> None:
-    connection.text_factory = bytes
-    connection.execute("PRAGMA cache_size = -4096")
+    connection.execute("PRAGMA cache_size = -512")

@@ -24,7 +24,7 @@ FREED: Final = counter(
 )
 LOST: Final = counter(
     "tidegate_edge_lost_events_total",
-    "Events given up, each in a loss record: backlog_full (when_full = drop_oldest), or refused by the core for good.",
+    "Events given up, each in a loss record: backlog_full, refused by the core for good, too_large, or damaged.",
     "reason",
 )
 COMMIT_SECONDS: Final = histogram(
@@ -44,6 +44,16 @@ TAKES_EVENTS: Final = gauge(
 )
 DISK_FREE: Final = gauge("tidegate_edge_disk_free_bytes", "Free space on the file system of the data directory.")
 DISK_SIZE: Final = gauge("tidegate_edge_disk_size_bytes", "Size of the file system of the data directory.")
+DISK_WRITTEN: Final = counter("tidegate_edge_disk_written_bytes_total", "Bytes that the edge had written to disk.")
+DISK_WRITE_RATE: Final = gauge(
+    "tidegate_edge_disk_write_bytes_per_day", "Bytes written to disk in a day, at the rate of the last hour."
+)
+DISK_WRITE_BUDGET: Final = gauge(
+    "tidegate_edge_disk_write_budget_bytes_per_day", "The setting disk_write_budget_gb_day, in bytes; 0 for none."
+)
+COMMIT_INTERVAL: Final = gauge(
+    "tidegate_edge_commit_interval_seconds", "How long the last group gathered for the write budget; 0 within it."
+)
 
 METRICS: Final = (
     STORED,
@@ -58,6 +68,10 @@ METRICS: Final = (
     TAKES_EVENTS,
     DISK_FREE,
     DISK_SIZE,
+    DISK_WRITTEN,
+    DISK_WRITE_RATE,
+    DISK_WRITE_BUDGET,
+    COMMIT_INTERVAL,
 )
 
 _BLOCKED: Final = {
@@ -98,10 +112,10 @@ async def _oldest_age_s(log: EventLog) -> float | None:
 
 
 def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
-    stats = log.stats
+    stats, wear = log.stats, log.wear
     streams = stats.streams.values()
     stored = {stream.name: stream.next_sequence - 1 for stream in streams}
-    freed = sum(stored.values()) - stats.events - stats.lost_events
+    freed = sum(stored.values()) - stats.events - stats.lost_events + stats.unstored_events
     return [
         STORED.by(stored),
         FREED.of(max(0, freed)),
@@ -111,5 +125,9 @@ def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
         BACKLOG_EVENTS.by({stream.name: stream.events for stream in streams}),
         BACKLOG_BYTES.of(stats.used_bytes),
         BACKLOG_OLDEST_AGE.each([] if oldest_age_s is None else [((), oldest_age_s)]),
+        DISK_WRITTEN.of(wear.written_bytes),
+        DISK_WRITE_RATE.of(wear.bytes_per_day),
+        DISK_WRITE_BUDGET.of(wear.budget_bytes_per_day),
+        COMMIT_INTERVAL.of(wear.commit_interval_ms / 1000),
         TAKES_EVENTS.of(log.failure is None and not log.blocked),
     ]

@@ -1,26 +1,45 @@
-"""Opens the event log's file, or refuses it. Nothing that can't be read is ever deleted or written over."""
+"""Opens the event log's file: checks, mends, migrates and loads it, or refuses it.
+
+Nothing that can't be read is ever deleted or written over.
+"""
 
 from __future__ import annotations
 
 import fcntl
 import os
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
+
+import structlog
+from crc32c import crc32c
 
 from tidegate_edge.errors import EventLogDamaged, EventLogInUse, EventLogTooNew, WrongEdge
-from tidegate_edge.event_log.committer import Committer
-from tidegate_edge.event_log.schema import APPLICATION_ID, SCHEMA_VERSION, configure, create, create_streams
-from tidegate_edge.event_log.space import Reserve
-from tidegate_edge.event_log.state import LogLimits
+from tidegate_edge.event_log import format1, runs, schema
+from tidegate_edge.event_log.changes import CutRows
+from tidegate_edge.event_log.committer import Committer, is_locked
+from tidegate_edge.event_log.database import read_only
+from tidegate_edge.event_log.event import Damage, unpack_runs
+from tidegate_edge.event_log.salvage import salvage
+from tidegate_edge.event_log.schema import APPLICATION_ID, SCHEMA_VERSION
+from tidegate_edge.event_log.space import Reserve, drop_cached, finish_replacing, is_out_of_space
+from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
+from tidegate_edge.event_log.transaction import read_notes
+from tidegate_edge.event_log.wal import hides_commits, wal_of
+from tidegate_wire.identifiers import EventSequence
 
 FILE_NAME: Final = "event-log.db"
 _LOCK_NAME: Final = "event-log.lock"
+_SUSPECT_NAME: Final = "event-log.check"
 
-QUICK_CHECK_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Files up to this are checked page by page at start (half a second on an SD card). A larger one would keep the edge
-from starting for minutes; damage in it is found when the page is read, and stops the edge then."""
+SMALL_BYTES_MAX: Final = 16 * 1024 * 1024
+"""A log up to this is read through at every start (a second on an SD card); a larger one only after it has failed."""
+
+T = TypeVar("T")
+
+log = structlog.get_logger()
 
 
 class DirectoryLock:
@@ -47,42 +66,81 @@ class DirectoryLock:
         os.close(self._descriptor)
 
 
-def open_log(
-    connection: sqlite3.Connection, path: Path, edge: str, streams: Sequence[str], limits: LogLimits
-) -> Committer:
-    """Check the file behind `connection`, make what is missing, load what the log must know.
+def suspect(directory: Path) -> None:
+    """Have the next start read the whole log, if the disk still takes that word."""
+    with suppress(OSError):
+        (directory / _SUSPECT_NAME).touch()
 
-    On a full disk that takes the reserve's place: SQLite needs a few pages before it can read.
+
+def check_log(path: Path, edge: str, limits: LogLimits) -> int:
+    """Before anybody has the log open: read what the disk has, and salvage it if need be. Returns the events lost.
 
     Raises:
-        EventLogDamaged: it is not a healthy event log.
+        EventLogDamaged: it is no event log.
         EventLogTooNew: a later version wrote it.
         WrongEdge: it belongs to another edge.
     """
-    try:
-        return _open(connection, path, edge, streams, limits)
-    except sqlite3.OperationalError:
-        if not Reserve(path, limits.reserve_bytes).release():
-            raise
-        return _open(connection, path, edge, streams, limits)
+    for why in ("damaged", "replaced"):
+        finish_replacing(path, why)
+    if not path.exists():
+        return 0
+    for file in (path, wal_of(path)):
+        try:
+            drop_cached(file)
+        except OSError:  # the kernel tells once of a write that failed unnoticed
+            suspect(path.parent)
+            drop_cached(file)
+    lost_events = _with_reserve(lambda: _check(path, edge), path, limits)
+    drop_cached(path)  # reading ahead leaves large folios, and a checkpoint would dirty each whole
+    path.with_name(_SUSPECT_NAME).unlink(missing_ok=True)
+    return lost_events
 
 
-def _open(
+def open_log(
     connection: sqlite3.Connection, path: Path, edge: str, streams: Sequence[str], limits: LogLimits
 ) -> Committer:
-    try:
-        has_tables = connection.execute("SELECT count(*) FROM sqlite_master").fetchone() != (0,)
-        if has_tables:
-            _check(connection, path, edge)
-        configure(connection)
-        if not has_tables:
-            create(connection, edge)
-        names = create_streams(connection, tuple(streams))
-        return Committer(connection, path, edge, names, limits)
-    except sqlite3.OperationalError:
-        raise
-    except sqlite3.DatabaseError as error:
-        raise _damaged(path, str(error)) from error
+    """After `check_log`: make what is missing, and load what the log must know.
+
+    A stream that is no longer configured keeps its queue, and its events still run to the core.
+    """
+    _with_reserve(lambda: _prepare(connection, edge, streams), path, limits)
+    committer = Committer(connection, path, edge, _load(connection), limits)
+    for stream in committer.state.streams.values():
+        if (plan := stream.plan) is not None:  # the last process may have made this cut, and sent it
+            rows = runs.read(connection, edge, stream, stream.first_uncut, runs.UNLIMITED)
+            if len(rows) != stream.uncut:
+                raise Damage(f"{stream.name} has {len(rows)} of its {stream.uncut} uncut events")
+            implied = CutRows(
+                stream=stream.name,
+                read_from=stream.first_uncut,
+                first_sequence=EventSequence(rows.sequences[0]),
+                last_sequence=EventSequence(rows.sequences[-1]),
+                device_partitions=plan.device_partitions,
+                producer_id=plan.producer_id,
+                producer_epoch=plan.producer_epoch,
+                batches=[plan.encode(partition, own) for partition, own in plan.deal(rows).items()],
+            )
+            committer.defer(implied)
+    return committer
+
+
+def verify(connection: sqlite3.Connection) -> int:
+    """Read a log of either format through; returns how many events it has.
+
+    Raises:
+        sqlite3.DatabaseError: it is damaged.
+    """
+    (finding,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+    if finding != "ok":
+        raise Damage(finding)
+    if _version(connection) == 1:
+        names = connection.execute("SELECT name FROM streams").fetchall()
+        return sum(connection.execute(f'SELECT count(*) FROM "stream_{name}"').fetchone()[0] for (name,) in names)
+    state = _load(connection)
+    read_notes(connection)
+    for stream in state.streams.values():
+        runs.verify(connection, stream)
+    return state.events
 
 
 def owner_of(connection: sqlite3.Connection, path: Path) -> str:
@@ -96,32 +154,111 @@ def owner_of(connection: sqlite3.Connection, path: Path) -> str:
         raise EventLogDamaged(
             f"{path} is an SQLite database of some other program", hint="give the edge a --data-dir of its own"
         )
-    (version,) = connection.execute("PRAGMA user_version").fetchone()
+    version = _version(connection)
     if version > SCHEMA_VERSION:
         raise EventLogTooNew(
             f"{path} has schema {version}; this Tidegate knows up to {SCHEMA_VERSION}",
             hint="start the version of Tidegate that wrote it, or a later one",
         )
-    (owner,) = connection.execute("SELECT value FROM meta WHERE key = 'edge'").fetchone()
-    return str(owner)
+    owner = connection.execute("SELECT value FROM meta WHERE key = 'edge'").fetchone()
+    if owner is None:
+        raise Damage("it names no edge")
+    return str(owner[0])
 
 
-def _check(connection: sqlite3.Connection, path: Path, edge: str) -> None:
-    owner = owner_of(connection, path)
-    if owner != edge:
-        raise WrongEdge(
-            f"{path} belongs to the edge {owner!r}, not to {edge!r}",
-            hint=f"start it with --id {owner}, or give {edge} a --data-dir of its own",
-        )
-    if path.stat().st_size <= QUICK_CHECK_BYTES_MAX:
-        (finding,) = connection.execute("PRAGMA quick_check(1)").fetchone()
-        if finding != "ok":
-            raise _damaged(path, finding)
+def _version(connection: sqlite3.Connection) -> int:
+    return int(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
-def _damaged(path: Path, finding: str) -> EventLogDamaged:
-    return EventLogDamaged(
-        f"{path} is damaged: {finding}",
-        hint=f"nothing was changed. Copy {path.parent} to another disk; `sqlite3 {path.name} .recover` shows what can"
-        " be read. To go on with an empty event log, move the directory away and start again",
-    )
+def _with_reserve(work: Callable[[], T], path: Path, limits: LogLimits) -> T:
+    """On a full disk the work takes the reserve's place: SQLite needs a few pages even to read."""
+    try:
+        return work()
+    except sqlite3.OperationalError:
+        if not Reserve(path, limits.reserve_bytes).release():
+            raise
+        return work()
+
+
+def _check(path: Path, edge: str) -> int:
+    is_hot = Path(f"{path}-journal").exists()  # left while it was made or rewritten: only a writer can roll that back
+    try:
+        with closing(sqlite3.connect(path) if is_hot else read_only(path)) as connection:
+            if connection.execute("SELECT count(*) FROM sqlite_master").fetchone() != (0,):
+                owner = owner_of(connection, path)
+                if owner != edge:
+                    raise WrongEdge(
+                        f"{path} belongs to the edge {owner!r}, not to {edge!r}",
+                        hint=f"start it with --id {owner}, or give {edge} a --data-dir of its own",
+                    )
+                if path.stat().st_size <= SMALL_BYTES_MAX or path.with_name(_SUSPECT_NAME).exists():
+                    verify(connection)
+                elif _version(connection) > 1:
+                    _load(connection)
+            (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+        if isinstance(error, sqlite3.OperationalError) and code != sqlite3.SQLITE_ERROR:
+            raise  # the disk or a lock, and not what the file says
+        return salvage(path, edge, str(error))
+    if hides_commits(path, page_bytes):
+        return salvage(path, edge, "commits lie behind a damaged frame of the write-ahead log", is_stale=True)
+    return 0
+
+
+def _prepare(connection: sqlite3.Connection, edge: str, streams: Sequence[str]) -> None:
+    schema.configure(connection)
+    version = _version(connection)
+    with connection:
+        connection.execute("BEGIN IMMEDIATE")
+        if version == 0:
+            schema.create(connection, edge)
+        elif version == 1:
+            format1.migrate(connection, edge)
+        queues = dict(connection.execute("SELECT stream, id FROM queues"))
+        for queue in queues.values():
+            if not format1.last_sequence(connection, queue):
+                connection.execute(f"DROP TABLE IF EXISTS format1_{queue}")
+        for name in streams:
+            if name not in queues:
+                queues[name] = len(queues) + 1
+                schema.create_queue(connection, StreamState(queues[name], name).row())
+        schema.create_views(connection)
+    if version == 1:
+        log.info("event_log.migrated", format=SCHEMA_VERSION)
+    _change_page_size(connection)
+
+
+def _change_page_size(connection: sqlite3.Connection) -> None:
+    """A log that began in format 1 is rewritten at the first start that finds it small, with room and no reader."""
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    if page_bytes == schema.PAGE_BYTES or sum(schema.used_bytes(connection, page_bytes)) > SMALL_BYTES_MAX:
+        return
+    try:
+        connection.executescript(f"PRAGMA journal_mode = DELETE; PRAGMA page_size = {schema.PAGE_BYTES}; VACUUM")
+    except sqlite3.OperationalError as error:
+        if not (is_out_of_space(error) or is_locked(error)):
+            raise
+    schema.configure(connection)
+
+
+def _load(connection: sqlite3.Connection) -> LogState:
+    execute = connection.execute
+    state = LogState.of(dict(execute("SELECT key, value FROM meta")), execute("PRAGMA page_size").fetchone()[0])
+    state.file_bytes, state.free_bytes = schema.used_bytes(connection, state.page_bytes)
+    state.streams = {row[1]: StreamState.of(*row) for row in execute("SELECT id, stream, state, crc FROM queues")}
+    for queue, name, text, crc, data in execute("SELECT * FROM head").fetchall():
+        if not isinstance(data, bytes) or (queue == 0 and crc != crc32c(data)):
+            raise Damage("a row of the head is not as it was written")
+        if queue == 0:
+            state.notes = data
+            continue
+        stream = state.streams[name] = StreamState.of(queue, name, text, crc)
+        stream.head = unpack_runs(name, data)
+        state.head = {**state.head, name: (queue, name, text, crc)}
+    for stream in state.streams.values():
+        stream.format1_last = format1.last_sequence(connection, stream.queue)
+        (last,) = execute(f"SELECT max(last_sequence) FROM runs_{stream.queue}").fetchone()
+        stream.stored_last = last or stream.format1_last
+    state.next_batch = max((batch.number for batch in state.batches), default=0) + 1
+    return state

@@ -1,8 +1,8 @@
-"""The event log's tables, and how a connection to it is set up.
+"""The event log's tables, the views through which a person reads them, and how a connection is set up.
 
-A person finds their way with the sqlite3 shell: `stream_NAME` has the events of a stream that are not yet known to be
-in the core, the view `all_events` has those of all streams, `batches` what is on its way, `refused_batches` what the
-core would not take.
+A commit writes each page that it touches. So all that a small one changes lies on one page, the table `head`: the state
+of the streams that were busy lately, their newest events, the host's newest notes. What outgrows the page moves on to
+`queues`, `runs_N` and `notes`; an event that the core acknowledges in time never does. See docs/event-log.md.
 """
 
 from __future__ import annotations
@@ -10,45 +10,42 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
+from tidegate_edge.event_log.cuts import BATCH_FIELDS
+from tidegate_edge.event_log.event import RUN_HEADER
+
 APPLICATION_ID: Final = 0x54474C31
 """`TGL1` in the file's header: how an event log is told from any other SQLite file."""
 
-SCHEMA_VERSION: Final = 1
+SCHEMA_VERSION: Final = 2
 
-PAGE_BYTES: Final = 4096
-"""SQLite's default, and the block of every file system and SD card in use; larger pages measured no faster."""
+PAGE_BYTES: Final = 2048
+"""With its header in the write-ahead log, a page of this size touches 1.5 blocks of the disk; one of 4096 touches 2."""
 
 STREAMS_MAX: Final = 64
 """Streams of one edge. Far below SQLite's 500 terms of the view over all, and what a person can keep apart."""
 
-EVENT_COLUMNS: Final = 8
-
 _TABLES: Final = """
-CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
 
-CREATE TABLE streams (
-  name          TEXT PRIMARY KEY,
-  next_sequence INTEGER NOT NULL,  -- as of the last time rows left the table; later rows count from here
-  events        INTEGER NOT NULL   -- rows in the table at that time
-) WITHOUT ROWID;
-
-CREATE TABLE batches (             -- record batches that are cut, and not yet known to be in the core
-  number            INTEGER PRIMARY KEY,  -- in the order of cutting
-  cut               INTEGER NOT NULL,     -- batches cut from the same rows have the same: the first one's number
-  stream            TEXT NOT NULL,
-  partition         INTEGER NOT NULL,
-  device_partitions INTEGER NOT NULL,     -- 0: has all rows of the range; n: those of devices in this partition of n
-  first_sequence    INTEGER NOT NULL,
-  last_sequence     INTEGER NOT NULL,
-  producer_id       INTEGER NOT NULL,
-  producer_epoch    INTEGER NOT NULL,
-  base_sequence     INTEGER NOT NULL,
-  record_count      INTEGER NOT NULL,
-  size_bytes        INTEGER NOT NULL,
-  crc               INTEGER NOT NULL      -- CRC-32C of the batch as it was first encoded
+CREATE TABLE queues (          -- the events of queue N are in runs_N
+  id     INTEGER PRIMARY KEY,
+  stream TEXT NOT NULL,
+  state  TEXT NOT NULL,        -- JSON; that in head is newer
+  crc    INTEGER NOT NULL,     -- of stream and state
+  class  TEXT NOT NULL DEFAULT ''
 );
 
-CREATE TABLE refused_batches (     -- what the core would not take, kept for the operator; the oldest goes first
+CREATE TABLE head (            -- never more than one page
+  queue  INTEGER PRIMARY KEY,  -- 0: data has notes
+  stream TEXT,
+  state  TEXT,
+  crc    INTEGER,
+  data   BLOB NOT NULL         -- a run, or empty
+);
+
+CREATE TABLE notes (number INTEGER PRIMARY KEY, crc INTEGER NOT NULL, data BLOB NOT NULL);
+
+CREATE TABLE IF NOT EXISTS refused_batches (  -- what the core would not take; the oldest goes first
   number         INTEGER PRIMARY KEY AUTOINCREMENT,
   time_ms        INTEGER NOT NULL,
   stream         TEXT NOT NULL,
@@ -58,44 +55,18 @@ CREATE TABLE refused_batches (     -- what the core would not take, kept for the
   record_count   INTEGER NOT NULL,
   reason         TEXT NOT NULL,
   record_batch   BLOB NOT NULL
-);
-
-CREATE TABLE repeat_windows (      -- what each device sent last, to recognise what it sends again (repeats.py)
-  device  TEXT PRIMARY KEY,
-  used    INTEGER NOT NULL,        -- rises; the least is the device that was heard longest ago
-  entries BLOB NOT NULL
-) WITHOUT ROWID;
-
-CREATE TABLE repeat_journal (      -- the same, for what came since the windows were last written
-  number  INTEGER PRIMARY KEY,
-  devices TEXT NOT NULL,
-  entries BLOB NOT NULL
-);
-"""
-
-_RETAINED: Final = """
-CREATE TABLE IF NOT EXISTS retained (  -- the last retained message of each topic, for local subscribers (retained.py)
-  topic      TEXT PRIMARY KEY,
-  device     TEXT NOT NULL,
-  qos        INTEGER NOT NULL,
-  payload    BLOB NOT NULL,
-  expires_ms INTEGER,              -- MQTT 5; NULL: never
-  properties TEXT                  -- of MQTT 5, as JSON
 )
 """
 
-
-def table_of(stream: str) -> str:
-    """The quoted name of a stream's table."""
-    assert '"' not in stream, stream
-    return f'"stream_{stream}"'
+EVENT_COLUMNS: Final = "sequence, device, topic, event_time_ms, receive_time_ms, payload, packet_id, headers"
 
 
 def configure(connection: sqlite3.Connection) -> None:
     """Set up the writer's connection. `auto_vacuum` and `page_size` only take effect on a file without tables."""
+    if connection.execute("PRAGMA page_count").fetchone() == (0,):
+        connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # freed pages can be given back a few at a time
     for pragma in (
-        f"page_size = {PAGE_BYTES}",
-        "auto_vacuum = INCREMENTAL",  # freed pages can be given back to the file system a few at a time
         "journal_mode = WAL",
         "synchronous = FULL",  # NORMAL lost acknowledged rows in 20 of 20 power cuts, FULL in none of 80
         "wal_autocheckpoint = 0",  # SQLite ignores errors of automatic checkpoints; committer.py makes its own
@@ -107,38 +78,114 @@ def configure(connection: sqlite3.Connection) -> None:
 
 
 def create(connection: sqlite3.Connection, edge: str) -> None:
-    """Make the tables of a new log, in one transaction."""
-    connection.execute("BEGIN IMMEDIATE")
+    """Make the tables, within the caller's transaction."""
     for statement in _TABLES.split(";\n"):
-        if statement.strip():
-            connection.execute(statement)
+        connection.execute(statement)
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-    connection.execute("INSERT INTO meta VALUES ('edge', ?), ('lost_events', 0)", (edge,))
-    connection.execute("COMMIT")
+    connection.execute("INSERT OR IGNORE INTO meta VALUES ('edge', ?), ('lost_events', 0)", (edge,))
 
 
-def create_streams(connection: sqlite3.Connection, names: tuple[str, ...]) -> tuple[str, ...]:
-    """Make the tables of streams that have none, the view over all, and what earlier versions did not have. Returns the
-    names of all streams.
+def create_queue(connection: sqlite3.Connection, row: tuple[int, str, str, int]) -> None:
+    """Make room for a stream; `row` is `StreamState.row`."""
+    connection.execute("INSERT INTO queues (id, stream, state, crc) VALUES (?, ?, ?, ?)", row)
+    connection.execute(
+        f"CREATE TABLE runs_{row[0]} (last_sequence INTEGER PRIMARY KEY, stream TEXT NOT NULL,"
+        " events INTEGER NOT NULL, stored_ms INTEGER NOT NULL, run BLOB NOT NULL)"
+    )
 
-    A stream that is no longer configured keeps its table, and its events still run to the core.
-    """
-    known = [name for (name,) in connection.execute("SELECT name FROM streams ORDER BY name")]
-    every = (*known, *(name for name in names if name not in known))
-    connection.execute("BEGIN IMMEDIATE")
-    connection.execute(_RETAINED)
-    connection.execute("CREATE TABLE IF NOT EXISTS host_notes (note BLOB NOT NULL)")
-    for name in every[len(known) :]:
-        connection.execute(
-            f"CREATE TABLE {table_of(name)} ("
-            "sequence INTEGER PRIMARY KEY, device TEXT NOT NULL, topic TEXT NOT NULL, event_time_ms INTEGER NOT NULL,"
-            " receive_time_ms INTEGER NOT NULL, payload BLOB NOT NULL, packet_id INTEGER NOT NULL, headers TEXT)"
+
+def has_table(connection: sqlite3.Connection, name: str) -> bool:
+    """Whether there is one of that name."""
+    return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (name,)).fetchall())
+
+
+def used_bytes(connection: sqlite3.Connection, page_bytes: int) -> tuple[int, int]:
+    """Bytes of the database in pages that are in use, and in free ones."""
+    pages, free = connection.execute("SELECT * FROM pragma_page_count, pragma_freelist_count").fetchone()
+    return (pages - free) * page_bytes, free * page_bytes
+
+
+# Views: plain SQL, so that any sqlite3 shell reads them. The edge itself never does. ----------------------------------
+
+
+def create_views(connection: sqlite3.Connection) -> None:
+    """Bring the views in line with the queues; writes nothing if they are."""
+    known = dict(connection.execute("SELECT name, sql FROM sqlite_master WHERE type = 'view'"))
+    for name, select in _views(connection).items():
+        statement = f'CREATE VIEW "{name}" AS {select}'
+        if known.get(name) != statement:
+            connection.execute(f'DROP VIEW IF EXISTS "{name}"')
+            connection.execute(statement)
+
+
+def _views(connection: sqlite3.Connection) -> dict[str, str]:
+    queues = dict(connection.execute("SELECT id, stream FROM queues"))
+    runs, events = [], []
+    for queue, name in queues.items():
+        kept = f"(SELECT first_sequence FROM streams WHERE name = '{name}')"
+        runs.append(
+            f"SELECT stream, {kept} AS kept, last_sequence - events + 1 AS first, events, run FROM runs_{queue}"
         )
-        connection.execute("INSERT INTO streams VALUES (?, 1, 0)", (name,))
-    if len(every) > len(known):
-        connection.execute("DROP VIEW IF EXISTS all_events")
-        selects = " UNION ALL ".join(f"SELECT '{name}' AS stream, * FROM {table_of(name)}" for name in every)
-        connection.execute(f"CREATE VIEW all_events AS {selects}")
-    connection.execute("COMMIT")
-    return every
+        if has_table(connection, f"format1_{queue}"):
+            events.append(f"SELECT '{name}' AS stream, * FROM format1_{queue} WHERE sequence >= {kept}")
+    runs.append(
+        f"SELECT stream, 0, {_number('data', '4', 8)}, {_number('data', '12', 4)}, data FROM head"
+        " WHERE queue > 0 AND length(data) > 0"
+    )
+    pairs = f"SELECT json_array(name, CAST(field AS TEXT)) AS pair FROM f WHERE n > 11 AND n % 2 AND {_WHOLE}"
+    events.append(
+        f"SELECT stream, sequence, CAST({_field(1)} AS TEXT) AS device, CAST({_field(7)} AS TEXT) AS topic,"
+        f" event_time_ms, CAST({_field(11)} AS INTEGER) AS receive_time_ms, {_field(2)} AS payload, packet_id,"
+        f" ({_fields('length(rest)')} SELECT '[' || group_concat(pair) || ']' FROM ({pairs})) AS headers FROM records"
+    )
+    index = RUN_HEADER.size
+    start, end = (_number("run", f"{at} + 4 * key", 4) for at in (index, index + 4))
+    states = "(SELECT q.stream, coalesce(h.state, q.state) AS state FROM queues q LEFT JOIN head h ON queue = id)"
+    batch = [f"json_extract(value, '$[{at}]') AS {name}" for at, name in enumerate(BATCH_FIELDS)]
+    batch.insert(2, "stream")
+    return {
+        "streams": "SELECT stream AS name, json_extract(state, '$.next') AS next_sequence,"
+        f" json_extract(state, '$.events') AS events, json_extract(state, '$.kept') AS first_sequence FROM {states}",
+        "batches": f"SELECT {', '.join(batch)} FROM {states}, json_each(state, '$.batches')",
+        # The LIMIT keeps SQLite from reading a run anew for each of its events.
+        "records": f"SELECT stream, first + key AS sequence, substr(run, {start} + 1, {end} - {start}) AS body,"
+        f" {_number('run', f'{index + 4} + 4 * events + 8 * key', 8)} AS event_time_ms,"
+        f" {_number('run', f'{index + 4} + 12 * events + 2 * key', 2)} AS packet_id"
+        f" FROM ({' UNION ALL '.join(runs)} LIMIT -1)"
+        " CROSS JOIN json_each('[' || replace(hex(zeroblob(events - 1)), '00', '0,') || '0]')"
+        " WHERE first + key >= kept",
+        "all_events": " UNION ALL ".join(events),
+        **{
+            f"stream_{name}": f"SELECT {EVENT_COLUMNS} FROM all_events WHERE stream = '{name}'"
+            for name in queues.values()
+        },
+    }
+
+
+_WHOLE: Final = "shift = 0"
+
+
+def _number(blob: str, offset: str, size_bytes: int) -> str:
+    """SQL for the big-endian number at an offset."""
+    digits = 2 * size_bytes
+    terms = "|".join(f"(instr(d,substr(h,{at},1))<<{4 * (digits - at)})" for at in range(1, digits + 1))
+    return f"(SELECT {terms} FROM (SELECT '123456789ABCDEF' d, hex(substr({blob}, {offset} + 1, {size_bytes})) h))"
+
+
+def _fields(goes_on: str) -> str:
+    """SQL that walks `body`, a byte of a varint at a time. Field 1 is the key, 2 the value, 3 the count of headers,
+    which has no bytes behind it; then come their names and values.
+    """
+    varint = f"(size + (({_number('rest', '0', 1)} & 127) << shift))"
+    ends, more = "(rest < x'80')", "(rest >= x'80')"
+    length = f"{ends} * (n != 2) * {varint} / 2"
+    return (
+        "WITH RECURSIVE f(n, name, field, rest, size, shift) AS (SELECT 0, NULL, NULL, body, 0, 0 UNION ALL"
+        f" SELECT n + {ends}, CASE WHEN {_WHOLE} THEN CAST(field AS TEXT) ELSE name END, substr(rest, 2, {length}),"
+        f" substr(rest, 2 + {length}), {more} * {varint}, {more} * (shift + 7) FROM f WHERE {goes_on})"
+    )
+
+
+def _field(number: int) -> str:
+    return f"({_fields(f'n < {number}')} SELECT field FROM f WHERE n = {number})"

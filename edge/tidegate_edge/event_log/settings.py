@@ -29,6 +29,18 @@ class LogSettings(BaseModel):
     commit_interval_ms: int = Field(
         default=0, ge=0, le=60_000, description="How long a group of events fills; more spares an SD card"
     )
+    disk_write_budget_gb_day: float = Field(
+        default=LogLimits().write_bytes_per_day / 1e9,
+        ge=0,
+        le=1_000_000,
+        description="Written to the disk in a day before events gather into fewer commits; 0: they never do",
+    )
+    commit_interval_ms_max: int = Field(
+        default=LogLimits().commit_interval_ms_max,
+        ge=0,
+        le=60_000,
+        description="How long events gather at most for the sake of disk_write_budget_gb_day",
+    )
 
     @property
     def log_limits(self) -> LogLimits:
@@ -38,4 +50,6 @@ class LogSettings(BaseModel):
             backlog_events_max=self.backlog_events_max,
             when_full=self.when_full,
             disk_free_bytes_min=self.disk_free_bytes_min,
+            write_bytes_per_day=round(self.disk_write_budget_gb_day * 1e9),
+            commit_interval_ms_max=self.commit_interval_ms_max,
         )

@@ -1,12 +1,55 @@
-"""Free space, and the reserve that is given up when there is none."""
+"""The disk under the log: free space and the reserve for when there is none, syncs, the page cache, bytes written."""
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
+import sqlite3
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from typing import Final
+
+_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_WRITE_ERRORS: Final = frozenset({sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN})
+
+_errno_location: Final = ctypes.CDLL(None)["__errno_location"]
+_errno_location.restype = ctypes.POINTER(ctypes.c_int)
+
+
+def is_out_of_space(error: sqlite3.Error | OSError) -> bool:
+    """Whether a write failed for want of room. Ask on the thread where it did, before any other system call fails:
+    SQLite calls a used-up quota an I/O error, and Python does not pass its errno on.
+    """
+    if isinstance(error, OSError):
+        return error.errno in _NO_SPACE
+    code = getattr(error, "sqlite_errorcode", None)
+    return code == sqlite3.SQLITE_FULL or (code in _WRITE_ERRORS and _errno_location()[0] in _NO_SPACE)
+
+
+def written_bytes() -> int | None:
+    """What this process has had written to block devices; None where the kernel does not say."""
+    try:
+        descriptor = os.open("/proc/self/io", os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            words = os.read(descriptor, 512).split()
+        finally:
+            os.close(descriptor)
+        return int(words[words.index(b"write_bytes:") + 1])
+    except (OSError, ValueError):
+        return None
+
+
+def drop_cached(path: Path) -> None:
+    """Have the next read of a file, if it is there, come from the disk. After a failed sync the page cache shows, as
+    clean, what the disk does not have. Ends this process's POSIX locks on the file.
+    """
+    with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+        try:
+            os.fdatasync(file.fileno())
+        finally:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def free_bytes(directory: Path) -> int:
@@ -64,20 +107,20 @@ class Reserve:
         self._is_held = False
 
     def hold(self) -> bool:
-        """Make the file if there is room for it twice; returns whether it is there, or not wanted."""
+        """Make the file if there is room for it and an eighth; returns whether it is there, or not wanted."""
         if self._size_bytes == 0 or self._is_held:
             return True
         with suppress(OSError):
             if self._path.stat().st_size >= self._size_bytes:
                 self._is_held = True
                 return True
-        if free_bytes(self._path.parent) < 2 * self._size_bytes:
+        if free_bytes(self._path.parent) < self._size_bytes * 9 // 8:
             return False
         try:
             self._allocate()
         except OSError as error:
             self._path.unlink(missing_ok=True)
-            if error.errno not in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}:
+            if not is_out_of_space(error):
                 raise
             return False
         self._is_held = True

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from dataclasses import dataclass, field, fields
+from operator import attrgetter
+from typing import Any, Final, Literal, NamedTuple, get_args
 
+from crc32c import crc32c
+
+from tidegate_edge.event_log.cuts import BATCH_FIELDS, CutBatch, CutPlan
+from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.observability.histogram import COUNT_BOUNDS, Histogram
 
@@ -13,6 +19,7 @@ WhenFull = Literal["refuse", "drop_oldest"]
 LossReason = Literal["backlog_full", "refused", "too_large", "damaged"]
 
 _MIB = 1024 * 1024
+_FIRST: Final = EventSequence(1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,7 +27,7 @@ class LogLimits:
     """What the log may take. A limit may be passed by one group of events."""
 
     backlog_bytes_max: int = 8 * 1024 * _MIB
-    """Pages in use in the database file: what events take on disk, tables around them included. 8 GiB is weeks of a
+    """Pages in use in the database file: what events take on disk, without the host's tables. 8 GiB is weeks of a
     busy site, on the smallest card in use (16 GB)."""
     backlog_events_max: int | None = None
     when_full: WhenFull = "refuse"
@@ -30,7 +37,7 @@ class LogLimits:
     """Free space on the file system below which appends wait: room for the write-ahead log, and for others."""
     reserve_bytes: int = 16 * _MIB
     """A file given up when the disk is full all the same, so that what the core acknowledged can still be freed:
-    twice the write-ahead log as it usually is (`CHECKPOINT_BYTES`)."""
+    more than the write-ahead log as it usually is (`CHECKPOINT_BYTES`)."""
     refused_bytes_max: int = 16 * _MIB
     """Refused batches kept for the operator; the oldest go first."""
     write_bytes_per_day: int = 4_000_000_000
@@ -43,17 +50,83 @@ class LogLimits:
 
 @dataclass(slots=True)
 class StreamState:
-    """One stream's table. Copied by a transaction before it changes, so that a snapshot of it stays as it is."""
+    """One stream. Copied by a transaction before it changes, so that a snapshot of it stays as it is."""
 
+    queue: int
     name: str
-    table: str
-    next_sequence: EventSequence
-    first_uncut: EventSequence
-    """Rows from here on are in no cut; all cut ones lie below."""
-    events: int
-    """Rows in the table."""
-    uncut: int
-    """Rows from `first_uncut` on."""
+    next_sequence: EventSequence = _FIRST
+    first_uncut: EventSequence = _FIRST
+    """Events from here on are in no cut; all cut ones lie below."""
+    events: int = 0
+    """In the log."""
+    batches: tuple[CutBatch, ...] = ()
+    """Those that are not settled, in the order of cutting."""
+    plan: CutPlan | None = None
+    is_cut_implied: bool = False
+    """The disk has the plan, for just the events that are uncut now."""
+    last_cuts: tuple[int, ...] = ()
+    """The numbers of the last `CUTS_RECOGNISED - 1`, settled or not."""
+    head: Rows = field(default_factory=lambda: NO_ROWS)
+    """The newest events, up to `next_sequence`, as far as they are in no table of runs."""
+    settled: tuple[tuple[int, int], ...] = ()
+    """Ranges whose events have left since the last transaction, which takes them out if they lie above `first_kept`."""
+    swept: int = 0
+    stored_last: int = 0
+    """The tables have rows that end above `swept`, up to here."""
+    format1_last: int = 0
+
+    @classmethod
+    def of(cls, queue: int, name: str, text: str, crc: int) -> StreamState:
+        """From what `row` gave.
+
+        Raises:
+            Damage: it is something else.
+        """
+        if crc != crc32c(f"{name}{text}".encode()):
+            raise Damage(f"the checksum of the state of {name} is wrong")
+        stored = json.loads(text)
+        batches = tuple(CutBatch.of(name, values) for values in stored.get("batches", ()))
+        self = cls(queue, name, stored["next"], stored.get("uncut", stored["kept"]), stored["events"], batches)
+        if "plan" in stored:
+            producer_id, epoch, device_partitions, partition, *bases = stored["plan"]
+            self.plan = CutPlan(producer_id, epoch, device_partitions, partition, dict(bases))
+            self.is_cut_implied = True
+        return self
+
+    def row(self) -> tuple[int, str, str, int]:
+        """As the tables have it: queue, name, state, checksum."""
+        stored: dict[str, object] = {"next": self.next_sequence, "events": self.events, "kept": self.first_kept}
+        if self.batches:
+            stored |= {"uncut": self.first_uncut, "batches": list(map(_batch_values, self.batches))}
+        if self.plan is not None and self.is_cut_implied:
+            stored["plan"] = [*self.plan[:4], *self.plan.base_sequences.items()]
+        text = _to_json(stored)
+        return self.queue, self.name, text, crc32c(f"{self.name}{text}".encode())
+
+    def copy(self) -> StreamState:
+        """One that can be changed."""
+        return StreamState(*_stream_values(self))
+
+    @property
+    def uncut(self) -> int:
+        """Events from `first_uncut` on."""
+        return self.events - sum([batch.record_count for batch in self.batches]) if self.batches else self.events
+
+    @property
+    def first_kept(self) -> int:
+        """No event below is in the log."""
+        return min(self.batches[0].first_sequence, self.first_uncut) if self.batches else self.first_uncut
+
+    @property
+    def first_in_head(self) -> int:
+        """Events from here on are read from memory."""
+        return self.next_sequence - len(self.head.bodies)
+
+    def may_imply_cut(self) -> bool:
+        """Whether a start could take the uncut events for the next cut."""
+        if self.plan is None or min(self.plan.bytes_left, self.plan.appends_left) < 0 or not self.uncut:
+            return False
+        return not self.batches or self.batches[0].cut in self.last_cuts
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,20 +148,76 @@ class HeldProducer(NamedTuple):
     """Where it is good; empty where nobody said."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True)
 class LogStats:
-    """A snapshot, after a commit."""
+    """The log as others see it. A snapshot: nobody changes one that was handed out."""
 
-    streams: Mapping[str, StreamState]
-    used_bytes: int
-    lost_events: int
+    streams: dict[str, StreamState] = field(default_factory=dict)
+    file_bytes: int = 0
+    """In pages of the database that are in use."""
+    host_bytes: int = 0
+    """Of them, what the host has folded its notes into. It has limits of its own."""
+    lost_events: int = 0
     """What loss records account for since the log was made."""
-    losses: Mapping[LossReason, int]
+    unstored_events: int = 0
+    """Those of them that were never in the log."""
+    losses: Mapping[LossReason, int] = field(default_factory=lambda: dict.fromkeys(get_args(LossReason), 0))
     """Events that were lost since the log was opened, by why."""
-    producer: HeldProducer | None
+    producer: HeldProducer | None = None
     """The last one taken."""
+
+    @property
+    def used_bytes(self) -> int:
+        """What counts against `backlog_bytes_max`."""
+        return max(0, self.file_bytes - self.host_bytes)
 
     @property
     def events(self) -> int:
         """Events in the log."""
         return sum(stream.events for stream in self.streams.values())
+
+
+@dataclass(slots=True)
+class LogState(LogStats):
+    """All that the writer knows without reading."""
+
+    page_bytes: int = 0
+    free_bytes: int = 0
+    """In free pages of the database."""
+    next_batch: int = 1
+    implies_cuts: bool = False
+    """From taking a producer id until a batch is not stored under it, or the log is closed."""
+    head: Mapping[str, tuple[int, str, str, int]] = field(default_factory=dict)
+    """The rows of the streams that are in the table `head`."""
+    notes: bytes = b""
+    """Those in the head, each behind its length."""
+    unwritten: frozenset[str] = frozenset()
+    """Streams that have changed since the last transaction."""
+
+    @classmethod
+    def of(cls, meta: Mapping[str, Any], page_bytes: int) -> LogState:
+        """What the table `meta` tells; no streams yet."""
+        self = cls(page_bytes=page_bytes, host_bytes=meta.get("host_bytes", 0))
+        self.lost_events, self.unstored_events = meta.get("lost_events", 0), meta.get("unstored_events", 0)
+        if "producer_id" in meta:
+            self.producer = HeldProducer(
+                meta["producer_id"], meta.get("producer_epoch", 0), str(meta.get("producer_cluster", ""))
+            )
+        return self
+
+    def copy(self) -> LogState:
+        """One that can be changed; its streams are the same until they are copied too."""
+        state = LogState(*_log_values(self))
+        state.streams = self.streams.copy()
+        return state
+
+    @property
+    def batches(self) -> list[CutBatch]:
+        """Those of all streams that are not settled."""
+        return [batch for stream in self.streams.values() for batch in stream.batches]
+
+
+_to_json: Final = json.JSONEncoder(separators=(",", ":")).encode
+_batch_values: Final = attrgetter(*BATCH_FIELDS)
+_stream_values: Final = attrgetter(*(one.name for one in fields(StreamState)))
+_log_values: Final = attrgetter(*(one.name for one in fields(LogState)))

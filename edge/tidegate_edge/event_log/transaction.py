@@ -4,105 +4,83 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from copy import copy
-from functools import cache
+from collections.abc import Sequence
 from typing import Final
 
-from tidegate_edge.event_log.cuts import CutBatch
-from tidegate_edge.event_log.event import Event
-from tidegate_edge.event_log.schema import EVENT_COLUMNS, PAGE_BYTES
-from tidegate_edge.event_log.state import HeldProducer, LogLimits, LossReason, StreamState
+from crc32c import crc32c
+
+from tidegate_edge.event_log import runs
+from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventEncoder, Rows, pack_run
+from tidegate_edge.event_log.schema import used_bytes
+from tidegate_edge.event_log.state import LogLimits, LogState, LossReason, StreamState
 from tidegate_wire.identifiers import EventSequence
+from tidegate_wire.records.varint import decode_varint, encode_varint
 from tidegate_wire.uplink.event import LOSS_STREAM
 
-INSERT_ROWS_MAX: Final = 512
-"""Rows of one INSERT. sqlite3 gives up the interpreter lock at each step of a statement, and while the event loop is
-busy waits a switch interval or longer to get it back. With `executemany`, a step a row, that was 700 rows/s at worst;
-with few large steps, in powers of two so that the statements stay cached, 50,000 to 120,000 (see service.py)."""
-
 LOSS_TOPIC: Final = "tidegate/losses"
+
+SWEEP_EVENTS: Final = 1_024
+"""While events arrive, acknowledged runs are deleted when they have so many, or when no other run is left."""
 
 _DROPPED_PART: Final = 64
 """A full log drops a 64th of a stream at once, so that loss records stay few."""
 
 _DROPPED_MIN: Final = 32
-"""And no less than this: a loss record takes a row too, and dropping a row to write one down would make no room."""
+"""And no less than this: a loss record is an event too, and dropping one to write one down would make no room."""
 
-_ROW_OVERHEAD_BYTES: Final = 128
-"""A row without its payload, about: for an estimate of what a transaction writes."""
-
-_TRANSACTION_OVERHEAD_BYTES: Final = 8 * PAGE_BYTES
-"""Pages that every transaction writes, about."""
-
-_STREAM_FIELD: Final = 0
-_COLUMNS: Final = slice(1, EVENT_COLUMNS)
+_PAGE_OVERHEAD_BYTES: Final = 40
+_ROW_OVERHEAD_BYTES: Final = 20
+"""What SQLite needs of the head's page for itself and the row of notes, and for each further row."""
 
 
 class Transaction:
-    """Stages changes between BEGIN and COMMIT; the committer takes the staged state over after COMMIT succeeded."""
+    """Works on a copy of the log's state, which takes the original's place once COMMIT has succeeded."""
 
     def __init__(
-        self,
-        connection: sqlite3.Connection,
-        *,
-        edge: str,
-        streams: dict[str, StreamState],
-        cuts: dict[int, tuple[CutBatch, ...]],
-        next_batch: int,
-        lost_events: int,
-        producer: HeldProducer | None,
-        limits: LogLimits,
-        now_ms: int,
+        self, connection: sqlite3.Connection, state: LogState, encoder: EventEncoder, limits: LogLimits, now_ms: int
     ) -> None:
         self.connection = connection
-        self.now_ms = now_ms
+        self.state = state.copy()
         self.limits = limits
-        self.next_batch = next_batch
-        self.lost_events = lost_events
-        self.losses: Counter[LossReason] = Counter()
-        self.producer = producer
-        self.made_cuts: dict[int, tuple[CutBatch, ...]] = {}
-        self.settled_cuts: set[int] = set()
-        self.written_bytes = _TRANSACTION_OVERHEAD_BYTES
-        """An estimate of what the transaction adds to the write-ahead log."""
-        self.staged: dict[str, StreamState] = {}
-        self._edge = edge
-        self._streams = streams
-        self._cuts = cuts
-        self._shrunk: set[str] = set()
-        self._lost_before = lost_events
+        self.now_ms = now_ms
+        self.spilled_bytes = 0
+        """Of events and notes that moved out of the head."""
+        self._before = state
+        self._encoder = encoder
+        self._appended_bytes = 0
+        self._folds_from_bytes: int | None = None
+        self._measured_at = connection.total_changes
 
     def stream(self, name: str) -> StreamState:
         """The stream's state, to be changed."""
-        state = self.staged.get(name)
-        if state is None:
-            state = self.staged[name] = copy(self._streams[name])
-        return state
+        stream = self.state.streams[name]
+        if stream is self._before.streams[name]:
+            stream = self.state.streams[name] = stream.copy()
+            self.state.unwritten |= {name}
+        return stream
 
-    def cut(self, number: int) -> tuple[CutBatch, ...]:
-        """The batches of a cut that is not settled."""
-        return self._cuts[number]
-
-    def append(self, events: Iterable[Event]) -> None:
-        """Insert events."""
-        by_stream: dict[str, list[Event]] = {}
-        for event in events:
-            rows = by_stream.get(event[_STREAM_FIELD])
-            if rows is None:
-                rows = by_stream[event[_STREAM_FIELD]] = []
-            rows.append(event)
-        for name, rows in by_stream.items():
-            self._insert(self.stream(name), rows)
+    def append(self, events: Sequence[Event]) -> None:
+        """Give the events their sequences, and encode them."""
+        names = {event[0] for event in events}
+        for name in names:
+            own = events if len(names) == 1 else [event for event in events if event[0] == name]
+            stream = self.stream(name)
+            following = EventSequence(stream.next_sequence + len(own))
+            rows = self._encoder.encode(range(stream.next_sequence, following), own)
+            size_bytes = rows.size_bytes
+            stream.head += rows
+            stream.next_sequence = following
+            stream.events += len(own)
+            stream.plan = stream.plan and stream.plan.after_append(size_bytes)
+            self._appended_bytes += size_bytes
 
     def add_loss(
         self, stream: str, first: int, last: int, count: int, *, why: LossReason, reason: str, **facts: object
     ) -> None:
         """Write down that `count` events of a range are gone, as an event of the loss stream."""
-        self.losses[why] += count
+        edge, state = self._encoder.edge, self.state
         fields = {
-            "edge": self._edge,
+            "edge": edge,
             "stream": stream,
             "first_sequence": first,
             "last_sequence": last,
@@ -112,129 +90,191 @@ class Transaction:
             **facts,
         }
         payload = json.dumps(fields, ensure_ascii=False).encode()
-        record = Event(LOSS_STREAM, self._edge, LOSS_TOPIC, self.now_ms, self.now_ms, payload, 0, None)
-        self._insert(self.stream(LOSS_STREAM), [record])
-        self.lost_events += count
+        self.append([Event(LOSS_STREAM, edge, LOSS_TOPIC, self.now_ms, self.now_ms, payload, 0, None)])
+        state.losses = {**state.losses, why: state.losses.get(why, 0) + count}
+        state.lost_events += count
+        if not first:
+            state.unstored_events += count
+        self.connection.execute(
+            "REPLACE INTO meta VALUES ('lost_events', ?), ('unstored_events', ?)",
+            (state.lost_events, state.unstored_events),
+        )
 
     def add_note(self, note: bytes) -> None:
-        """Keep a note of the log's host."""
-        self.connection.execute("INSERT INTO host_notes VALUES (?)", (note,))
+        """Keep bytes for the log's host. A small note costs no page of its own."""
+        self.state.notes += encode_varint(len(note)) + note
 
     def take_notes(self) -> list[bytes]:
-        """All notes so far, in order; they leave the log."""
-        notes = [note for (note,) in self.connection.execute("SELECT note FROM host_notes")]
-        self.connection.execute("DELETE FROM host_notes")
+        """All notes so far, in order; they leave the log. What the change goes on to write counts as the host's."""
+        data = read_notes(self.connection)
+        if data:
+            self.connection.execute("DELETE FROM notes")
+        self._measure()
+        self._folds_from_bytes = self.state.file_bytes
+        data += self.state.notes
+        self.state.notes = b""
+        notes, end = [], 0
+        while end < len(data):
+            size, start = decode_varint(data, end)
+            end = start + size
+            notes.append(data[start:end])
         return notes
 
-    def delete_range(self, state: StreamState, first: int, last: int) -> int:
-        """Delete rows; returns how many there were."""
-        cursor = self.connection.execute(
-            f"DELETE FROM {state.table} WHERE sequence BETWEEN ? AND ?",
-            (first, last),
-        )
-        return self._deleted(state, cursor.rowcount)
+    def end_change(self) -> None:
+        """A change has been applied."""
+        if self._folds_from_bytes is not None:
+            self._measure()
+            if grown_bytes := self.state.file_bytes - self._folds_from_bytes:
+                self.state.host_bytes = max(0, self.state.host_bytes + grown_bytes)
+                self.connection.execute("REPLACE INTO meta VALUES ('host_bytes', ?)", (self.state.host_bytes,))
+            self._folds_from_bytes = None
 
-    def delete_rows(self, state: StreamState, sequences: Sequence[int]) -> int:
-        """Delete rows by their sequences; returns how many there were."""
-        count = 0
-        for start in range(0, len(sequences), INSERT_ROWS_MAX):
-            chunk = sequences[start : start + INSERT_ROWS_MAX]
-            marks = ",".join("?" * len(chunk))
-            count += self.connection.execute(f"DELETE FROM {state.table} WHERE sequence IN ({marks})", chunk).rowcount
-        return self._deleted(state, count)
+    def read(self, stream: StreamState, first: int, last: int, rows_max: int = runs.UNLIMITED) -> Rows:
+        """Events as of this transaction."""
+        return runs.read(self.connection, self._encoder.edge, stream, first, last, rows_max=rows_max)
+
+    def remove(self, stream: StreamState, first: int, last: int, but: Rows = NO_ROWS) -> int:
+        """Take events out of the middle of a stream; returns how many went."""
+        if last >= stream.first_in_head:
+            self._spill(stream)
+        return runs.remove(self.connection, stream, first, last, but)
 
     def has_room(self) -> bool:
         """Whether a further group fits into the limits, after dropping the oldest events where that is the policy."""
         if not self._is_full():
             return True
-        if self.limits.when_full == "refuse":
-            return False
+        self._free(at_once=True)
         dropped: dict[str, tuple[int, int, int]] = {}
-        while self._is_full():
-            victim = max(
-                (self.staged.get(name, state) for name, state in self._streams.items() if name != LOSS_STREAM),
-                key=lambda state: state.uncut,
-            )
+        while self.limits.when_full == "drop_oldest" and self._is_full():
+            streams = (stream for stream in self.state.streams.values() if stream.name != LOSS_STREAM)
+            victim = max(streams, key=lambda stream: stream.uncut)
             if victim.uncut == 0:  # everything is on its way: acknowledgements will make room
                 break
             first, last, count = self._drop_oldest(self.stream(victim.name))
             known_first, _, known_count = dropped.get(victim.name, (first, last, 0))
             dropped[victim.name] = (known_first, last, known_count + count)
+        has_room = not self._is_full()
         for name, (first, last, count) in dropped.items():
             self.add_loss(name, first, last, count, why="backlog_full", reason="backlog full: oldest events dropped")
-        return not self._is_full()
+        return has_room
 
-    def finish(self) -> None:
-        """Write what belongs to the transaction as a whole; the last thing before COMMIT."""
-        for name in self._shrunk:
-            state = self.staged[name]
-            self.connection.execute(
-                "UPDATE streams SET next_sequence = ?, events = ? WHERE name = ?",
-                (state.next_sequence, state.events, name),
-            )
-        if self.lost_events != self._lost_before:
-            self.connection.execute("UPDATE meta SET value = ? WHERE key = 'lost_events'", (self.lost_events,))
+    def finish(self, *, copies_states: bool = False) -> None:
+        """Write the state; the last thing before COMMIT. With `copies_states` it goes to `queues` as well, from where
+        a damaged head's loss can be told.
+        """
+        state = self.state
+        self._free(at_once=not self._appended_bytes)
+        for name in state.unwritten:
+            stream = self.stream(name)
+            stream.head = stream.head.between(stream.first_kept, runs.UNLIMITED)
+            stream.is_cut_implied = state.implies_cuts and stream.may_imply_cut()
+            state.head = {**state.head, name: stream.row()}
+        if copies_states:
+            self._copy_states()
+        is_changed = state.unwritten or state.notes != self._before.notes
+        if is_changed:
+            self._fit_head()
+        self._measure()
+        if is_changed:
+            self._write_head()
+        state.unwritten = frozenset()
 
-    def used_bytes(self) -> int:
-        """Pages in use, as of this transaction."""
-        return used_bytes(self.connection)
+    def _free(self, *, at_once: bool) -> None:
+        for known in list(self.state.streams.values()):
+            if not known.settled and known.swept >= known.stored_last:
+                continue
+            kept = known.first_kept
+            for first, last in known.settled:
+                stream = self.stream(known.name)
+                stream.settled = ()
+                if last >= kept:
+                    self.remove(stream, first, last)
+            gone = min(kept - 1, known.stored_last) - known.swept
+            if gone > 0 and (at_once or gone >= SWEEP_EVENTS or kept > known.stored_last):
+                stream = self.stream(known.name)
+                runs.sweep(self.connection, stream)
+                stream.swept = kept - 1
 
-    def _insert(self, state: StreamState, rows: list[Event]) -> None:
-        execute = self.connection.execute
-        sequence = int(state.next_sequence)
-        position, left = 0, len(rows)
-        while left:
-            size = min(INSERT_ROWS_MAX, 1 << (left.bit_length() - 1))
-            parameters: list[object] = []
-            add, extend = parameters.append, parameters.extend
-            for event in rows[position : position + size]:
-                add(sequence)
-                extend(event[_COLUMNS])  # type: ignore[arg-type]  # a slice of a NamedTuple is a tuple
-                sequence += 1
-            execute(_insert_statement(state.table, size), parameters)
-            position += size
-            left -= size
-        state.next_sequence = EventSequence(sequence)
-        self.written_bytes += sum([len(event.payload) for event in rows]) + len(rows) * _ROW_OVERHEAD_BYTES
-        state.events += len(rows)
-        state.uncut += len(rows)
+    def _fit_head(self) -> None:
+        """Move out of the head what its page has no room for: notes, events, states, whichever helps."""
+        state = self.state
+        room = state.page_bytes - _PAGE_OVERHEAD_BYTES
+        states = sum(len(name) + len(text) + _ROW_OVERHEAD_BYTES for _, name, text, _ in state.head.values())
+        events = sum(state.streams[name].head.size_bytes for name in state.head)
+        if states + events + len(state.notes) <= room:
+            return
+        if states + events > room:
+            for name in state.head:
+                if state.streams[name].head:
+                    self._spill(self.stream(name))
+            if states > room // 2:
+                self._copy_states()
+                state.head, states = {}, 0
+            if states + len(state.notes) <= room // 2:
+                return
+        self.connection.execute("INSERT INTO notes (crc, data) VALUES (?, ?)", (crc32c(state.notes), state.notes))
+        self.spilled_bytes += len(state.notes)
+        state.notes = b""
 
-    def _deleted(self, state: StreamState, count: int) -> int:
-        state.events -= count
-        self.written_bytes += count * _ROW_OVERHEAD_BYTES
-        self._shrunk.add(state.name)
-        return count
+    def _write_head(self) -> None:
+        state = self.state
+        values: list[object] = [crc32c(state.notes), state.notes]
+        for name, row in state.head.items():
+            rows = state.streams[name].head
+            values += (*row, pack_run(name, rows) if rows else b"")
+        self.connection.execute("DELETE FROM head")  # first, or the page would split for a moment
+        self.connection.execute(f"INSERT INTO head VALUES (0,NULL,NULL,?,?){',(?,?,?,?,?)' * len(state.head)}", values)
+
+    def _copy_states(self) -> None:
+        for queue, _, text, crc in self.state.head.values():
+            self.connection.execute("UPDATE queues SET state = ?, crc = ? WHERE id = ?", (text, crc, queue))
+
+    def _spill(self, stream: StreamState) -> None:
+        if stream.head:
+            if stream.swept >= stream.stored_last:
+                stream.swept = stream.first_in_head - 1
+            runs.insert(self.connection, stream, stream.head, self.now_ms)
+            self.spilled_bytes += stream.head.size_bytes
+            stream.stored_last, stream.head = stream.next_sequence - 1, NO_ROWS
+
+    def _measure(self) -> None:
+        if self._measured_at != self.connection.total_changes:
+            self._measured_at = self.connection.total_changes
+            self.state.file_bytes, self.state.free_bytes = used_bytes(self.connection, self.state.page_bytes)
 
     def _is_full(self) -> bool:
-        limits = self.limits
-        if limits.backlog_events_max is not None:
-            events = sum(self.staged.get(name, state).events for name, state in self._streams.items())
-            if events >= limits.backlog_events_max:
-                return True
-        return self.used_bytes() >= limits.backlog_bytes_max
+        limits, state = self.limits, self.state
+        if limits.backlog_events_max is not None and state.events >= limits.backlog_events_max:
+            return True
+        self._measure()
+        size_bytes = state.used_bytes + max(0, self._appended_bytes - self.spilled_bytes)
+        return size_bytes >= limits.backlog_bytes_max and state.events > 0  # or refused batches could block it for good
 
-    def _drop_oldest(self, state: StreamState) -> tuple[int, int, int]:
-        count = max(_DROPPED_MIN, state.uncut // _DROPPED_PART)
-        first, last = self.connection.execute(
-            f"SELECT min(sequence), max(sequence) FROM (SELECT sequence FROM {state.table}"
-            " WHERE sequence >= ? ORDER BY sequence LIMIT ?)",
-            (state.first_uncut, count),
-        ).fetchone()
-        count = self.delete_range(state, first, last)
-        state.uncut -= count
-        state.first_uncut = EventSequence(last + 1)
+    def _drop_oldest(self, stream: StreamState) -> tuple[int, int, int]:
+        oldest = self.read(stream, stream.first_uncut, runs.UNLIMITED, rows_max=1)
+        if not oldest:
+            raise Damage(f"{stream.name} has none of its {stream.uncut} uncut events")
+        first = oldest.sequences[0]
+        last = min(stream.next_sequence, first + max(_DROPPED_MIN, stream.uncut // _DROPPED_PART)) - 1
+        count = self.remove(stream, first, last)
+        stream.events -= count
+        stream.first_uncut = EventSequence(last + 1)
         return first, last, count
 
 
-def used_bytes(connection: sqlite3.Connection) -> int:
-    """Pages in use in the database, in bytes; what deleted rows left behind does not count."""
-    (pages,) = connection.execute(
-        "SELECT page_count - freelist_count FROM pragma_page_count, pragma_freelist_count"
+def read_notes(connection: sqlite3.Connection) -> bytes:
+    """The notes that have left the head, each behind its length.
+
+    Raises:
+        Damage: they are not as they were written.
+    """
+    index, data = connection.execute(
+        "SELECT json_group_array(json_array(CAST(crc AS INTEGER), length(data))), CAST(group_concat(data, '') AS BLOB)"
+        " FROM (SELECT * FROM notes ORDER BY number)"
     ).fetchone()
-    return int(pages) * PAGE_BYTES
-
-
-@cache
-def _insert_statement(table: str, rows: int) -> str:
-    row = f"({','.join('?' * EVENT_COLUMNS)})"
-    return f"INSERT INTO {table} VALUES {','.join([row] * rows)}"
+    start = 0
+    for crc, size in json.loads(index):
+        if not size or crc != crc32c(data[start : start + size]):
+            raise Damage("the checksum of a note is wrong")
+        start += size
+    return data or b""

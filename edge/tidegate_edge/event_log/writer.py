@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import structlog
 
 from tidegate_edge.errors import EventLogClosed, EventLogFailed
-from tidegate_edge.event_log.changes import AddNote, Change, Group
-from tidegate_edge.event_log.committer import Blocked, Committed, Committer, DiskFull, Locked
+from tidegate_edge.event_log.changes import Change, Flush
+from tidegate_edge.event_log.committer import Blocked, Committed, Committer, DiskFull, Group, Locked
 from tidegate_edge.event_log.database import Database
+from tidegate_edge.event_log.space import written_bytes
 from tidegate_edge.event_log.state import CommitStats, LogStats
+from tidegate_edge.event_log.wear import WearBudget
 
 GROUPS_WAITING_MAX: Final = 64
 """Groups that may wait to be appended; further callers wait before theirs is taken. The endpoint has one or two."""
@@ -28,13 +32,20 @@ RETRY_MAX_S: Final = 5.0
 MAINTENANCE_PAUSE_S: Final = 0.05
 """How long there must be nothing to do before pages are given back, and between two rounds of it."""
 
+FLUSH_AFTER_S: Final = 1.5
+"""How long cuts and acknowledgements wait for an event's transaction to ride in. Not for ever: a start sends again what
+the disk does not know as stored, and Apache Kafka forgets a producer after a day."""
+
+WEAR_INTERVAL_S: Final = 0.02
+"""The kernel is asked no more often than this what was written."""
+
 T = TypeVar("T")
 
 log = structlog.get_logger()
 
 
 class Writer:
-    """Takes groups of events and changes, and commits them in order. `on_commit` is told of every commit."""
+    """Takes groups of events and changes, and commits them in order. `on_commit` is told of every new state."""
 
     def __init__(
         self,
@@ -46,6 +57,18 @@ class Writer:
     ) -> None:
         self.commits = CommitStats()
         self.out_of_space = False
+        limits = committer.limits
+        self._counted_s = time.monotonic()
+        self.budget = WearBudget(
+            self._counted_s, bytes_per_day=limits.write_bytes_per_day, interval_ms_max=limits.commit_interval_ms_max
+        )
+        self._written_bytes = written_bytes()
+        self._estimated_bytes = 0
+        self._loop = asyncio.get_running_loop()
+        self._is_idle = False
+        """The task waits, so that the committer may be used from this thread."""
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._unwritten_since_s: float | None = None
         self._database = database
         self._committer = committer
         self._on_commit = on_commit
@@ -59,7 +82,6 @@ class Writer:
         self._blocked: Blocked = ""
         self._is_locked = False
         self._wal_is_pinned = False
-        self._needs_maintenance = False
         self._retry_s = RETRY_FIRST_S
         self._task = asyncio.create_task(self._run(), name="event-log-writer")
 
@@ -78,39 +100,68 @@ class Writer:
         async with self._slots:
             await self._enqueue(self._groups, group)
 
-    def note(self, note: bytes) -> None:
-        """Keep a note with the next transaction."""
-        unheard: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        unheard.cancel()
-        self._changes.append((AddNote(note), unheard))
-        self._wake.set()
-
     async def change(self, change: Change[T]) -> T:
-        """Apply a change in the next transaction and return what it gives.
+        """Apply a change, in the next transaction unless it `can_wait`, and return what it gives.
 
         Raises:
             CutConflict: as the change says.
             EventLogFailed: the log can't be written.
             EventLogClosed: it is closed.
         """
-        result: T = await self._enqueue(self._changes, change)
+        result: T
+        if self._is_idle and not (self._changes or self._closing) and self._can_wait(change):
+            result = self._defer(change)
+        else:
+            result = await self._enqueue(self._changes, change)
         return result
 
     async def close(self) -> None:
         """Commit what waits, as far as there is room, and end the task."""
         self._closing = True
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
         self._wake.set()
-        await asyncio.shield(self._task)
+        await asyncio.wait([self._task])
 
-    async def _enqueue(self, queue: deque[Any], item: Any) -> Any:
+    def _enqueue(self, queue: deque[Any], item: Any) -> asyncio.Future[Any]:
         if self._failure is not None:
             raise self._failure
         if self._closing:
             raise EventLogClosed("the event log is closed")
-        done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        done: asyncio.Future[Any] = self._loop.create_future()
         queue.append((item, done))
         self._wake.set()
-        return await done
+        return done
+
+    def _can_wait(self, change: Change[Any]) -> bool:
+        return not self._blocked and change.can_wait(self._committer.state)
+
+    def _defer(self, change: Change[Any]) -> Any:
+        result = self._committer.defer(change)
+        self._on_commit(self._committer.state)
+        if self._unwritten_since_s is None:
+            self._unwritten_since_s = self._loop.time()
+        if self._flush_timer is None and not self._closing:
+            self._flush_if_due()
+        return result
+
+    def _flush_if_due(self) -> None:
+        self._flush_timer = None
+        if self._unwritten_since_s is None or self._failure is not None:
+            return
+        left_s = self._unwritten_since_s + FLUSH_AFTER_S - self._loop.time()
+        if left_s > 0:
+            self._flush_timer = self._loop.call_later(left_s, self._flush_if_due)
+        else:
+            self._enqueue(self._changes, Flush()).cancel()  # nobody waits for it
+
+    def _defer_queued(self) -> None:
+        """Those that came during a transaction need none of their own either."""
+        while self._changes and self._can_wait(self._changes[0][0]):
+            change, done = self._changes.popleft()
+            result = self._defer(change)
+            if not done.done():
+                done.set_result(result)
 
     async def _run(self) -> None:
         try:
@@ -120,9 +171,16 @@ class Writer:
                 while self._changes or (self._groups and (is_retry or not self._blocked)):
                     is_retry = False
                     await self._commit()
+                    self._defer_queued()
+            with suppress(DiskFull, Locked):  # then the next start is like one after a crash
+                await self._database.run(lambda _: self._committer.commit((), [Flush(is_last=True)]))
         except EventLogFailed as error:
             self._failure = error
             self._on_failure(error)
+        except Exception as error:  # a bug: the edge must end, and not go on without a log
+            self._failure = EventLogFailed(f"the event log's writer failed: {error!r}")
+            self._on_failure(self._failure)
+            raise
         finally:
             self._give_up(self._failure or EventLogClosed("the event log was closed before there was room"))
 
@@ -131,16 +189,20 @@ class Writer:
         if self._closing:
             return
         is_retry = bool(self._blocked and self._groups)
-        pause_s = self._retry_s if is_retry else MAINTENANCE_PAUSE_S if self._needs_maintenance else None
-        try:
-            async with asyncio.timeout(pause_s):
-                await self._wake.wait()
-        except TimeoutError:
-            if is_retry:
-                self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
-            else:
-                await self._maintain(is_idle=True)
+        needs_maintenance = self._committer.needs_maintenance(is_idle=True)
+        pause_s = self._retry_s if is_retry else MAINTENANCE_PAUSE_S if needs_maintenance else None
+        timer = None if pause_s is None else self._loop.call_later(pause_s, self._wake.set)
+        self._is_idle = True
+        await self._wake.wait()
+        self._is_idle = False
         self._wake.clear()
+        if timer is None:
+            return
+        timer.cancel()
+        if is_retry and self._loop.time() >= timer.when():
+            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+        elif not (self._groups or self._changes):
+            await self._maintain(is_idle=True)
 
     async def _commit(self) -> None:
         changes, self._changes = self._changes, deque()
@@ -151,7 +213,7 @@ class Writer:
             events += len(group.events)
             if events >= EVENTS_PER_COMMIT_MAX:
                 break
-        started_s = asyncio.get_running_loop().time()
+        started_s = time.monotonic()
         try:
             committed = await self._database.run(
                 lambda _: self._committer.commit(groups, [change for change, _ in changes])
@@ -171,22 +233,37 @@ class Writer:
             raise
         else:
             self._is_locked = self.out_of_space = False
-            self._count(groups[: committed.groups], asyncio.get_running_loop().time() - started_s)
+            self._count(groups[: committed.groups], started_s)
+            self._unwritten_since_s = None
             if groups:
                 self._note_blocked(committed.blocked)
             self._answer(committed, changes)
-            if committed.needs_maintenance:
+            if self._committer.needs_maintenance(is_idle=bool(self._blocked)):
                 await self._maintain(is_idle=bool(self._blocked))
             elif committed.blocked == "disk_full":
                 await self._database.run(lambda _: self._committer.shrink())
 
-    def _count(self, stored: Sequence[Group], seconds: float) -> None:
-        self.commits.seconds.observe(seconds)
-        if stored:
-            self.commits.events.observe(sum(len(group.events) for group in stored))
+    def _count(self, stored: Sequence[Group], started_s: float) -> None:
+        now_s = time.monotonic()
+        self.commits.seconds.observe(now_s - started_s)
+        if events := sum(len(group.events) for group in stored):
+            self.commits.events.observe(events)
+        if now_s - self._counted_s >= WEAR_INTERVAL_S:
+            self.count_wear(now_s)
+        if events:
+            self.budget.stored(event.device for group in stored for event in group.events if event.packet_id)
+
+    def count_wear(self, now_s: float) -> None:
+        """Tell the budget what was written since it was last told."""
+        counted, estimated = written_bytes(), self._committer.estimated_bytes
+        if counted is None or self._written_bytes is None:
+            self.budget.wrote(now_s, estimated - self._estimated_bytes)
+        else:
+            self.budget.wrote(now_s, counted - self._written_bytes)
+        self._counted_s, self._written_bytes, self._estimated_bytes = now_s, counted, estimated
 
     def _answer(self, committed: Committed, changes: deque[tuple[Change[Any], asyncio.Future[Any]]]) -> None:
-        self._on_commit(committed.stats)
+        self._on_commit(self._committer.state)
         for _ in range(committed.groups):
             _, done = self._groups.popleft()
             if not done.done():
@@ -204,7 +281,10 @@ class Writer:
         self._note_blocked("disk_full", str(error))
         if self._closing:
             self._give_up(EventLogClosed("the event log was closed while the disk was full"))
-        if not has_changes or self._closing:
+        if self._closing:
+            return
+        if not has_changes:
+            await self._database.run(lambda _: self._committer.shrink())
             return
         if has_groups:
             groups, self._groups = self._groups, deque()
@@ -221,10 +301,10 @@ class Writer:
             self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
 
     async def _maintain(self, *, is_idle: bool) -> None:
-        maintained = await self._database.run(lambda _: self._committer.maintain(is_idle=is_idle))
-        self._needs_maintenance = maintained.needs_more
-        if maintained.wal_bytes is not None:
-            self._note_wal(maintained.wal_bytes)
+        wal_bytes = await self._database.run(lambda _: self._committer.maintain(is_idle=is_idle))
+        self._on_commit(self._committer.state)
+        if wal_bytes is not None:
+            self._note_wal(wal_bytes)
 
     def _note_wal(self, wal_bytes: int) -> None:
         is_pinned = wal_bytes > self._committer.limits.wal_bytes_max

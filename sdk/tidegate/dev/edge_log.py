@@ -13,11 +13,7 @@ from tidegate.local.topology import STREAM
 
 BUSY_TIMEOUT_S: Final = 0.2
 
-_QUERY: Final = f"""
-SELECT max(coalesce(last, 0), next_sequence - 1), CASE WHEN last IS NULL THEN 0 ELSE last - first + 1 END
-FROM streams, (SELECT min(sequence) AS first, max(sequence) AS last FROM "stream_{STREAM}")
-WHERE name = '{STREAM}'
-"""
+_QUERY: Final = f"SELECT next_sequence - 1, events FROM streams WHERE name = '{STREAM}'"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,6 +8,7 @@ from tests.edge.support import event, open_log
 from tidegate.dev.data_dir import DataDir
 from tidegate.dev.edge_log import EdgeLog, Stored
 from tidegate_edge.event_log import CutRows, EncodedBatch, EventLog, SettleCut
+from tidegate_edge.event_log.changes import Flush
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 
 
@@ -34,6 +35,7 @@ async def settle(log: EventLog, first: int, last: int) -> None:
         )
     )
     await log.change(SettleCut(cut=cut.cut))
+    await log.change(Flush())
 
 
 async def test_what_the_edge_stores_and_frees_is_seen_while_it_runs_and_afterwards(tmp_path: Path) -> None:

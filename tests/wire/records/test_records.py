@@ -9,15 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.wire.records.batches import BASE_TIME_MS, Fields, build, headers, nullable_bytes, record_lists, wrap
+from tests.wire.records.batches import BASE_TIME_MS, Fields, build, record_lists, wrap
 from tidegate_wire.records import (
     NO_HEADERS,
     BatchError,
     Compression,
-    Header,
     MalformedRecords,
     RecordBatchBuilder,
-    RecordTemplate,
     TornBatch,
     check_batch,
     encode_headers,
@@ -61,21 +59,16 @@ def test_a_batch_of_many_records_and_long_fields_leaves_the_fast_path_and_is_rea
     assert got == records
 
 
-@given(nullable_bytes, headers, st.lists(st.tuples(st.binary(max_size=20), st.binary(max_size=60)), max_size=4))
-def test_a_template_writes_what_encode_record_body_writes(
-    key: bytes | None, fixed: list[Header], varying: list[tuple[bytes, bytes]]
-) -> None:
-    template = RecordTemplate(key, fixed, [name for name, _ in varying])
-    for value in (b"", b"value", b"v" * 10_000):
-        expected = encode_record_body(key, value, encode_headers([*fixed, *varying]))
-        assert template.encode(value, *(text for _, text in varying)) == expected
-
-
-@pytest.mark.parametrize(("names", "count"), [(0, 2), (1, 2), (2, 0), (2, 1), (2, 3), (3, 2)])
-def test_a_template_asks_for_each_of_its_varying_headers(names: int, count: int) -> None:
-    template = RecordTemplate(b"key", [], [b"name"] * names)
-    with pytest.raises(ValueError, match=r"zip\(\) argument"):
-        template.encode(b"value", *[b"1"] * count)
+@pytest.mark.parametrize("split", [0, 5, 8_500])
+def test_records_added_by_column_make_the_same_batch_as_one_by_one(split: int) -> None:
+    times_ms = [BASE_TIME_MS + (-3) ** (number % 20) for number in range(9_000)]
+    bodies = [encode_record_body(b"k", bytes(number % 90 if number % 999 else 9_000)) for number in range(9_000)]
+    single, columns = RecordBatchBuilder(), RecordBatchBuilder()
+    for time_ms, body in zip(times_ms, bodies, strict=True):
+        single.append_encoded(time_ms, body)
+    columns.extend_encoded(times_ms[:split], bodies[:split])
+    columns.extend_encoded(times_ms[split:], bodies[split:])
+    assert (columns.size_bytes, columns.build()) == (single.size_bytes, single.build())
 
 
 def test_encoded_bodies_make_the_same_batch_as_appended_fields() -> None:

@@ -79,7 +79,7 @@ class RecordBatchBuilder:
         self.append_encoded(timestamp_ms, encode_record_body(key, value, encode_headers(headers)))
 
     def append_encoded(self, timestamp_ms: int, body: bytes) -> None:
-        """Add a record whose body `encode_record_body` or a `RecordTemplate` made."""
+        """Add a record with a body as `encode_record_body` makes it."""
         count = self.record_count
         if count == 0:
             self._base_timestamp_ms = self._max_timestamp_ms = timestamp_ms
@@ -93,6 +93,25 @@ class RecordBatchBuilder:
         self._parts += (length, _ATTRIBUTES, time, offset, body)
         self.record_count = count + 1
         self.size_bytes += size + len(length)
+
+    def extend_encoded(self, timestamps_ms: Sequence[int], bodies: Sequence[bytes]) -> None:
+        """`append_encoded` for many records, column by column."""
+        if not bodies:
+            return
+        start, end = self.record_count, self.record_count + len(bodies)
+        if start == 0:
+            self._base_timestamp_ms = self._max_timestamp_ms = timestamps_ms[0]
+        deltas = {ms: _ATTRIBUTES + encode_varint(ms - self._base_timestamp_ms) for ms in set(timestamps_ms)}
+        times = [deltas[ms] for ms in timestamps_ms]
+        offsets = [*SMALL_VARINTS[start:end], *map(encode_varint, range(max(start, SMALL_VARINTS_COUNT), end))]
+        sizes = [len(time) + len(offset) + len(body) for time, offset, body in zip(times, offsets, bodies, strict=True)]
+        parts = [b""] * (4 * len(bodies))
+        parts[0::4] = [SMALL_VARINTS[size] if size < SMALL_VARINTS_COUNT else encode_varint(size) for size in sizes]
+        parts[1::4], parts[2::4], parts[3::4] = times, offsets, bodies
+        self._parts.append(b"".join(parts))
+        self._max_timestamp_ms = max(self._max_timestamp_ms, *deltas)
+        self.record_count = end
+        self.size_bytes += len(self._parts[-1])
 
     def build(self) -> bytes:
         """The batch, base offset 0 and no leader epoch: the log that takes it stamps both."""

@@ -1,0 +1,84 @@
+"""What an event costs the edge's card and processor at a real site's rate, with the uplink up, beside mosquitto."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.processes import Process, TidegatePart, accepts_connections, wait_until
+
+from bench.parts import bench_gateway, cpu_seconds
+from bench.report import Measurement
+
+DEVICES = 20
+EVENTS_PER_S = 40
+WARM_UP_S = 3
+SECONDS = 15
+
+
+def run(directory: Path) -> list[Measurement]:
+    rows: list[Measurement] = []
+    with bench_gateway(directory) as gateway:
+        gateway.start("core")
+        gateway.start("bridge")
+        for interval_ms, how in ((0, "each event synced"), (100, "gathering 100 ms")):
+            name = f"edge-{interval_ms}"
+            arguments = ["edge", "--id", name, "--listen", "127.0.0.1:0", "--data-dir", str(directory / name)]
+            arguments += ["--uplink", f"mqtt://{gateway.bridge}", "--commit-interval-ms", str(interval_ms)]
+            with TidegatePart(arguments, directory, name=name) as edge:
+                rows += _measure(directory, f"tidegate edge, {how}", edge.wait_ready()["listen"], edge.pid)
+    return rows + _mosquitto(directory)
+
+
+def _mosquitto(directory: Path) -> list[Measurement]:
+    """As near as it comes to the same promise: it saves after every change, and a lasting session takes the events."""
+    port, config = free_port(), directory / "mosquitto.conf"
+    config.write_text(
+        f"listener {port} 127.0.0.1\nallow_anonymous true\nuser root\nlog_dest none\npersistence true\n"
+        f"persistence_location {directory}/\nautosave_on_changes true\nautosave_interval 1\n"
+    )
+    subscriber = [
+        require_peer("mosquitto_sub"),
+        "-h",
+        "127.0.0.1",
+        "-p",
+        str(port),
+        "-c",
+        "-i",
+        "up",
+        "-q",
+        "1",
+        "-t",
+        "#",
+    ]
+    with Process([require_peer("mosquitto"), "-c", str(config)], directory / "mosquitto.log") as broker:
+        wait_until(lambda: accepts_connections(port), 10, "mosquitto listens")
+        with Process(subscriber, directory / "subscriber.log"):
+            return _measure(directory, "mosquitto, saving at each change", f"127.0.0.1:{port}", broker.pid)
+
+
+def _measure(directory: Path, name: str, server: str, pid: int) -> list[Measurement]:
+    ledger = directory / f"ledger-{pid}.jsonl"
+    command = [sys.executable, "-m", "tidegate", "sim", "--target", f"mqtt://{server}", "--trace", "bundled"]
+    command += ["--devices", str(DEVICES), "--rate", str(EVENTS_PER_S / DEVICES), "--ledger", str(ledger)]
+    with Process([*command, "--seconds", str(WARM_UP_S + SECONDS + 1)], directory / "sim.log"):
+        time.sleep(WARM_UP_S)
+        before = _counters(pid, ledger)
+        time.sleep(SECONDS)
+        events, *costs = (now - then for now, then in zip(_counters(pid, ledger), before, strict=True))
+    note = f"{EVENTS_PER_S} events/s from {DEVICES} devices"
+    kinds = (("to the disk", "B/event"), ("write calls", "calls/event"), ("CPU", "ms/event"))
+    return [
+        Measurement(subject=f"{name}: {what}", value=cost / events, unit=unit, note=note)
+        for (what, unit), cost in zip(kinds, costs, strict=True)
+    ]
+
+
+def _counters(pid: int, ledger: Path) -> tuple[float, ...]:
+    """Events acknowledged, bytes sent to the block device, write calls, CPU in ms."""
+    io = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text(encoding="ascii").splitlines())
+    acknowledged = ledger.read_text(encoding="utf-8").count('"acknowledged"')
+    return acknowledged, int(io["write_bytes"]), int(io["syscw"]), 1000 * cpu_seconds(pid)

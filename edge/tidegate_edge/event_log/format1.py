@@ -1,0 +1,120 @@
+"""Logs of format 1, which had a row for each event.
+
+The migration copies no event. It is one small transaction whatever the backlog, so that it is over at once, needs next
+to no room, and has happened or not after a crash. Each stream's table stays as `format1_N`, the oldest part of the
+stream, until it has drained; its rows make the same records as they did.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, pairwise
+from typing import Any, Final
+
+from tidegate_edge.event_log import schema
+from tidegate_edge.event_log.cuts import BATCH_FIELDS, CutBatch
+from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventEncoder, Rows
+from tidegate_edge.event_log.state import StreamState
+from tidegate_wire.identifiers import EventSequence
+
+_SIZES: Final = (
+    "SELECT json_group_array(size) FROM (SELECT length(payload) + length(topic) + coalesce(length(headers), 0) + 64"
+    " AS size FROM format1_{} WHERE sequence BETWEEN ? AND ? ORDER BY sequence LIMIT ?)"
+)
+_ROWS: Final = (
+    "SELECT CAST(json_group_array(json_array(sequence, device, topic, event_time_ms, receive_time_ms, length(payload),"
+    " packet_id, headers)) AS BLOB), CAST(group_concat(payload, '') AS BLOB)"
+    " FROM (SELECT * FROM format1_{} WHERE sequence BETWEEN ? AND ? ORDER BY sequence LIMIT ?)"
+)
+_PAYLOAD: Final = 5
+
+
+def migrate(connection: sqlite3.Connection, edge: str) -> None:
+    """Make it a log of format 2, within the caller's transaction."""
+    schema.create(connection, edge)
+    connection.execute("DROP VIEW IF EXISTS all_events")
+    for queue, (name,) in enumerate(connection.execute("SELECT name FROM streams").fetchall(), start=1):
+        connection.execute(f'ALTER TABLE "stream_{name}" RENAME TO format1_{queue}')
+        stream = load_stream(connection, queue, name, last_sequence(connection, queue))
+        (first,) = connection.execute(
+            f"SELECT min(sequence) FROM format1_{queue} WHERE sequence >= ?", (stream.first_uncut,)
+        ).fetchone()
+        stream.first_uncut = first or stream.next_sequence
+        schema.create_queue(connection, stream.row())
+    connection.execute("DROP TABLE streams")
+    connection.execute("DROP TABLE batches")
+
+
+def load_stream(connection: sqlite3.Connection, queue: int, name: str, last: int) -> StreamState:
+    """The state of a stream whose newest row is `last`; its `first_uncut` may lie below the first uncut row."""
+    counted, events = connection.execute("SELECT next_sequence, events FROM streams WHERE name = ?", (name,)).fetchone()
+    since = max(0, last + 1 - counted)  # the counts are as of the last time that rows left
+    rows = connection.execute(f"SELECT {', '.join(BATCH_FIELDS)} FROM batches WHERE stream = ? ORDER BY 1", (name,))
+    batches = tuple(CutBatch.of(name, row) for row in rows)
+    first_uncut = EventSequence(max((batch.last_sequence for batch in batches), default=0) + 1)
+    return StreamState(queue, name, counted + since, first_uncut, events + since, batches)
+
+
+def last_sequence(connection: sqlite3.Connection, queue: int) -> int:
+    """Of the newest row; 0 if there is none, or no table."""
+    if not schema.has_table(connection, f"format1_{queue}"):
+        return 0
+    return connection.execute(f"SELECT max(sequence) FROM format1_{queue}").fetchone()[0] or 0
+
+
+def count(connection: sqlite3.Connection, queue: int, first: int) -> int:
+    """Rows from `first` on."""
+    return int(connection.execute(f"SELECT count(*) FROM format1_{queue} WHERE sequence >= ?", (first,)).fetchone()[0])
+
+
+def read(
+    connection: sqlite3.Connection, edge: str, queue: int, first: int, last: int, *, rows_max: int, bytes_max: int
+) -> Rows:
+    """The oldest rows from `first` to `last`, until they make `bytes_max`; in two steps (ADR 0008)."""
+    (sizes,) = connection.execute(_SIZES.format(queue), (first, last, rows_max)).fetchone()
+    rows_max = min(rows_max, bisect_left(list(accumulate(json.loads(sizes))), bytes_max) + 1)
+    text, payloads = connection.execute(_ROWS.format(queue), (first, last, rows_max)).fetchone()
+    rows = json.loads(text.decode(errors="replace"))
+    if not rows:
+        return NO_ROWS
+    offsets = list(accumulate((row[_PAYLOAD] for row in rows), initial=0))
+    for row, (start, end) in zip(rows, pairwise(offsets), strict=True):
+        row[_PAYLOAD] = (payloads or b"")[start:end]
+    return encode(EventEncoder(edge), rows)
+
+
+def encode(encoder: EventEncoder, rows: Iterable[Sequence[Any]]) -> Rows:
+    """Rows with the columns `schema.EVENT_COLUMNS` as the log has them now.
+
+    Raises:
+        Damage: one is no event.
+    """
+    try:
+        events = {
+            sequence: Event(
+                "",
+                device,
+                topic,
+                int(time_ms),
+                received_ms,
+                payload,
+                packet_id & 0xFFFF,
+                headers and json.loads(headers),
+            )
+            for sequence, device, topic, time_ms, received_ms, payload, packet_id, headers in rows
+        }
+        return encoder.encode(events, list(events.values()))
+    except (ValueError, TypeError) as error:
+        raise Damage(f"a row of format 1 is no event: {error}") from error
+
+
+def remove(connection: sqlite3.Connection, queue: int, first: int, last: int, but: Sequence[int] = ()) -> int:
+    """Delete rows; returns how many there were."""
+    return connection.execute(
+        f"DELETE FROM format1_{queue} WHERE sequence BETWEEN ? AND ?"
+        " AND sequence NOT IN (SELECT value FROM json_each(?))",
+        (first, last, json.dumps(but)),
+    ).rowcount

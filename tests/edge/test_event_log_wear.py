@@ -1,0 +1,76 @@
+"""An event costs one page, and a site that is busier than its budget gathers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.edge.courier import Core, Courier
+from tests.edge.support import event, open_log
+from tidegate_edge.event_log import LogLimits
+from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.event_log.schema import PAGE_BYTES
+from tidegate_edge.event_log.wal import frames, wal_of
+from tidegate_edge.event_log.wear import DAY_S, WearBudget, card_life_years
+
+BUDGET = LogLimits().write_bytes_per_day
+COMMIT_BYTES = 7_000
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+async def test_an_event_that_is_stored_cut_and_settled_costs_one_page_of_a_file_that_does_not_grow(
+    tmp_path, monkeypatch, partitions
+):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 1000)
+    path, core = tmp_path / FILE_NAME, Core()
+    async with open_log(tmp_path, "events", "alarms") as log:
+        size_bytes = wal_of(path).stat().st_size
+        courier = await Courier(log, core.produce, partitions).start()
+        await log.append([event(0), event(0, stream="alarms")])
+        await courier.drain()
+        before = len(list(frames(path, PAGE_BYTES)))
+        for n in range(100):
+            await log.append([event(n, stream="events" if n % 3 else "alarms", device=f"d{n}")], b"note")
+            await courier.drain()
+        assert len(list(frames(path, PAGE_BYTES))) - before == 100
+        assert wal_of(path).stat().st_size == size_bytes
+    assert sum(map(len, core.records.values())) == 102
+
+
+def run(budget, start_s, end_s, rate_hz):
+    """Commit events of that rate as the budget says; how long each group gathered."""
+    now_s, waits = start_s, []
+    while now_s < end_s:
+        now_s += 1 / rate_hz
+        waits.append(budget.gather_s(now_s))
+        now_s += waits[-1]
+        budget.wrote(now_s, COMMIT_BYTES)
+    return waits
+
+
+@pytest.mark.parametrize(("bytes_per_day", "rate_hz", "seconds"), [(BUDGET, 6, 5000), (BUDGET, 500, 120), (0, 40, 900)])
+def test_nothing_gathers_within_the_budget_in_a_burst_or_without_a_budget(bytes_per_day, rate_hz, seconds):
+    assert not any(run(WearBudget(0, bytes_per_day=bytes_per_day, interval_ms_max=200), 0, seconds, rate_hz))
+
+
+def test_a_busy_site_writes_its_budget_and_stops_gathering_when_it_calms_down():
+    budget = WearBudget(0, bytes_per_day=BUDGET, interval_ms_max=200)
+    run(budget, 0, 1000, 40)
+    assert len(run(budget, 1001, 2001, 40)) * COMMIT_BYTES / 1000 * DAY_S == pytest.approx(BUDGET, rel=0.01)
+    assert not any(run(budget, 2002, 2100, 1))
+
+
+def test_gathering_has_its_limit_and_lets_a_device_with_a_full_window_catch_up():
+    budget = WearBudget(0, bytes_per_day=1_000_000, interval_ms_max=50)
+    assert max(run(budget, 0, 10, 40)) == 0.05
+    budget.wrote(11, COMMIT_BYTES)
+    budget.stored(f"d{number}" for number in range(100))
+    assert budget.gather_s(11) == 0.05
+    budget.stored(["gateway"] * 20)
+    assert budget.gather_s(11) == 0
+
+
+def test_the_rate_is_right_from_the_first_minute_and_the_default_lets_a_card_live_five_years():
+    budget = WearBudget(0, bytes_per_day=BUDGET, interval_ms_max=200)
+    run(budget, 0, 60, 2)
+    assert budget.wear(60).bytes_per_day == pytest.approx(2 * COMMIT_BYTES * DAY_S, rel=0.01)
+    assert 5 < card_life_years(BUDGET, 32 * 10**9) < 6

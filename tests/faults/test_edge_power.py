@@ -1,0 +1,69 @@
+"""The edge loses its power while the core goes on: what was acknowledged is in the core, once."""
+
+from __future__ import annotations
+
+import mmap
+
+import pytest
+
+from tests.support.device import Device
+from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
+from tests.support.power_cut import PowerCutDisks
+from tests.support.processes import wait_until
+from tests.support.seeds import seeded
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("mkfs.xfs")]
+
+
+@pytest.fixture
+def site(tmp_path):
+    with PowerCutDisks(tmp_path, 1) as disks:
+        wiring = Wiring(options={"edge": ["--disk-free-bytes-min", "0"]}, data_dirs={"edge": disks.paths[1] / "edge"})
+        with Gateway(tmp_path, wiring) as gateway:
+            yield gateway, disks
+
+
+def cut_power(gateway, disks):
+    gateway.kill("edge")
+    disks.cut()
+    disks.power_on()
+
+
+def test_power_cuts_under_load_lose_and_double_nothing(site):
+    gateway, disks = site
+    chance = seeded()
+    gateway.start("core", "bridge", "edge")
+    fleet = gateway.start_fleet(devices=10, rate_hz=30.0, seconds=600)
+    for cuts_left in (3, 2, 1, 0):
+        wanted = gateway.published() + chance.randrange(100, 300)
+        wait_until(lambda wanted=wanted: gateway.acknowledged() > wanted, 60, "the edge takes events")
+        if cuts_left:
+            cut_power(gateway, disks)
+            gateway.start("edge")
+    fleet.terminate()
+    gateway.assert_holds(60)
+    assert not list(gateway.data_dir("edge").glob("damaged*"))
+
+
+def test_nothing_is_acknowledged_that_stands_on_a_commit_which_only_the_page_cache_has(site, tmp_path):
+    """What a failed sync leaves, made by taking the last commit off the disk behind the kernel's back."""
+    gateway, disks = site
+    unsynced = b"the sync of this event failed"
+    with Device(gateway.ports["edge"], "pump-7") as device:
+        gateway.start("edge")
+        device.connect()
+        device.publish_acknowledged([b"before"])
+        device.publish_acknowledged([unsynced * 2])  # one of the two lies within a block
+        gateway.kill("edge")
+        (image,) = tmp_path.glob("*/store/disk-1-now.img")
+        with image.open("r+b") as file, mmap.mmap(file.fileno(), 0) as disk:
+            while (at := disk.find(unsynced)) >= 0:
+                disk[at] = 0
+        assert unsynced in (gateway.data_dir("edge") / "event-log.db-wal").read_bytes()
+        gateway.start("edge")
+        device.connect()
+        device.publish_acknowledged([b"after"])
+        cut_power(gateway, disks)
+    gateway.start("core", "bridge", "edge")
+    gateway.wait_drained(60)
+    assert [event.payload for event in gateway.read(DEFAULT_STREAM)] == [b"before", b"after"]
