@@ -49,11 +49,11 @@ _REFUSED: Final = frozenset(
     }
 )
 _MISSING_ACLS: Final = {
-    KafkaError.TOPIC_AUTHORIZATION_FAILED: "--operation Read --topic STREAM",
-    KafkaError.GROUP_AUTHORIZATION_FAILED: "--operation Read --group GROUP",
-    KafkaError.CLUSTER_AUTHORIZATION_FAILED: "--operation Describe --cluster",
+    KafkaError.TOPIC_AUTHORIZATION_FAILED: "--allow read --stream STREAM",
+    KafkaError.GROUP_AUTHORIZATION_FAILED: "--allow read --group GROUP",
+    KafkaError.CLUSTER_AUTHORIZATION_FAILED: "--allow describe --cluster",
 }
-"""What `kafka-acls` has to be told."""
+"""What `tidegate acl add` has to be told."""
 
 _NO_LONGER_OURS: Final = frozenset(
     {
@@ -160,7 +160,7 @@ def _translate(error: KafkaError, core: str) -> TidegateError:
     if code in _MISSING_ACLS:
         return RefusedError(
             f"the core at {core} does not allow it: {words}",
-            hint=f"an administrator can: kafka-acls --add --allow-principal User:NAME {_MISSING_ACLS[code]}",
+            hint=f"an administrator can: tidegate acl add NAME {_MISSING_ACLS[code]} --core {core}",
         )
     if code in _REFUSED:
         return RefusedError(f"the core at {core} refused: {words}", hint="check the credentials and the rights")

@@ -71,7 +71,7 @@ async def _coordinator(node: Node, key_type: int, group_id: str, client: Client)
         _check_key_type(key_type)
         client.check_group(group_id)
         leader = await node.groups.coordinator_of(group_id)
-        found = leader, _address_of(node, leader)
+        found = leader, _address_of(node, leader, client.listener)
     except Exception as error:  # becomes this group's answer
         refusal = refusal_of(error)
     node_id, address = found
@@ -85,14 +85,12 @@ async def _coordinator(node: Node, key_type: int, group_id: str, client: Client)
     }
 
 
-def _address_of(node: Node, node_id: NodeId) -> Address:
-    """Where clients reach a node."""
-    if node_id == node.node_id:
-        return node.advertised
-    info = node.image.nodes.get(node_id)
-    if info is None:
+def _address_of(node: Node, node_id: NodeId, listener: str) -> Address:
+    """Where the clients of a listener reach a node."""
+    address = node.address_of(node_id, listener)
+    if address is None:
         raise KafkaError(ErrorCode.coordinator_not_available, f"node {node_id} has not told yet where it is")
-    return Address(info.host, info.port)
+    return address
 
 
 def _check_key_type(key_type: int) -> None:
