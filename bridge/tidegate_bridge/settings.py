@@ -190,6 +190,19 @@ class BridgeSettings(BaseModel):
             raise ValueError(f"client_properties: {error}") from error
         return values | {"core": servers} if servers else values
 
+    @model_validator(mode="before")
+    @classmethod
+    def _authorities_of_the_core(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """As for every command: with a login, tls_authorities needs no certificate where nothing else speaks TLS."""
+        given = {name for name, value in values.items() if value is not None}
+        if (
+            given & {"sasl_username", "client_properties", "security_protocol"}
+            and given & {"tls_authorities", "tls_certificate", "tls_key", "core_authorities"} == {"tls_authorities"}
+            and not str(values.get("broker")).startswith("mqtts")
+        ):
+            return values | {"core_authorities": values["tls_authorities"], "tls_authorities": None}
+        return values
+
     @model_validator(mode="after")
     def _check_together(self) -> Self:
         if (self.listen is None) == (self.broker is None):

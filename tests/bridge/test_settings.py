@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
+from tests.support.certificates import Authority
 from tests.support.ports import free_port
 from tidegate_bridge import service
 from tidegate_bridge.errors import BridgeConfigError
@@ -50,3 +51,12 @@ async def test_an_address_that_is_taken_is_a_mistake_in_the_settings(tmp_path: P
     assert not ready.exists()
     server.close()
     await server.wait_closed()
+
+
+def test_a_login_needs_no_certificate_and_its_file_names_the_core(tmp_path):
+    file, authority = tmp_path / "client.properties", Authority(tmp_path).certificate
+    file.write_text("bootstrap.servers=a:1,b:2\nsasl.username=anna\nsasl.password=hers\n")
+    bridge = BridgeSettings(listen="127.0.0.1:0", client_properties=file, tls_authorities=authority)
+    assert (bridge.core, bridge.tls_identity, bridge.login().authorities) == (("a:1", "b:2"), None, authority)
+    bridge = BridgeSettings(broker="mqtts://broker", client_properties=file, tls_authorities=authority)
+    assert (bridge.broker_tls.authorities, bridge.login().authorities) == (authority, None)

@@ -146,7 +146,7 @@ def test_librdkafkas_admin_sets_acls_and_each_part_says_which_one_it_lacks(
         client = AdminClient({"bootstrap.servers": core} | client_options(admin))
         options = ["--core", core, *tls_options(authority.identity("bridge-1"))]
         with TidegatePart(["bridge", "--listen", "127.0.0.1:0", *options], tmp_path) as bridge:
-            lacks = "a bridge needs ACLs for Write and Create on its topics, and for Read on tidegate.producers"
+            lacks = "a bridge needs ACLs for Write and Create on its topics, and for Read on those named tidegate.*"
             wait_until(lambda: lacks in bridge.output(), TIMEOUT_S, "the bridge says what it lacks")
             doctor = tidegate("doctor", *options)
             assert "User:bridge-1 may not describe the cluster" in doctor.stdout

@@ -200,7 +200,7 @@ class KafkaClient:
         plain = {
             name: replace(specs[name], configs_if_known={})
             for name, refusal in not_made.items()
-            if refusal.code is ErrorCode.invalid_config and specs[name].configs_if_known
+            if refusal.code in (ErrorCode.invalid_config, ErrorCode.policy_violation) and specs[name].configs_if_known
         }
         if not plain:
             return not_made

@@ -19,13 +19,13 @@ from tidegate.cli.extras import extra_required
 from tidegate.cli.failures import failures_reported
 from tidegate.cli.running import run_until_stopped
 from tidegate.cli.text import printable
-from tidegate.cli.tls_options import Authorities, Certificate, Key, tls_identity
+from tidegate.cli.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
     from tidegate.event import Event
     from tidegate.kafka_settings import Start
-    from tidegate_wire.tls import TlsIdentity
+    from tidegate_wire.kafka.login import Login
 
 HELP = """\b
 Examples:
@@ -39,6 +39,7 @@ text, or payload_base64 where it is not UTF-8.
 """
 
 
+@with_login
 def tail(
     *,
     stream: Annotated[str, typer.Argument(help="The stream to read.", show_default=False)],
@@ -54,9 +55,7 @@ def tail(
     count: Annotated[int | None, typer.Option(min=1, help="End after this many events.", show_default=False)] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")] = False,
     timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
-    tls_certificate: Certificate = None,
-    tls_key: Key = None,
-    tls_authorities: Authorities = None,
+    login: LoginOptions,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Print the events of a stream as they come."""
@@ -64,8 +63,8 @@ def tail(
         start = _parse_start(begin)
         with extra_required("tail", "sdk"):
             import tidegate.consumer  # noqa: F401, PLC0415 # a missing client is said here, in one line
-        tls = tls_identity(tls_certificate, tls_key, tls_authorities)
-        run_until_stopped(_tail(stream, core, start, count, timeout, tls=tls, as_json=as_json))
+        resolved = login.resolve()
+        run_until_stopped(_tail(stream, core, start, count, timeout, login=resolved, as_json=as_json))
 
 
 def _parse_start(text: str) -> Start:
@@ -85,7 +84,7 @@ async def _tail(
     count: int | None,
     timeout_s: float,
     *,
-    tls: TlsIdentity | None,
+    login: Login,
     as_json: bool,
 ) -> None:
     from tidegate import Consumer  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
@@ -93,7 +92,7 @@ async def _tail(
     to_line = _json_line if as_json else _text_line
     left = count
     with _ended_with_stdout():
-        async with Consumer(stream, core=core, start=start, timeout_s=timeout_s, tls=tls) as consumer:
+        async with Consumer(stream, core=core, start=start, timeout_s=timeout_s, login=login) as consumer:
             async for events in consumer.batches():
                 shown: Sequence[Event] = events if left is None else events[:left]
                 sys.stdout.write("".join([to_line(event) for event in shown]))

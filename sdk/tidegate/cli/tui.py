@@ -16,13 +16,12 @@ import typer
 from tidegate.cli.extras import extra_required
 from tidegate.cli.failures import failures_reported, say
 from tidegate.cli.running import run_until_stopped
-from tidegate.cli.tls_options import Authorities, Certificate, Key, tls_identity
+from tidegate.cli.tls_options import LoginOptions, with_login
 from tidegate_wire.address import Address, AddressError
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
     from tidegate_tui.app import MonitorApp
-    from tidegate_wire.tls import TlsIdentity
 
 HELP = """\b
 Examples:
@@ -46,6 +45,7 @@ class AuditFrom(StrEnum):
     LATEST = "latest"
 
 
+@with_login
 def tui(
     *,
     core: Annotated[str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT")],
@@ -69,9 +69,7 @@ def tui(
         Path | None, typer.Option(help="Write a picture of it instead, after --seconds.", metavar="FILE.svg")
     ] = None,
     seconds: Annotated[float, typer.Option(min=0.5, help="How long to watch before --screenshot.")] = 15.0,
-    tls_certificate: Certificate = None,
-    tls_key: Key = None,
-    tls_authorities: Authorities = None,
+    login: LoginOptions,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Watch events on their way."""
@@ -88,7 +86,7 @@ def tui(
             theme=theme,
             screen=screen,
             audit_from=audit_from,
-            tls=tls_identity(tls_certificate, tls_key, tls_authorities),
+            login=login,
         )
         app = _make_app(wanted)  # what is wrong with the options is said before anything is served
         if web is not None:
@@ -116,7 +114,7 @@ class _Wanted:
     theme: str
     screen: str
     audit_from: AuditFrom
-    tls: TlsIdentity | None
+    login: LoginOptions
 
     def command(self) -> str:
         """The command that runs it in a terminal."""
@@ -124,9 +122,7 @@ class _Wanted:
         words += ["--screen", self.screen, "--audit-from", self.audit_from.value]
         words += ["--write"] if self.write else []
         words += ["--ascii"] if self.ascii_only else []
-        if self.tls is not None:
-            words += ["--tls-certificate", str(self.tls.certificate), "--tls-key", str(self.tls.key)]
-            words += ["--tls-authorities", str(self.tls.authorities)]
+        words += self.login.words()
         return shlex.join(words)
 
 
@@ -147,13 +143,12 @@ def _make_app(wanted: _Wanted) -> MonitorApp:
     from tidegate_tui.feed import KafkaFeed  # noqa: PLC0415 # as above
     from tidegate_tui.model import TailFrom  # noqa: PLC0415 # as above
     from tidegate_tui.screens import PLACES  # noqa: PLC0415 # as above
-    from tidegate_wire.kafka.login import Login  # noqa: PLC0415 # as above
 
     _silence_logs()
     names = [place.name for place in PLACES]
     if wanted.screen not in names:
         raise ConfigError(f"--screen: there is no {wanted.screen!r}", hint=f"the screens are {', '.join(names)}")
-    feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), login=Login(identity=wanted.tls))
+    feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), login=wanted.login.resolve())
     app = MonitorApp(feed, core=wanted.core, write=wanted.write, ascii_only=wanted.ascii_only, first=wanted.screen)
     if wanted.theme not in app.available_themes:
         own = "tide, ebb, colour-blind, high-contrast"

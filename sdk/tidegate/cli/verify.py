@@ -12,14 +12,14 @@ from tidegate.cli.failures import failures_reported, say
 from tidegate.cli.progress import Show, progress_shown
 from tidegate.cli.running import run_until_stopped
 from tidegate.cli.text import printable
-from tidegate.cli.tls_options import Authorities, Certificate, Key, tls_identity
+from tidegate.cli.tls_options import LoginOptions, with_login
 from tidegate.damage import Damage, read_damage
 from tidegate.verification import Verdict, Verification
 from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 from tidegate_wire.ledger import LedgerError, read_ledger
 
 if TYPE_CHECKING:
-    from tidegate_wire.tls import TlsIdentity
+    from tidegate_wire.kafka.login import Login
 
 HELP = """\b
 Examples:
@@ -42,6 +42,7 @@ DEFAULT_STREAM: Final = "events"
 _PROGRESS_CHECK_ENTRIES: Final = 65_536
 
 
+@with_login
 def verify(
     *,
     core: Annotated[str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT")],
@@ -54,23 +55,21 @@ def verify(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
-    tls_certificate: Certificate = None,
-    tls_key: Key = None,
-    tls_authorities: Authorities = None,
+    login: LoginOptions,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Compare what was acknowledged to devices with what the core has."""
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("verify", "sdk"):
             import tidegate.consumer  # noqa: F401, PLC0415 # a missing client is said here, in one line
-        tls = tls_identity(tls_certificate, tls_key, tls_authorities)
+        resolved = login.resolve()
         verification = Verification()
         with progress_shown("entries") as show:
             for path in ledger:
                 _read_ledger(path, verification, show)
         streams = tuple(dict.fromkeys(stream or [DEFAULT_STREAM]))
         with progress_shown("events") as show:
-            finished = run_until_stopped(_read_streams(streams, core, timeout, verification, show, tls=tls))
+            finished = run_until_stopped(_read_streams(streams, core, timeout, verification, show, login=resolved))
         if not finished:
             raise KeyboardInterrupt
         verdict = verification.verdict()
@@ -100,13 +99,13 @@ async def _read_streams(
     verification: Verification,
     show: Show,
     *,
-    tls: TlsIdentity | None,
+    login: Login,
 ) -> bool:
     from tidegate import Consumer  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
 
     count, total = 0, None
-    async with Consumer(*streams, core=core, until_end=True, timeout_s=timeout_s, tls=tls) as consumer:
-        for damage in await _damage_of(streams, core, tls):
+    async with Consumer(*streams, core=core, until_end=True, timeout_s=timeout_s, login=login) as consumer:
+        for damage in await _damage_of(streams, core, login):
             if damage.problem:
                 say(f"note: reading waits where {printable(str(damage))}")
         async for events in consumer.batches():
@@ -118,14 +117,14 @@ async def _read_streams(
             show(f"reading {', '.join(streams)}", count, total)
         if consumer.expired_events:
             say(f"note: retention deleted {consumer.expired_events:,} events while they were being read")
-    verification.damage = await _damage_of(streams, core, tls)  # reading may have brought it to light
+    verification.damage = await _damage_of(streams, core, login)  # reading may have brought it to light
     return True
 
 
-async def _damage_of(streams: tuple[str, ...], core: str, tls: TlsIdentity | None) -> tuple[Damage, ...]:
+async def _damage_of(streams: tuple[str, ...], core: str, login: Login) -> tuple[Damage, ...]:
     from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as the consumer
 
-    async with KafkaAdmin(core, tls=tls) as admin:
+    async with KafkaAdmin(core, login=login) as admin:
         try:
             nodes = (await admin.describe_cluster()).nodes
         except TidegateError:  # the comparison stands without it

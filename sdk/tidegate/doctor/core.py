@@ -187,20 +187,20 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
     allowed, user = reach.allowed, f"User:{reach.user}"
     if allowed is None:
         return []
-    add = f"kafka-acls --bootstrap-server {reach.core} --add --allow-principal {user} --operation"
+    add = f"tidegate acl add --core {reach.core} {user}"
     if reach.part != "bridge":
         if _DESCRIBE in allowed.cluster:
             return []
         words = f"{user} may not describe the cluster: only streams that it may read count here"
-        return [warning("access", words, f"{add} Describe --cluster")]
+        return [warning("access", words, f"{add} --allow describe --cluster")]
     found = []
     unwritable = [stream for stream, operations in allowed.topics.items() if _WRITE not in operations]
     if unwritable:
         words = f"{user} may not write {_some(unwritable)}"
-        found.append(failed("access", words, f"{add} Write --operation Create --topic '*'", EXIT_REFUSED))
+        found.append(failed("access", words, f"{add} --role bridge", EXIT_REFUSED))
     if _READ not in allowed.topics.get(PRODUCERS_STREAM, {_READ}):
         words = f"{user} may not read {PRODUCERS_STREAM}"
-        found.append(failed("access", words, f"{add} Read --topic {PRODUCERS_STREAM}", EXIT_REFUSED))
+        found.append(failed("access", words, f"{add} --allow read --stream {PRODUCERS_STREAM}", EXIT_REFUSED))
     return found
 
 

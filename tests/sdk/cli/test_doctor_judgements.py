@@ -323,15 +323,15 @@ ALL = frozenset(range(3, 13))
         (
             Allowed(cluster=frozenset(), topics={"tidegate.producers": frozenset()}),
             "bridge",
-            ["--operation Write --operation Create --topic '*'", "--operation Read --topic tidegate.producers"],
+            ["--role bridge", "--allow read --stream tidegate.producers"],
         ),
         (
             Allowed(cluster=frozenset(), topics={"tidegate.producers": frozenset({4, 5, 8})}),
             "bridge",
-            ["--operation Read --topic tidegate.producers"],
+            ["--allow read --stream tidegate.producers"],
         ),
         (Allowed(cluster=ALL, topics={}), None, []),
-        (Allowed(cluster=frozenset(), topics={}), None, ["--operation Describe --cluster"]),
+        (Allowed(cluster=frozenset(), topics={}), None, ["--allow describe --cluster"]),
     ],
 )
 def test_what_no_acl_allows_is_told_with_the_one_to_add(allowed: Allowed, part: str | None, options: list[str]) -> None:

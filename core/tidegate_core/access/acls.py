@@ -1,5 +1,0 @@
-"""What handlers name of `tidegate_wire.kafka.acls`."""
-
-from tidegate_wire.kafka.acls import Operation, ResourceType
-
-__all__ = ["Operation", "ResourceType"]
