@@ -137,7 +137,7 @@ class Agent:
         }
 
     def _uplink_bytes_max(self) -> int | None:
-        return None if self.running is None else getattr(self.running.uplink, "batch_bytes_max", None)
+        return None if self.running is None else self.running.uplink.batch_bytes_max
 
     def _uplink_options(self) -> UplinkOptions:
         settings = self._settings

@@ -275,8 +275,10 @@ def _upgrade_repeats(connection: sqlite3.Connection) -> None:
     ).fetchall():
         for number, device in enumerate(devices.split("\0")):
             windows[device] += entries[8 * number : 8 * number + 8]
-    _write(
-        connection, {("repeats", name): (0, len(raw) // 8 - 1, False, 0, bytes(raw)) for name, raw in windows.items()}
-    )
+    rows: Changes = {}
+    for device, entries in windows.items():
+        last = len(entries) // 8 - 1
+        rows["repeats", device] = (0, last, last, False, 0, bytes(entries))
+    _write(connection, rows)
     connection.execute("DROP TABLE repeat_windows")
     connection.execute("DROP TABLE repeat_journal")

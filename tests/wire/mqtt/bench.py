@@ -82,11 +82,15 @@ class Bench:
                 properties=properties,
             )
         )
+        self.settle()
         connack, *rest = client.read()
         assert isinstance(connack, Connack)
         client.connack = connack
         client.inbox = rest
         return client
+
+    def settle(self) -> None:
+        """Keep the page of the journal that answers wait for; without a disk there is none."""
 
     def wait(self, seconds: float) -> None:
         """Let time pass, in the steps the endpoint takes."""
@@ -216,6 +220,7 @@ class Client:
         )
         properties = Properties(subscription_identifiers=(identifier,)) if identifier else NO_PROPERTIES
         self.send(Subscribe(packet_id=9, subscriptions=(subscription,), properties=properties))
+        self.bench.settle()
         suback, *rest = self.read()
         assert suback == Suback(packet_id=9, reason_codes=(ReasonCode(qos),))
         return rest

@@ -383,3 +383,33 @@ def test_pubrec_for_what_was_sent_at_qos_1_is_a_protocol_error() -> None:
     client.read()
     client.send(Pubrec(packet_id=1))
     assert disconnect_reason(client.read()) is ReasonCode.PROTOCOL_ERROR
+
+
+def test_mqtt_3_1_knows_no_session_present_and_sets_dup_on_more() -> None:
+    bench = Bench()
+    for _ in range(2):
+        old = bench.socket()
+        old.send_bytes(b"\x10\x0f\0\6MQIsdp\3\xc0\0\0\0\1c")  # announces user name and password, and has neither
+        assert old.read() == [Connack(reason_code=ConnectReturnCode.ACCEPTED)]
+    old.send_bytes(b"\x8a\6\0\1\0\1t\0")
+    old.publish("t", b"x")
+    assert old.payloads() == [b"x"]
+
+
+@pytest.mark.parametrize("connect", [b"\x10\x0d\0\4MQTT\x84\2\0\0\0\1b", b"\x10\x0f\0\6MQIsdp\x83\2\0\0\0\1b"])
+def test_a_bridge_does_not_get_back_what_it_brought_and_sees_what_is_retained(connect: bytes) -> None:
+    bench = Bench()
+    bridge = bench.socket()
+    bridge.send_bytes(connect)
+    assert bridge.read() == [Connack(reason_code=ConnectReturnCode.ACCEPTED)]
+    bridge.subscribe("#")
+    bridge.publish("t", b"its own")
+    bench.connect("d").publish("t", b"x", retain=True)
+    assert bridge.read() == [Publish(topic="t", payload=b"x", retain=True)]
+
+
+@pytest.mark.parametrize("data", [b"\x40\3\0\1\x92", b"\x62\3\0\1\x10", b"\xe0\1\1", b"\xd0\0", b"\x20\3\0\0\0"])
+def test_a_packet_or_a_reason_that_may_not_come_is_a_protocol_error(data: bytes) -> None:
+    client = Bench().connect("c", version=V5)
+    client.send_bytes(data)
+    assert [packet.reason_code for packet in client.read()] == [ReasonCode.PROTOCOL_ERROR]

@@ -415,11 +415,12 @@ class ServerConnection:
             return
         server, had_session = self._server, self._has_session
         self._machine.enter(State.CLOSED)
+        if had_session:
+            self._publisher.close(now_s)
         self._close_link(now_s, linger=linger)
         if not had_session:
             return
         del server.connections[self.client_id]
-        self._publisher.close()
         server.broker.leave(self._session, publish_will=publish_will, now_s=now_s)
         log.debug("mqtt_disconnected", client_id=self.client_id, peer=self.peer, reason=text)
         if server.on_disconnect is not None:

@@ -196,10 +196,11 @@ class Publisher:
             self._window.pinged()
 
     def on_disconnect(self, now_s: float) -> None:
-        """The client says goodbye: whatever it sends from now on is new."""
+        """The client says goodbye: from now on all is new, but for what its session still has in flight."""
         self.stop_waiting(now_s)
         if self._window is not None and self._window.entries:
-            self._window.forget(self._window.end)
+            has_in_flight = self.groups and self._session.is_kept
+            self._window.forget(self._window.acknowledged if has_in_flight else self._window.end)
             self._server.journal.is_awaited = True
 
     def stop_waiting(self, now_s: float) -> None:
@@ -212,8 +213,11 @@ class Publisher:
         if self._permitted is not None:
             self._permitted.known.clear()
 
-    def close(self) -> None:
-        """The connection is gone; what it sent stays."""
+    def close(self, now_s: float) -> None:
+        """The connection is gone; what it sent stays, but for what was held back and will be sent again."""
+        for message in self._unjudged:
+            if not message.qos:
+                self._take(message, now_s, is_repeat=False)
         self._is_closed = True
         self._server.intake.forget(self)
         if self._window is not None:

@@ -10,7 +10,7 @@ and only a DUP that is in the window is a repeat. In doubt a message is stored t
 - the device says DISCONNECT, PUBREL for it, or PINGREQ after its acknowledgement;
 - the device still publishes on the same connection a minute later;
 - the device comes back and sends something later or new: what is sent again comes first (MQTT 3.1.1, section 4.6);
-- it is the first, and a connection passes without a PUBLISH: that may have been a wake whose first message was lost.
+- the device began to count with it, and a connection passes without a PUBLISH: that may have been the next wake.
 
 A device that published on after an acknowledgement was sent may have had it, or may have several messages in flight.
 If it missed that one it missed the later ones too. So such a DUP is held back, and is a repeat only if they follow.
@@ -41,6 +41,9 @@ HEARD_AFTER_S: Final = 60.0
 WITNESSES: Final = 16
 """So many entries, sent again in their order, are repeats whatever follows."""
 
+FIRST_ID_MAX: Final = 8
+"""An id so low may be the first of a wake even if it follows the last one: SUBSCRIBE and QoS 0 use up ids too."""
+
 _ENTRY_BYTES: Final = 8
 
 Verdict = tuple[ReceivedMessage, bool]
@@ -54,10 +57,11 @@ def _entries(messages: Iterable[ReceivedMessage]) -> array[int]:
 class Window:
     """Of one device. What `sift` lets through as new, and whatever has no DUP, is given to `add` in its order."""
 
-    def __init__(self, device: str, journal: Journal, start: int = 0, went_on: int = 0, entries: bytes = b"") -> None:
+    def __init__(self, device: str, journal: Journal, row: Row) -> None:
+        start, went_on, began, _, _, entries = row
         self.key = ("repeats", device)
         self.entries = array("Q", entries)
-        self.end = start + len(self.entries)
+        self.end: int = start + len(self.entries)
         self.stored = self.end
         """Entries before this position are on disk."""
         self.held: list[ReceivedMessage] = []
@@ -65,8 +69,10 @@ class Window:
         self.is_written = False
         """Whether the disk may have a row of it."""
         self._journal = journal
-        self._went_on = went_on
+        self._went_on: int = went_on
         """The device sent a new message after the acknowledgements of the entries before this position."""
+        self._began: int = began
+        """The position at which its packet ids may last have begun anew."""
         self._held_from = 0
         self._begin()
 
@@ -92,13 +98,13 @@ class Window:
 
     def connected(self) -> None:
         """A connection begins. Should the server end before a PUBLISH comes, it has passed without one."""
-        if self.entries:
+        if self.start <= self._began < self.end:
             self._write(is_doubted=True)
 
     def disconnected(self) -> None:
         """The connection is gone. What is held was not acknowledged, and comes again."""
-        if not self.reached and not self.held and self.start < self.stored:
-            self.forget(self.start + 1)
+        if not self.reached and not self.held and self._began < self.stored:
+            self.forget(self._began + 1)
         self.held = []
         self._begin()
 
@@ -107,8 +113,8 @@ class Window:
         entries = _entries(messages)
         if not entries:
             return None
-        if not self.reached and not self._jumps_the_queue(entries[0], messages[0]):
-            self.forget(self.end)
+        if not self.reached:
+            self._opens_with_new(entries[0] >> 32, dup=messages[0].dup)
         if now_s - self._mark[0] >= HEARD_AFTER_S:
             self._trim(self._mark[1])
             self._mark = (now_s, self.acknowledged)
@@ -119,7 +125,7 @@ class Window:
         self.reached = self.end = position + len(entries)
         if len(self.entries) > length_max + length_max // 16:  # so that many entries share the cost of moving the rest
             self._trim(self.end - length_max)
-        return self.start, self._went_on, False, position, entries.tobytes()
+        return self.start, self._went_on, self._began, False, position, entries.tobytes()
 
     def sift(self, message: ReceivedMessage) -> list[Verdict]:
         """Judge a message of QoS 1 or 2; returns those that are judged by now, in their order."""
@@ -170,9 +176,15 @@ class Window:
         self.reached = max(self.reached, position + 1)
         return [(message, True) for message in messages]
 
-    def _jumps_the_queue(self, entry: int, message: ReceivedMessage) -> bool:
-        """paho-mqtt sends what is published while it connects before what waits; the ids between give it away."""
-        return bool(self.entries) and not message.dup and entry >> 32 > (self.entries[-1] >> 32) + 1
+    def _opens_with_new(self, packet_id: int, *, dup: bool) -> None:
+        """A connection's first message is no repeat, so none will follow. But paho-mqtt sends what is published while
+        it connects before what waits; the ids between give that away.
+        """
+        step = packet_id - (self.entries[-1] >> 32) if self.entries else 0
+        if step != 1 or packet_id <= FIRST_ID_MAX:
+            self._began = self.end
+        if step <= 1 or dup:
+            self.forget(self.end)
 
     def _find(self, message: ReceivedMessage) -> int | None:
         position = self._index().get(message.packet_id, -1)
@@ -192,7 +204,7 @@ class Window:
         del self.entries[: max(0, position - self.start)]
 
     def _write(self, *, is_doubted: bool = False) -> None:
-        self._journal.put(self.key, (self.start, self._went_on, is_doubted, 0, b""))
+        self._journal.put(self.key, (self.start, self._went_on, self._began, is_doubted, 0, b""))
 
 
 class Repeats:
@@ -212,8 +224,9 @@ class Repeats:
 
     def restore(self, rows: Iterable[Row]) -> None:
         """Begin with what was kept."""
-        for device, start, went_on, is_doubted, _, entries in rows:
-            window = Window(device, self._journal, start, went_on, entries)
+        for row in rows:
+            device, is_doubted = row[0], row[4]
+            window = Window(device, self._journal, row[1:])
             window.is_written = True
             if is_doubted:
                 window.disconnected()
@@ -221,7 +234,7 @@ class Repeats:
 
     def open(self, device: str) -> Window:
         """The window of a device that has connected."""
-        window = self._away.pop(device, None) or Window(device, self._journal, self._end_max)
+        window = self._away.pop(device, None) or Window(device, self._journal, (self._end_max, 0, 0, False, 0, b""))
         window.connected()
         self._connected += 1
         return window
@@ -245,14 +258,14 @@ class Repeats:
 
 def merge_rows(rows: Iterable[Row]) -> Row:
     """The row of the table `repeats` that a device's row and the changes after it add up to."""
-    start = went_on = first = 0
+    start = went_on = began = first = 0
     is_doubted = False
     kept = bytearray()
     for row in rows:
-        start, went_on = max(start, row[0]), max(went_on, row[1])
-        is_doubted, position, entries = row[2:]
+        start, went_on, began = max(start, row[0]), max(went_on, row[1]), max(began, row[2])
+        is_doubted, position, entries = row[3:]
         if entries and position != first + len(kept) // _ENTRY_BYTES:
             first, kept = position, bytearray()
         kept += entries
     start = max(start, first)
-    return start, went_on, is_doubted, start, bytes(kept[(start - first) * _ENTRY_BYTES :])
+    return start, went_on, began, is_doubted, start, bytes(kept[(start - first) * _ENTRY_BYTES :])
