@@ -16,7 +16,6 @@ from typing import Final, Protocol, cast
 from tidegate_sim.device import Transmission
 from tidegate_sim.errors import UnexpectedAcknowledgementError
 from tidegate_wire.address import MqttUrl
-from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import PINGREQ, encode, publish_parts
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.packets import (
@@ -32,7 +31,7 @@ from tidegate_wire.mqtt.packets import (
     Pubrel,
 )
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
-from tidegate_wire.mqtt.states import CLIENT, State, StateMachine
+from tidegate_wire.mqtt.states import ClientConnection
 from tidegate_wire.tls import tls_failure
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -49,9 +48,6 @@ SESSION_EXPIRY_S: Final = 604_800
 
 PACKET_BYTES_MAX: Final = 65_536
 """Brokers send devices nothing but short answers."""
-
-RECEIVE_MAXIMUM_DEFAULT: Final = 65_535
-"""Where CONNACK does not say (MQTT 5, 3.2.2.3.3)."""
 
 
 class Listener(Protocol):
@@ -155,7 +151,7 @@ class DeviceLink:
             )
             parts += (head, transmission.packet_id.to_bytes(2, "big"), tail)
         data = b"".join(parts)
-        self._connection.write(data[: int(len(data) * cut_at)])
+        self._connection.write(data[: int(len(data) * cut_at)], len(transmissions))
 
     async def close(self) -> None:
         """Say DISCONNECT where there is a connection, and end."""
@@ -165,6 +161,20 @@ class DeviceLink:
             self._task = None
         if self._connection is not None:
             await self._connection.close()
+
+    def connect_packet(self) -> Connect:
+        """How the device greets."""
+        network, target = self.network, self.target
+        v5 = network.version is ProtocolVersion.V5
+        return Connect(
+            client_id=self.name,
+            version=network.version,
+            clean_start=False,
+            keep_alive_s=network.keep_alive_s,
+            username=target.username,
+            password=None if target.password is None else target.password.encode(),
+            properties=Properties(session_expiry_interval_s=SESSION_EXPIRY_S) if v5 else NO_PROPERTIES,
+        )
 
     def on_accepted(self, connection: _Connection, receive_maximum: int) -> None:
         """`connection` has its CONNACK."""
@@ -217,9 +227,9 @@ class _Connection(asyncio.Protocol):
         self.was_acknowledged = False
         """Whether the broker acknowledged anything: then it works, and the next attempt need not wait long."""
         self._link = link
-        self._machine = StateMachine(CLIENT)
         self._network = link.network
-        self._decoder = Decoder(version=link.network.version, packet_bytes_max=PACKET_BYTES_MAX)
+        self._unanswered = 0
+        self._client = ClientConnection(link.connect_packet(), packet_bytes_max=PACKET_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
         self._closed = asyncio.Event()
         self._keep_alive_timer: asyncio.TimerHandle | None = None
@@ -227,26 +237,13 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        network, target = self._network, self._link.target
-        v5 = network.version is ProtocolVersion.V5
-        connect = Connect(
-            client_id=self._link.name,
-            version=network.version,
-            clean_start=False,
-            keep_alive_s=network.keep_alive_s,
-            username=target.username,
-            password=None if target.password is None else target.password.encode(),
-            properties=Properties(session_expiry_interval_s=SESSION_EXPIRY_S) if v5 else NO_PROPERTIES,
-        )
-        self._transport.write(encode(connect, network.version))
+        self._transport.write(self._client.greeting)
 
     def data_received(self, data: bytes) -> None:
         self._heard_at_s = asyncio.get_running_loop().time()
         try:
-            for packet in self._decoder.feed(data):
-                if self._ended():
-                    return
-                self._machine.check(packet)
+            for packet in self._client.receive(data):
+                self._unanswered -= isinstance(packet, (Puback, Pubrec, Pubcomp))
                 self._on_packet(packet)
         except (MqttError, UnexpectedAcknowledgementError) as error:
             self.abort(f"the broker broke the protocol: {error}")
@@ -255,9 +252,10 @@ class _Connection(asyncio.Protocol):
         self._closed.set()
         self._end(str(exc) if exc is not None else "the broker closed the connection")
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes, packets: int) -> None:
         """Send bytes. The transport holds what the socket does not take: at most a window of events."""
         assert self._transport is not None
+        self._unanswered += packets
         self._transport.write(data)
 
     def abort(self, reason: str) -> None:
@@ -267,9 +265,10 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     async def close(self) -> None:
-        """Close with DISCONNECT."""
+        """Close; with DISCONNECT if all is answered, for a goodbye says that nothing will be sent again."""
         assert self._transport is not None
-        self._transport.write(encode(Disconnect(), self._network.version))
+        if not self._unanswered:
+            self._transport.write(encode(Disconnect(), self._network.version))
         self._transport.close()
         self._end("the fleet ended")
         try:
@@ -278,13 +277,10 @@ class _Connection(asyncio.Protocol):
         except TimeoutError:
             self._transport.abort()
 
-    def _ended(self) -> bool:
-        return self._machine.state is State.CLOSED
-
     def _end(self, reason: str) -> None:
-        if self._ended():
+        if self.lost.is_set():
             return
-        self._machine.enter(State.CLOSED)
+        self._client.close()
         self.lost.set()
         if self._keep_alive_timer is not None:
             self._keep_alive_timer.cancel()
@@ -325,11 +321,9 @@ class _Connection(asyncio.Protocol):
         if properties.maximum_qos is not None and properties.maximum_qos < self._network.qos:
             self.abort(f"the broker takes no QoS {self._network.qos}")
             return
-        self._machine.enter(State.CONNECTED)
         self.accepted.set_result(None)
-        keep_alive_s = properties.server_keep_alive_s
-        self._keep_alive(self._network.keep_alive_s if keep_alive_s is None else keep_alive_s)
-        self._link.on_accepted(self, properties.receive_maximum or RECEIVE_MAXIMUM_DEFAULT)
+        self._keep_alive(self._client.keep_alive_s)
+        self._link.on_accepted(self, self._client.send_window)
 
     def _keep_alive(self, keep_alive_s: int) -> None:
         """PINGREQ twice in each keep-alive, unless answers come anyway; a broker silent for one and a half is gone."""

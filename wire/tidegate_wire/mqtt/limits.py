@@ -33,8 +33,8 @@ class EndpointLimits:
     """UTF-8 bytes of a topic name or filter. Real ones have less than 200; the specification allows 65,535."""
     topic_levels_max: int = 32
     """Levels of a topic name or filter: the trie that matches them is as deep as this."""
-    subscriptions_per_session_max: int = 1_000
-    """Filters of one session; a dashboard that names each device of a site one by one fits."""
+    subscriptions_per_session_max: int = 20_000
+    """Filters of one session; Home Assistant names several topics for each entity of a site, one by one."""
     subscriptions_max: int = 50_000
     """Filters of all sessions together."""
     will_bytes_max: int = 16_384

@@ -181,8 +181,10 @@ class Window:
         it connects before what waits; the ids between give that away.
         """
         step = packet_id - (self.entries[-1] >> 32) if self.entries else 0
-        if step != 1 or packet_id <= FIRST_ID_MAX:
-            self._began = self.end
+        if step == 1 and packet_id > FIRST_ID_MAX:
+            self._trim(self.end)  # it counts on; the disk keeps its last id until it has this one
+            return
+        self._began = self.end
         if step <= 1 or dup:
             self.forget(self.end)
 

@@ -5,16 +5,21 @@
 
 Every state leads to CLOSED too. In a state in which nothing may come the socket is not read: what a client sent behind
 its CONNECT waits until it is let in. A full socket or intake pauses reading as well, but changes no state.
+
+`ClientConnection` is all of the client's end; the server's, which has much more to do, is in `connection`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from tidegate_wire.mqtt import packets
+from tidegate_wire.mqtt.decode import Decoder
+from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.properties import NO_PROPERTIES
 
 
 class State(Enum):
@@ -63,7 +68,7 @@ _REASON_CODES: Final = {
     packets.Pubcomp: frozenset((0x00, 0x92)),
     packets.Disconnect: frozenset((0x00, 0x04, *range(0x80, 0xA3))) - {0x84, 0x85, 0x86, 0x88, 0x8A, 0x91, 0x92},
 }
-"""Which packet may carry which (MQTT 5, table 2-6)."""
+"""Which packet may carry which (MQTT 5, table 2-6). A client takes any: brokers refuse with others too."""
 
 
 class StateMachine:
@@ -84,7 +89,11 @@ class StateMachine:
         """
         if type(packet) not in self.may_come:
             raise ProtocolViolationError(f"{type(packet).__name__.upper()} may not come when {self.state.name}")
-        if isinstance(packet, _WITH_A_REASON) and packet.reason_code not in _REASON_CODES[type(packet)]:
+        if (
+            self._table is SERVER
+            and isinstance(packet, _WITH_A_REASON)
+            and packet.reason_code not in _REASON_CODES[type(packet)]
+        ):
             raise ProtocolViolationError(f"{packet.reason_code.name} is no reason of {type(packet).__name__.upper()}")
 
     def enter(self, state: State) -> None:
@@ -92,3 +101,50 @@ class StateMachine:
         assert state in (self._table[self.state].leads_to, State.CLOSED), (self.state, state)
         self.state = state
         self.may_come = self._table[state].may_come
+
+
+class ClientConnection:
+    """A client's end, sans-IO: write `greeting`, and give `receive` what comes."""
+
+    def __init__(self, connect: packets.Connect, *, packet_bytes_max: int) -> None:
+        self.greeting = encode(connect, connect.version)
+        self.granted = NO_PROPERTIES
+        """What the server's CONNACK allows."""
+        self._connect = connect
+        self._machine = StateMachine(CLIENT)
+        self._decoder = Decoder(version=connect.version, packet_bytes_max=packet_bytes_max)
+
+    @property
+    def state(self) -> State:
+        """Where it stands."""
+        return self._machine.state
+
+    @property
+    def keep_alive_s(self) -> int:
+        """What it asked for, unless the server wants another."""
+        return self.granted.server_keep_alive_s or self._connect.keep_alive_s
+
+    @property
+    def send_window(self) -> int:
+        """QoS 1 and 2 messages that may be unacknowledged (MQTT 5, section 3.2.2.3.3)."""
+        return self.granted.receive_maximum or packets.PACKET_ID_MAX
+
+    def receive(self, data: bytes) -> Iterator[packets.Packet]:
+        """The packets that are whole, until it is CLOSED: by `close`, by DISCONNECT, or by a CONNACK that refuses.
+
+        Raises:
+            MqttError: the server broke the protocol.
+        """
+        self._decoder.append(data)
+        while self._machine.may_come and (packet := self._decoder.next_packet()) is not None:
+            self._machine.check(packet)
+            if isinstance(packet, packets.Connack):
+                self.granted = packet.properties
+                self._machine.enter(State.CLOSED if packet.reason_code else State.CONNECTED)
+            elif isinstance(packet, packets.Disconnect):
+                self.close()
+            yield packet
+
+    def close(self) -> None:
+        """Take nothing more."""
+        self._machine.enter(State.CLOSED)
