@@ -27,7 +27,7 @@ TEXT = "\n".join(PAGES.values())
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 ALERTS = re.findall(r"- alert: (\w+)", (ROOT / "docs" / "prometheus" / "alerts.yml").read_text(encoding="utf-8"))
 
-SECTIONS = re.split(r"^(?=#{1,3} )", TEXT, flags=re.MULTILINE)
+SECTIONS = re.split(r"^(?=#{2,3} |# [A-Z])", TEXT, flags=re.MULTILINE)
 TYPED = [section for section in SECTIONS if any(block.language == "console" for block in blocks_of(section))]
 OF_MOSQUITTO = {"max_packet_size", "max_queued_messages"}
 
