@@ -105,7 +105,7 @@ class BridgeSettings(BaseModel):
         default=1_000_000,
         ge=1_024,
         le=64 * 1024 * 1024,
-        description="The largest record batch taken; edges are told less where a stream's max.message.bytes is less.",
+        description="The largest record batch taken; the bridge warns where a stream's max.message.bytes is less.",
     )
     window_batches_max: int = Field(
         default=32, ge=1, le=1_000, description="How many batches an edge is told to have in flight at most."

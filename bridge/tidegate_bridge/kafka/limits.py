@@ -36,13 +36,19 @@ _log = structlog.get_logger()
 
 
 class ClusterLimits:
-    """`batch_bytes_max` begins as the bridge's setting, and falls to what every topic that was looked at takes."""
+    """Of one bridge, whose setting is `batch_bytes_max`."""
 
     def __init__(self, batch_bytes_max: int) -> None:
-        self.batch_bytes_max = batch_bytes_max
-        self._topics: set[str] = set()
+        self._wanted_bytes = batch_bytes_max
+        self._topics: dict[str, int] = {}
+        """The largest batch of each, up to the setting."""
         self._not_created: set[str] = set()
         self._knows_node = False
+
+    @property
+    def batch_bytes_max(self) -> int:
+        """No topic takes more. Edges hold all their streams to it, so one strict topic must not lower it."""
+        return max(BATCH_BYTES_MIN, max(self._topics.values(), default=self._wanted_bytes))
 
     async def look_at_topics(self, call: Call, names: Iterable[str]) -> None:
         """Ask about those that are new.
@@ -50,19 +56,19 @@ class ClusterLimits:
         Raises:
             CoreUnreachable: no answer; they are asked about again.
         """
-        new = set(names) - self._topics
+        new = set(names) - self._topics.keys()
         if not new:
             return
         sizes = await _numbers(call, _TOPIC, new, _BATCH_BYTES)
-        self._topics |= new
-        for topic, size_bytes in sorted(sizes.items(), key=lambda pair: pair[1]):
-            if max(size_bytes, BATCH_BYTES_MIN) < self.batch_bytes_max:
+        for topic in sorted(new):
+            size_bytes = min(sizes.get(topic, self._wanted_bytes), self._wanted_bytes)
+            if size_bytes < self._wanted_bytes and size_bytes not in self._topics.values():
                 _log.warning(
                     "core_limit",
-                    limit=f"{topic} takes batches of {size_bytes} bytes: edges are told to cut none larger",
-                    remedy=f"raise its {_BATCH_BYTES} to {self.batch_bytes_max}, or set batch_bytes_max = {size_bytes}",
+                    limit=f"{topic} takes batches of {size_bytes} bytes at most: a larger event can't be stored",
+                    remedy=f"raise {_BATCH_BYTES} to {self._wanted_bytes}, or set batch_bytes_max = {size_bytes}",
                 )
-                self.batch_bytes_max = max(size_bytes, BATCH_BYTES_MIN)
+            self._topics[topic] = size_bytes
 
     async def look_at_node(self, call: Call, node: int) -> None:
         """Ask a node, until one has answered: it stands for all."""

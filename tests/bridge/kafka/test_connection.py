@@ -258,5 +258,15 @@ async def test_a_setting_that_not_every_core_has_is_left_out_where_it_is_refused
         await client.close()
 
 
+async def test_one_strict_topic_does_not_limit_the_batches_of_the_others(stage: Stage) -> None:
+    client = KafkaClient([await stage.core()], request_timeout_ms=5_000, chance=Random(2).random)
+    try:
+        for size in ("200000", "2000"):
+            await client.ensure_topics({size: api.TopicSpec(partitions=1, configs={"max.message.bytes": size})})
+            assert client.limits.batch_bytes_max == 200_000
+    finally:
+        await client.close()
+
+
 def _metadata() -> Any:
     return MetadataResponse(throttle_time=i32Timedelta.parse(timedelta(0)), brokers=(), topics=())
