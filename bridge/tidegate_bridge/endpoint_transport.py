@@ -14,7 +14,7 @@ more.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -34,12 +34,19 @@ _PACKET_SPARE_BYTES: Final = 64 * 1024
 class EndpointTransport:
     """Listens for edges."""
 
-    def __init__(self, *, batch_bytes_max: int, connections_max: int, tls: TlsIdentity | None) -> None:
+    def __init__(
+        self,
+        *,
+        batch_bytes_max: int,
+        connections_max: int,
+        tls: TlsIdentity | None,
+        may_admit: Callable[[], bool] = lambda: True,
+    ) -> None:
         limits = EndpointLimits.for_connections(connections_max)
         self._endpoint = MqttEndpoint(
             self._append,
             limits=replace(limits, packet_bytes_max=batch_bytes_max + _PACKET_SPARE_BYTES),
-            access=None if tls is None else _EdgesAlone(),
+            access=None if tls is None else _EdgesAlone(may_admit),
         )
         self._tls = tls
         self._service: UplinkService | None = None
@@ -90,7 +97,12 @@ class EndpointTransport:
 class _EdgesAlone:
     """An endpoint's `Access`: each edge as itself, by the name in its certificate."""
 
+    def __init__(self, may_admit: Callable[[], bool]) -> None:
+        self._may_admit = may_admit
+
     async def admit(self, login: Login) -> Client:
+        if not self._may_admit():
+            raise ProtocolViolationError("the core has not said yet who is revoked", ReasonCode.SERVER_UNAVAILABLE)
         name = login.certificate_name
         if not name or (login.client_id != client_id(name) and login.client_id.startswith(client_id(""))):
             raise ProtocolViolationError(

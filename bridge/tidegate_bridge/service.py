@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import replace
 from random import SystemRandom
 
 import structlog
@@ -42,12 +44,17 @@ async def run(settings: BridgeSettings) -> None:
 
 
 async def _listen(settings: BridgeSettings, address: Address, chance: Chance) -> None:
+    identity, knows_revoked = settings.tls_identity, asyncio.Event()
     transport = EndpointTransport(
-        batch_bytes_max=settings.batch_bytes_max, connections_max=settings.connections_max, tls=settings.tls_identity
+        batch_bytes_max=settings.batch_bytes_max,
+        connections_max=settings.connections_max,
+        tls=identity and replace(identity, site_authority=settings.site_authority),
+        may_admit=knows_revoked.is_set,
     )
     async with (
         UplinkService(settings, transport.publish, chance=chance) as service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
+        _sites(settings, service, knows_revoked) as further,
     ):
         try:
             listening = await transport.start(service, address)
@@ -57,7 +64,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
             ) from error
         try:
             core = list(settings.core)
-            announce_ready(settings.ready_file, listen=str(listening), core=core, metrics=metrics_at)
+            announce_ready(settings.ready_file, listen=str(listening), core=core, metrics=metrics_at, **further)
             _log.info("bridge_listens", address=str(listening), core=settings.core)
             await asyncio.Event().wait()
         finally:
@@ -78,11 +85,14 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
     async with (
         UplinkService(settings, transport.publish, chance=chance) as service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
+        _sites(settings, service, asyncio.Event()) as further,
     ):
 
         def ready() -> None:
             core = list(settings.core)
-            announce_ready(settings.ready_file, listen=None, broker=str(broker), core=core, metrics=metrics_at)
+            announce_ready(
+                settings.ready_file, listen=None, broker=str(broker), core=core, metrics=metrics_at, **further
+            )
 
         running = asyncio.create_task(transport.run(service, ready))
         try:
@@ -93,3 +103,18 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
             with contextlib.suppress(asyncio.CancelledError):
                 await running
             _log.info("bridge_stopped", **service.stats.to_log())
+
+
+@contextlib.asynccontextmanager
+async def _sites(
+    settings: BridgeSettings, service: UplinkService, knows_revoked: asyncio.Event
+) -> AsyncIterator[dict[str, str | None]]:
+    """Gives what the ready file says of it."""
+    if settings.site_authority is None and settings.join_listen is None:
+        knows_revoked.set()
+        yield {}
+        return
+    from tidegate_bridge.sites import Sites  # noqa: PLC0415 # other bridges need not load cryptography
+
+    async with Sites(settings, service.client, knows_revoked).serving() as listening:
+        yield {"join_listen": listening}

@@ -10,13 +10,13 @@ tests:
       - series: 'tidegate_bridge_edge_last_online_timestamp_seconds{instance="bridge-1:9102", edge="oslo-3"}'
         values: 0x30
       - series: 'tidegate_bridge_edge_last_online_timestamp_seconds{instance="bridge-2:9102", edge="oslo-3"}'
-        values: 0+60x10 600x20
+        values: 0+60x10 600x50
     promql_expr_test:
       - expr: count(ALERTS{alertname="TidegateEdgeOffline", alertstate="firing"})
-        eval_time: 11m
+        eval_time: 39m
         exp_samples: []
       - expr: count(ALERTS{alertname="TidegateEdgeOffline", alertstate="firing"})
-        eval_time: 15m
+        eval_time: 45m
         exp_samples: [{ labels: '{}', value: 1 }]
 
   - name: a bridge that started again does not know the edge that is silent
@@ -26,20 +26,20 @@ tests:
         values: 0+60x10 _x20
     promql_expr_test:
       - expr: count(ALERTS{alertname="TidegateEdgeOffline", alertstate="firing"})
-        eval_time: 15m
+        eval_time: 45m
         exp_samples: [{ labels: '{}', value: 1 }]
 
   - name: an uplink is down for longer than a bridge takes to start
     interval: 1m
     input_series:
       - series: 'tidegate_edge_uplink_up{instance="edge:9101"}'
-        values: 1x3 0x1 1x4 0x20
+        values: 1x3 0x1 1x4 0x50
     promql_expr_test:
       - expr: count(ALERTS{alertname="TidegateEdgeUplinkDown", alertstate="firing"})
         eval_time: 9m
         exp_samples: []
       - expr: count(ALERTS{alertname="TidegateEdgeUplinkDown", alertstate="firing"})
-        eval_time: 16m
+        eval_time: 45m
         exp_samples: [{ labels: '{}', value: 1 }]
 
   - name: a backlog grows through an outage
@@ -458,4 +458,225 @@ tests:
         exp_samples: []
       - expr: count(ALERTS{alertname="TidegateDiskNearlyFull", alertstate="firing"})
         eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: damage takes the only copy of two partitions
+    interval: 1m
+    input_series:
+      - series: 'tidegate_core_partition_lost_records{instance="core-1:9103", partition="0"}'
+        values: 0x10 5x80
+      - series: 'tidegate_core_partition_lost_records{instance="core-1:9103", partition="1"}'
+        values: 0x10 5x80
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateRecordsLost", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateRecordsLost", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a card is written beyond its budget
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_disk_written_bytes_per_day{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 9x400
+      - series: 'tidegate_bridge_edge_disk_written_bytes_per_day{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 9x400
+      - series: 'tidegate_bridge_edge_disk_write_budget_bytes_per_day{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 4x400
+      - series: 'tidegate_bridge_edge_disk_write_budget_bytes_per_day{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 4x400
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateCardWearsFast", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateCardWearsFast", alertstate="firing"})
+        eval_time: 380m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 380m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a certificate has thirty days left
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_certificate_expiry_timestamp_seconds{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 2593200x90
+      - series: 'tidegate_bridge_edge_certificate_expiry_timestamp_seconds{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 2593200x90
+      - series: 'tidegate_certificate_expiry_timestamp_seconds{instance="edge:9101", name="oslo-3"}'
+        values: 2593200x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateCertificateEndsSoon", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateCertificateEndsSoon", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a certificate has a week left
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_certificate_expiry_timestamp_seconds{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 606000x90
+      - series: 'tidegate_bridge_edge_certificate_expiry_timestamp_seconds{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 606000x90
+      - series: 'tidegate_certificate_expiry_timestamp_seconds{instance="edge:9101", name="oslo-3"}'
+        values: 606000x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateCertificateEnds", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateCertificateEnds", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a card was cloned
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_has_twin{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 0x10 1x80
+      - series: 'tidegate_bridge_edge_has_twin{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 0x10 1x80
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateEdgeHasTwin", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateEdgeHasTwin", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a clock is an hour slow
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_clock_offset_seconds{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 0x10 -3600x80
+      - series: 'tidegate_bridge_edge_clock_offset_seconds{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 0x10 -3600x80
+      - series: 'tidegate_bridge_edge_online{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 1x90
+      - series: 'tidegate_bridge_edge_online{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 1x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateEdgeClockIsOff", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateEdgeClockIsOff", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a silent site is one alert, and none once it is removed
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_last_online_timestamp_seconds{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 0x60
+      - series: 'tidegate_bridge_edge_last_online_timestamp_seconds{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 0x60
+      - series: 'tidegate_bridge_edge_online{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 0x60
+      - series: 'tidegate_bridge_edge_online{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 0x60
+      - series: 'tidegate_bridge_edge_removed{instance="bridge-1:9102", edge="oslo-3"}'
+        values: _x61 1x20
+      - series: 'tidegate_bridge_edge_removed{instance="bridge-2:9102", edge="oslo-3"}'
+        values: _x61 1x20
+      - series: 'up{job="tidegate-edge", instance="edge:9101", edge="oslo-3"}'
+        values: 0x80
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 62m
+        exp_samples: []
+
+  - name: a dead node is one alert, however many partitions it had
+    interval: 1m
+    input_series:
+      - series: 'up{job="tidegate-core", instance="core-3:9103"}'
+        values: 0x30
+      - series: 'tidegate_core_partition_replicas_behind{instance="core-1:9103", partition="0"}'
+        values: 1x30
+      - series: 'tidegate_core_partition_replicas_behind{instance="core-1:9103", partition="1"}'
+        values: 1x30
+      - series: 'tidegate_core_partition_replicas_behind{instance="core-1:9103", partition="2"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: behind a firewall a backlog does not drain, then comes near its limit
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_online{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 1x90
+      - series: 'tidegate_bridge_edge_online{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 1x90
+      - series: 'tidegate_bridge_edge_backlog_bytes{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 0+10x90
+      - series: 'tidegate_bridge_edge_backlog_bytes{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 0+10x90
+      - series: 'tidegate_bridge_edge_backlog_bytes_max{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 1000x90
+      - series: 'tidegate_bridge_edge_backlog_bytes_max{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 1000x90
+      - series: 'tidegate_bridge_edge_backlog_oldest_timestamp_seconds{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 1x90
+      - series: 'tidegate_bridge_edge_backlog_oldest_timestamp_seconds{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 1x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateEdgeBacklogGrows", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertname="TidegateEdgeBacklogNearLimit", alertstate="firing"})
+        eval_time: 85m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: behind a firewall a disk fills
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_disk_free_bytes{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 5x20
+      - series: 'tidegate_bridge_edge_disk_free_bytes{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 5x20
+      - series: 'tidegate_bridge_edge_disk_size_bytes{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 100x20
+      - series: 'tidegate_bridge_edge_disk_size_bytes{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 100x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateDiskNearlyFull", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a loss that the edge and two bridges tell of is one alert
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_lost_events_total{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 0x5 9x20
+      - series: 'tidegate_bridge_edge_lost_events_total{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 0x5 9x20
+      - series: 'tidegate_edge_lost_events_total{instance="edge:9101", edge="oslo-3", reason="refused"}'
+        values: 0x5 9x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 10m
         exp_samples: [{ labels: '{}', value: 1 }]

@@ -1,12 +1,17 @@
 # Alert rules for a Tidegate gateway. Each says what it means for the events, and what to do first.
 # severity: critical = events are lost, refused or about to be; warning = they are safe, and something needs a look.
+# Rules about edges use what the bridges know, too. Give an edge that is scraped the label `edge`, as prometheus.yml
+# does, and it gets one alert, not one from each side.
 # alerts.test.yml tests every rule: `promtool test rules alerts.test.yml`.
 groups:
   - name: tidegate-edge
     rules:
       - alert: TidegateEdgeOffline
         # The longest silence that a bridge knows of: over a day, so that a bridge that starts again does not forget.
-        expr: time() - max by (edge) (max_over_time(tidegate_bridge_edge_last_online_timestamp_seconds[1d])) > 120
+        expr: >-
+          time() - max by (edge) (max_over_time(tidegate_bridge_edge_last_online_timestamp_seconds[1d])) > 1800
+          unless on (edge) tidegate_bridge_edge_removed == 1
+          unless on (edge) tidegate_edge_uplink_up == 0
         for: 1m
         labels:
           severity: warning
@@ -20,37 +25,45 @@ groups:
 
       - alert: TidegateEdgeUplinkDown
         expr: tidegate_edge_uplink_up == 0
-        for: 5m
+        for: 30m
         labels:
           severity: warning
         annotations:
-          summary: The uplink of {{ $labels.instance }} has been down for 5 minutes
+          summary: The uplink of {{ $labels.instance }} has been down for half an hour
           description: >-
             The edge stores events and can't send them. First: does its broker or bridge answer at the address of the
             setting `uplink`? A bridge that can't reach its core gives no welcome either: look at `/readyz` of the bridge.
 
       - alert: TidegateEdgeBacklogGrows
-        # Growing through an hour, and at least ten minutes old: a burst that drains does not count.
+        # Growing for half an hour although the uplink is there, and at least ten minutes old: a burst that drains does not count.
         expr: >-
           min_over_time(deriv(tidegate_edge_backlog_bytes[10m])[30m:1m]) > 0
           and tidegate_edge_backlog_oldest_age_seconds > 600
+          unless tidegate_edge_uplink_up == 0
+          or on (edge) max by (edge) (
+            delta(tidegate_bridge_edge_backlog_bytes[30m]) > 0
+            and min_over_time(tidegate_bridge_edge_online[30m]) == 1
+            and time() - (tidegate_bridge_edge_backlog_oldest_timestamp_seconds > 0) > 1800
+          )
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: The backlog of {{ $labels.instance }} has grown for half an hour
+          summary: The backlog of {{ or $labels.edge $labels.instance }} has grown for half an hour
           description: >-
-            More comes in than goes out. First: `tidegate_edge_uplink_up`. If it is 1, the link or the core is too slow:
+            More comes in than goes out. The link or the core is too slow. First, on the edge:
             compare `rate(tidegate_edge_freed_events_total[5m])` with `rate(tidegate_edge_stored_events_total[5m])`, and look
             at `tidegate_edge_uplink_rtt_seconds` and at TidegateProduceSlow.
 
       - alert: TidegateEdgeBacklogNearLimit
-        expr: tidegate_edge_backlog_bytes / tidegate_edge_backlog_bytes_max > 0.8
+        expr: >-
+          tidegate_edge_backlog_bytes / tidegate_edge_backlog_bytes_max > 0.8
+          or on (edge) max by (edge) (tidegate_bridge_edge_backlog_bytes / (tidegate_bridge_edge_backlog_bytes_max > 0)) > 0.8
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: The backlog of {{ $labels.instance }} is at {{ $value | humanizePercentage }} of its limit
+          summary: The backlog of {{ or $labels.edge $labels.instance }} is at {{ $value | humanizePercentage }} of its limit
           description: >-
             At the limit the edge acknowledges nothing more to devices (`when_full = refuse`), or drops the oldest events with
             a loss record (`drop_oldest`). First: bring the uplink back. If that takes long and the disk has room, raise
@@ -95,7 +108,9 @@ groups:
             are kept in the edge's log (table refused_batches) for you to look at.
 
       - alert: TidegateEventsLostFarAway
-        expr: sum by (edge) (increase(tidegate_bridge_edge_lost_events_total[15m])) > 0
+        expr: >-
+          max by (edge) (increase(tidegate_bridge_edge_lost_events_total[15m])) > 0
+          unless on (edge) increase(tidegate_edge_lost_events_total[30m]) > 0
         labels:
           severity: critical
         annotations:
@@ -158,7 +173,10 @@ groups:
   - name: tidegate-core
     rules:
       - alert: TidegatePartDown
-        expr: up{job=~"tidegate-.*"} == 0
+        # An edge that bridges know has TidegateEdgeOffline.
+        expr: >-
+          up{job=~"tidegate-.*"} == 0
+          unless on (edge) (tidegate_bridge_edge_online or tidegate_bridge_edge_removed)
         for: 1m
         labels:
           severity: critical
@@ -202,14 +220,15 @@ groups:
             It runs and hears no controller. First: the network between the nodes, on the very port that clients use.
 
       - alert: TidegateReplicasBehind
-        expr: sum by (topic, partition) (tidegate_core_partition_replicas_behind) > 0
+        expr: >-
+          count(tidegate_core_partition_replicas_behind > 0) unless on () up{job="tidegate-core"} == 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.topic }}-{{ $labels.partition }}: {{ $value }} replicas are behind"
+          summary: "{{ $value }} partitions have replicas that are behind"
           description: >-
-            Nothing is lost, but fewer nodes have the newest events than should. First: is a node down (`up`)? One that came back
+            Nothing is lost, but fewer nodes have the newest events than should. First: `tidegate doctor --core`. A node that came back
             catches up at `recovery_bytes_per_s`; if it does not, look for a slow or full disk there.
 
       - alert: TidegateReplicasFailed
@@ -225,7 +244,9 @@ groups:
             copies what it lacks from the others.
 
       - alert: TidegateDiskDamage
-        expr: increase(tidegate_core_scrub_damage_total[1h]) > 0
+        expr: >-
+          increase(tidegate_core_scrub_damage_total[1h]) > 0
+          unless on (instance) tidegate_core_partition_lost_records > 0
         labels:
           severity: warning
         annotations:
@@ -266,7 +287,7 @@ groups:
           summary: Group {{ $labels.group }} is {{ $value }} records behind in {{ $labels.topic }} and does not move
           description: >-
             Its consumers are gone, hang, or fail on the same event again and again. Events stay until the topic's retention
-            deletes them (`retention.ms`). First: do its processes run, and what do their logs say?
+            deletes them (`retention.ms`). First: do its processes run, and what do their logs say? Delete a group that is gone for good.
 
   - name: tidegate-disks
     rules:
@@ -274,12 +295,91 @@ groups:
         expr: >-
           tidegate_core_disk_free_bytes / tidegate_core_disk_size_bytes < 0.1
           or tidegate_edge_disk_free_bytes / tidegate_edge_disk_size_bytes < 0.1
+          or on (edge) min by (edge) (tidegate_bridge_edge_disk_free_bytes / tidegate_bridge_edge_disk_size_bytes) < 0.1
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
+          summary: "{{ or $labels.edge $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
           description: >-
             A core node with a full disk takes nothing; an edge stops acknowledging at `disk_free_bytes_min`. First: what
             takes the space? On the core set `retention.ms` or `retention.bytes` of the largest topics
             (`topk(5, sum by (topic) (tidegate_core_partition_size_bytes))`); on an edge bring the uplink back.
+
+      - alert: TidegateRecordsLost
+        expr: >-
+          sum by (instance) (tidegate_core_partition_lost_records) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: Damage on {{ $labels.instance }} took {{ $value }} records
+          description: >-
+            They had no other copy. First: `tidegate doctor --core ADDRESS` names streams and offsets; keep the files
+            that were set aside, and replace the disk. The alert ends when those files are removed.
+
+      - alert: TidegateCardWearsFast
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_disk_written_bytes_per_day / (tidegate_bridge_edge_disk_write_budget_bytes_per_day > 0)) > 1.5
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: Edge {{ $labels.edge }} writes {{ $value | humanize }} times its budget
+          description: >-
+            Its card will wear out early. First: `tidegate doctor edge` there says when. Raise `commit_interval_ms_max`,
+            or fit a larger card or an SSD and raise `disk_write_budget_gb_day`.
+
+  - name: tidegate-sites
+    rules:
+      - alert: TidegateCertificateEndsSoon
+        expr: >-
+          min by (name) (
+            tidegate_certificate_expiry_timestamp_seconds
+            or label_replace(tidegate_bridge_edge_certificate_expiry_timestamp_seconds > 0, "name", "$1", "edge", "(.*)")
+          ) - time() < 30 * 86400 >= 7 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: The certificate of {{ $labels.name }} ends in {{ $value | humanizeDuration }}
+          description: >-
+            First: `tidegate pki issue NAME --dir pki --renew`, and copy the files to its machine. A site that has
+            joined should have renewed by itself: `tidegate doctor edge` there says why it has not.
+
+      - alert: TidegateCertificateEnds
+        expr: >-
+          min by (name) (
+            tidegate_certificate_expiry_timestamp_seconds
+            or label_replace(tidegate_bridge_edge_certificate_expiry_timestamp_seconds > 0, "name", "$1", "edge", "(.*)")
+          ) - time() < 7 * 86400
+        labels:
+          severity: critical
+        annotations:
+          summary: The certificate of {{ $labels.name }} ends within a week, or has ended
+          description: >-
+            From its end on every new connection is refused, and edges keep their events. First: renew it today, as for
+            TidegateCertificateEndsSoon.
+
+      - alert: TidegateEdgeHasTwin
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_has_twin) == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Another edge has the id {{ $labels.edge }}
+          description: >-
+            The two throw each other out; mostly a card was cloned. First: the monitor and both logs name the addresses.
+            Let the copy send its backlog, then join under a name of its own. If it is none of yours: `tidegate site
+            revoke`.
+
+      - alert: TidegateEdgeClockIsOff
+        expr: >-
+          min by (edge) (abs(tidegate_bridge_edge_clock_offset_seconds) and tidegate_bridge_edge_online == 1) > 60
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: The clock of edge {{ $labels.edge }} is off by {{ $value | humanizeDuration }}
+          description: >-
+            Its events bear wrong times. First: `timedatectl` there, and whether the site lets NTP out. If all edges
+            have it, it is the bridge's clock.

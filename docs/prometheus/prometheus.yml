@@ -12,6 +12,7 @@ scrape_configs:
   - job_name: tidegate-edge
     static_configs:
       - targets: ["127.0.0.1:9101"]
+        labels: { edge: plant-7 }
 
   - job_name: tidegate-bridge
     static_configs:

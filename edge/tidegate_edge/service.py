@@ -8,6 +8,7 @@ from typing import Final
 import structlog
 
 from tidegate_edge.agent import Agent
+from tidegate_edge.credentials import credentials_kept
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.address import MqttUrl
@@ -36,7 +37,10 @@ async def run(settings: EdgeSettings) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     agent = Agent(settings)
     try:
-        async with observable(EdgeMetrics(agent, settings), settings.metrics_listen) as metrics_at:
+        async with (
+            credentials_kept(settings),
+            observable(EdgeMetrics(agent, settings), settings.metrics_listen) as metrics_at,
+        ):
             address = await agent.start()
             assert agent.running is not None
             addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}

@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,12 +12,12 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import NameOID
 
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.files import replace_file
+from tidegate_wire.sites.signing import Signer, hosts_of, new_key, pem, read_pem
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3_650
@@ -59,15 +58,9 @@ def make_authority(directory: Path, *, name: str = "Tidegate authority", days: f
         OSError: the directory can't be written to.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject, starts = _name(name), datetime.now(UTC)
-    builder = _builder(subject, subject, key, key, starts=starts, ends=starts + timedelta(days=days))
-    certificate = (
-        builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(authority=True), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    return _write(directory, AUTHORITY, certificate, key, renew=False).certificate
+    now = datetime.now(UTC)
+    made = Signer.new(name, starts=now - CLOCK_SLACK, ends=now + timedelta(days=days))
+    return _write(directory, AUTHORITY, made.certificate, made.key, renew=False).certificate
 
 
 def issue(
@@ -94,27 +87,13 @@ def issue(
             the other way round.
         OSError: the directory can't be written to.
     """
-    if _NAME.fullmatch(name) is None or name == AUTHORITY:
-        raise ConfigError(
-            f"{name!r} can't be in a certificate: a letter or digit, then letters, digits, `.`, `_`, `-`; at most 64"
-        )
-    authority, authority_key = _read_authority(directory)
+    check_name(name)
+    authority = read_authority(directory)
     if renew:
         hosts = hosts or read_certificates(directory / f"{name}.crt")[0].hosts
-    key = ec.generate_private_key(ec.SECP256R1())
-    starts = starts or datetime.now(UTC)
-    ends = min(starts + timedelta(days=days), authority.not_valid_after_utc)
-    builder = _builder(_name(name), authority.subject, key, authority_key, starts=starts, ends=ends)
-    if hosts:
-        builder = builder.add_extension(x509.SubjectAlternativeName([_host(host) for host in hosts]), critical=False)
-    certificate = (
-        builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_key_usage(authority=False), critical=True)
-        .add_extension(
-            x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
-        )
-        .sign(authority_key, hashes.SHA256())
-    )
+    key, starts = new_key(), starts or datetime.now(UTC)
+    ends = starts + timedelta(days=days)
+    certificate = authority.certify(name, key.public_key(), starts=starts - CLOCK_SLACK, ends=ends, hosts=hosts)
     return _write(directory, name, certificate, key, renew=renew)
 
 
@@ -124,27 +103,15 @@ def read_certificates(file: Path) -> list[CertificateFacts]:
     Raises:
         ConfigError: the file can't be read, or holds none.
     """
-    try:
-        certificates = x509.load_pem_x509_certificates(file.read_bytes())
-    except OSError as error:
-        raise ConfigError(f"{file} can't be read: {error.strerror}") from error
-    except ValueError as error:
-        raise ConfigError(f"{file} holds no certificate in PEM (text that begins with -----BEGIN)") from error
-    return [_facts(certificate) for certificate in certificates]
+    return [_facts(certificate) for certificate in read_pem(file)]
 
 
 def _facts(certificate: x509.Certificate) -> CertificateFacts:
-    hosts: tuple[str, ...] = ()
-    is_authority = False
-    for extension in certificate.extensions:
-        if isinstance(extension.value, x509.SubjectAlternativeName):
-            hosts = tuple(str(name.value) for name in extension.value)
-        elif isinstance(extension.value, x509.BasicConstraints):
-            is_authority = extension.value.ca
+    is_authority = any(isinstance(one.value, x509.BasicConstraints) and one.value.ca for one in certificate.extensions)
     return CertificateFacts(
         name=_common_name(certificate.subject),
         issuer=_common_name(certificate.issuer),
-        hosts=hosts,
+        hosts=hosts_of(certificate),
         starts=certificate.not_valid_before_utc,
         ends=certificate.not_valid_after_utc,
         is_authority=is_authority,
@@ -156,73 +123,28 @@ def _common_name(name: x509.Name) -> str:
     return str(attributes[-1].value) if attributes else name.rfc4514_string()
 
 
-def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
-
-
-def _host(text: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(text))
-    except ValueError:
-        pass
-    try:
-        return x509.DNSName(text)
-    except ValueError as error:
-        raise ConfigError(f"{text!r} is no host: give a DNS name or an address") from error
-
-
-def _builder(
-    subject: x509.Name,
-    issuer: x509.Name,
-    key: ec.EllipticCurvePrivateKey,
-    issuer_key: ec.EllipticCurvePrivateKey,
-    *,
-    starts: datetime,
-    ends: datetime,
-) -> x509.CertificateBuilder:
-    issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key())
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(starts - CLOCK_SLACK)
-        .not_valid_after(ends)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(issuer_id, critical=False)
-    )
-
-
-def _key_usage(*, authority: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
-        digital_signature=not authority,
-        key_cert_sign=authority,
-        crl_sign=authority,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        encipher_only=False,
-        decipher_only=False,
-    )
-
-
-def _read_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    certificate_file, key_file = directory / f"{AUTHORITY}.crt", directory / f"{AUTHORITY}.key"
-    try:
-        certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
-        key = serialization.load_pem_private_key(key_file.read_bytes(), password=None)
-    except FileNotFoundError as error:
+def check_name(name: str) -> None:
+    """Raise `ConfigError` for what can't name a certificate and its files."""
+    if _NAME.fullmatch(name) is None or name in (AUTHORITY, f"site-{AUTHORITY}"):
         raise ConfigError(
-            f"there is no authority in {directory}: {error.filename} is missing",
-            hint=f"`tidegate pki init {directory}` makes one",
-        ) from error
-    except (ValueError, TypeError) as error:
-        raise ConfigError(f"the authority in {directory} can't be read: {error}") from error
-    if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ConfigError(f"{key_file} is not a key that `tidegate pki init` made")
-    return certificate, key
+            f"{name!r} can't be in a certificate: a letter or digit, then letters, digits, `.`, `_`, `-`; at most 64"
+        )
+
+
+def read_authority(directory: Path) -> Signer:
+    """The authority of a directory.
+
+    Raises:
+        ConfigError: there is none, or it can't be read.
+    """
+    files = directory / f"{AUTHORITY}.crt", directory / f"{AUTHORITY}.key"
+    for file in files:
+        if not file.exists():
+            raise ConfigError(
+                f"there is no authority in {directory}: {file} is missing",
+                hint=f"`tidegate pki init {directory}` makes one",
+            )
+    return Signer.read(*files)
 
 
 def _write(
@@ -232,9 +154,6 @@ def _write(
     for file in (issued.certificate, issued.key):
         if file.exists() and not renew:
             raise ConfigError(f"{file} is there already, and is not written over")
-    key_pem = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    replace_file(issued.key, key_pem, mode=0o600)
-    replace_file(issued.certificate, certificate.public_bytes(serialization.Encoding.PEM), mode=0o644)
+    replace_file(issued.key, pem(key), mode=0o600)
+    replace_file(issued.certificate, pem(certificate), mode=0o644)
     return issued

@@ -62,6 +62,7 @@ def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | 
     default = None if field.is_required() else plain(field.get_default(call_default_factory=True))
     provenance = Provenance(Origin.DEFAULT, "") if gathered is None else gathered.provenance[name]
     missing = field.is_required() and provenance.origin is Origin.DEFAULT
+    missing &= gathered is None or gathered.settings is None  # one setting may stand in for another
     value = default
     if gathered is not None and gathered.settings is not None:
         value = plain(getattr(gathered.settings, name))

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import tomllib
 from pathlib import Path
 
 import pytest
 
-from tests.support.apache_kafka import install_tools
 from tests.support.machines import Machines, steps_of
 from tests.support.markdown import blocks_of
 from tests.support.peers import require_peer
@@ -23,10 +21,9 @@ _FILE = re.compile(r"# (?:(?P<machine>[\w-]+): )?(?P<path>[\w/.-]+)(?P<appended>
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_what_the_page_shows_is_what_happens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_the_page_shows_is_what_happens(tmp_path: Path) -> None:
     for program in ("mosquitto_pub", "kcat"):
         require_peer(program)
-    monkeypatch.setenv("PATH", f"{install_tools(tmp_path / 'kafka', 'kafka-acls')}:{os.environ['PATH']}")
     with Machines(tmp_path) as machines:
         # Its own loopback is on this machine an address like the others.
         for block in blocks_of(TEXT.replace("127.0.0.1", "10.0.1.7")):

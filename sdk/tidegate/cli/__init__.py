@@ -42,13 +42,27 @@ COMMANDS: Final = {
     "quorum": ("quorum.make_app", "Choose which core nodes vote."),
     "user": ("access.make_user_app", "Choose who can log in to the core."),
     "acl": ("access.make_acl_app", "Choose who may do what on the core."),
+    "monitoring": ("machine.monitoring", "Write alert rules and the dashboard."),
+    "site": ("site.make_app", "Let sites join, and shut them out."),
     "pki": ("pki.make_app", "Make certificates for TLS."),
 }
 """Each command's `module.function` in this package, and its summary. A function `make_...` returns a group of commands;
 any other is the command, and its help is the module's `FUNCTION_HELP`, or else its `HELP`."""
 
+_SERVICE: Final = {
+    "install": ("machine.install", "Make it a service of this machine."),
+    "uninstall": ("machine.uninstall", "Remove the service, and keep the data."),
+}
 PART_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
-    "edge": {},
+    "core": _SERVICE,
+    "bridge": _SERVICE,
+    "edge": {
+        "join": ("machine.join", "Become a site, with a token."),
+        **_SERVICE,
+        "import": ("machine.convert", "Turn a mosquitto.conf into settings."),
+        "backup": ("machine.backup", "Copy the event log into a file."),
+        "restore": ("machine.restore", "Put a backup back."),
+    },
 }
 """As `COMMANDS`, for those that follow the name of a part."""
 
@@ -82,7 +96,7 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
         if wants_all or part.name == first:
             group = parts.command_group()
             if wants_all or "--help" in called or second[:1].isalpha():
-                _add(group, PART_COMMANDS.get(part.name, {}))
+                _add(group, PART_COMMANDS.get(part.name, {}), part.name)
             parts.add_runner(app, part, group, at_once=part.name in completed or not wants_all)
     _add(app, {name: row for name, row in COMMANDS.items() if wants_all or name == first})
     if wants_all:
@@ -93,7 +107,7 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
     return app
 
 
-def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]]) -> None:
+def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], part: str = "") -> None:
     for name, (where, summary) in commands.items():
         module_name, _, function_name = where.rpartition(".")
         module = importlib.import_module(f"{__name__}.{module_name}")
@@ -102,7 +116,7 @@ def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]]) -> None:
             app.add_typer(function(), name=name, short_help=summary)
         else:
             words = getattr(module, f"{function_name.upper()}_HELP", None) or module.HELP
-            app.command(name, help=words, short_help=summary)(function)
+            app.command(name, help=words.replace("{part}", part), short_help=summary)(function)
 
 
 def _print_version(wanted: bool) -> None:

@@ -48,6 +48,7 @@ _COLORS: Final = {"ok": "green", "warning": "yellow", "failed": "red", "skipped"
 @with_login
 def doctor(
     *,
+    context: typer.Context,
     part: Annotated[PartName | None, typer.Argument(help="The part that would run here.", show_default=False)] = None,
     config: Annotated[Path | None, typer.Option(help="The part's TOML file.", show_default=False)] = None,
     core: Annotated[
@@ -67,10 +68,9 @@ def doctor(
 ) -> None:
     """Look for what would go wrong here, and say what to do."""
     with failures_reported(debug=debug, prints_data=True):
-        from tidegate.doctor.checks import checks  # noqa: PLC0415 # `tidegate --help` must not load the checks
-        from tidegate.doctor.findings import Verdict  # noqa: PLC0415 # as above
-        from tidegate.doctor.plan import make_plan  # noqa: PLC0415 # as above
-
+        if part is not None:  # TIDEGATE_TLS_* and the like say who the operator is; a part does not read them
+            sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
+            login = LoginOptions({name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"})
         given = {
             "core": core,
             "uplink": uplink,
@@ -79,23 +79,43 @@ def doctor(
             **login.settings,
         }
         options = {name: value for name, value in given.items() if value is not None}
-        about_settings, settings = _settings(part, config, options)
-        findings = list(about_settings)
-        for finding in about_settings:
+        raise typer.Exit(examine(part, config, options, as_json=as_json))
+
+
+def examine(
+    part: PartName | None,
+    config: Path | None,
+    options: dict[str, str],
+    *,
+    as_json: bool = False,
+    asks_running: bool = True,
+) -> int:
+    """Run the checks, print what they find, and return the exit code.
+
+    Raises:
+        ConfigError: the options do not fit together.
+    """
+    from tidegate.doctor.checks import checks  # noqa: PLC0415 # `tidegate --help` must not load the checks
+    from tidegate.doctor.findings import Verdict  # noqa: PLC0415 # as above
+    from tidegate.doctor.plan import make_plan  # noqa: PLC0415 # as above
+
+    about_settings, settings = _settings(part, config, options)
+    findings = list(about_settings)
+    for finding in about_settings:
+        _show(finding, as_json=as_json)
+    for check in checks(make_plan(None if part is None else part.value, settings, config), asks_running=asks_running):
+        with _doing(check.doing):
+            found = check.run()
+        for finding in found:
             _show(finding, as_json=as_json)
-        for check in checks(make_plan(None if part is None else part.value, settings)):
-            with _doing(check.doing):
-                found = check.run()
-            for finding in found:
-                _show(finding, as_json=as_json)
-            findings += found
-        counts = Counter(finding.verdict for finding in findings)
-        exit_code = next((finding.exit_code for finding in findings if finding.verdict is Verdict.FAILED), 0)
-        if as_json:
-            answer = {"exit_code": exit_code, "findings": [finding.as_dict() for finding in findings]}
-            typer.echo(json.dumps(answer, ensure_ascii=False))
-        say(f"{len(findings)} checks: " + ", ".join(f"{counts[kind]} {kind.value}" for kind in Verdict if counts[kind]))
-        raise typer.Exit(exit_code)
+        findings += found
+    counts = Counter(finding.verdict for finding in findings)
+    exit_code = next((finding.exit_code for finding in findings if finding.verdict is Verdict.FAILED), 0)
+    if as_json:
+        answer = {"exit_code": exit_code, "findings": [finding.as_dict() for finding in findings]}
+        typer.echo(json.dumps(answer, ensure_ascii=False))
+    say(f"{len(findings)} checks: " + ", ".join(f"{counts[kind]} {kind.value}" for kind in Verdict if counts[kind]))
+    return exit_code
 
 
 def _settings(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidegate.cli.extras import extra_required
-from tidegate.cli.failures import failures_reported, say
+from tidegate.cli.failures import Debug, failures_reported, say
 from tidegate.cli.text import printable
 
 if TYPE_CHECKING:
@@ -53,7 +53,6 @@ Print whose a certificate is, by whom, and until when.
 
 DAYS: Final = 365
 
-Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 
 
 def make_app() -> typer.Typer:

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
 
 from tidegate.doctor.accounts import judge_accounts
 from tidegate.doctor.clock import judge_clock, measure_clock
@@ -15,17 +20,24 @@ from tidegate.doctor.data_dir import (
     judge_room,
     measure_data_dir,
 )
-from tidegate.doctor.findings import Finding, failed, skipped
+from tidegate.doctor.findings import EXIT_UNREACHABLE, Finding, Verdict, failed, ok, skipped, warning
 from tidegate.doctor.limits import judge_memory, judge_open_files, measure_limits
-from tidegate.doctor.mqtt import judge_mqtt, measure_mqtt
+from tidegate.doctor.mqtt import MqttAnswer, check_mqtt, measure_mqtt, speaks_tls
 from tidegate.doctor.plan import Plan
 from tidegate.doctor.ports import judge_port, measure_port
+from tidegate.doctor.running import judge_card, judge_running, measure_running
+from tidegate.doctor.start import judge_name, judge_owner, judge_service
 from tidegate.doctor.sync import judge_sync, measure_sync
-from tidegate.doctor.tls import judge_exposure, judge_identity
+from tidegate.doctor.tls import judge_exposure, judge_identity, tls_remedy
 from tidegate.doctor.versions import judge_versions, measure_versions
 from tidegate_wire.address import Address, AddressError, MqttUrl
-from tidegate_wire.errors import ConfigError, RefusedError
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+from tidegate_wire.sites import ask
+from tidegate_wire.tls import TlsIdentity, TlsTrust
+from tidegate_wire.uplink.topics import client_id
+
+_UNUSABLE: Final = "not tried with this certificate"
+
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,23 +49,20 @@ class Check:
     run: Callable[[], Sequence[Finding]]
 
 
-def checks(plan: Plan) -> Iterator[Check]:
+def checks(plan: Plan, *, asks_running: bool = True) -> Iterator[Check]:
     """What there is to check, one after the other: a later check may need what an earlier one found."""
     yield Check(doing="looking at versions", run=lambda: [judge_versions(measure_versions(plan.part), plan.part)])
     yield Check(doing="asking the kernel", run=lambda: _kernel(plan))
     yield from _data_dir_checks(plan)
+    if plan.part is not None and plan.config is not None:
+        yield Check(doing="reading the unit", run=partial(judge_service, plan.part, plan.config, plan.settings))
     if plan.tls is not None:
-        identity = plan.tls
-        yield Check(doing="reading the certificate", run=lambda: [judge_identity(identity)])
+        yield Check(doing="reading the certificate", run=partial(_certificate, plan, plan.tls))
     if plan.password_file is not None or plan.acl_file is not None:
         yield Check(doing="reading device accounts", run=lambda: [judge_accounts(plan.password_file, plan.acl_file)])
     for setting, address in plan.listens.items():
-        yield Check(doing=f"trying port {address}", run=lambda s=setting, a=address: _port(plan, s, a))  # type: ignore[misc] # bound now, not when it runs
-    for setting, url in plan.mqtt.items():
-        yield Check(doing=f"connecting to {url}", run=lambda s=setting, u=url: _mqtt(s, u, plan.tls))  # type: ignore[misc] # as above
-    if plan.core is not None:
-        core = plan.core
-        yield Check(doing=f"asking the core at {core}", run=lambda: _core(core, plan))
+        yield Check(doing=f"trying port {address}", run=partial(_port, plan, setting, address))
+    yield Check(doing="connecting", run=partial(_connections, plan, asks_running=asks_running))
 
 
 def _kernel(plan: Plan) -> list[Finding]:
@@ -76,7 +85,8 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
         found.append(data_dir)
         room = judge_room(data_dir, free_bytes_min=plan.free_bytes_min, backlog_bytes_max=plan.backlog_bytes_max)
         file_system = judge_file_system(data_dir)
-        return [judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
+        foreign = None if data_dir.problem else judge_owner(plan.part, path, plan.settings)
+        return [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
 
     def time_it() -> list[Finding]:
         data_dir = found[0]
@@ -101,8 +111,74 @@ def _port(plan: Plan, setting: str, address: Address) -> list[Finding]:
     return found if exposure is None else [*found, exposure]
 
 
-def _mqtt(setting: str, url: MqttUrl, tls: TlsIdentity | None) -> list[Finding]:
-    return [judge_mqtt(asyncio.run(measure_mqtt(url, tls)), name=setting)]
+def _certificate(plan: Plan, identity: TlsIdentity) -> list[Finding]:
+    found = judge_identity(identity, renews_itself=bool(plan.settings.get("join")))
+    name = None if found.verdict is Verdict.FAILED else judge_name(plan.part, identity, plan.settings)
+    if name is not None and (uplink := plan.mqtt.get("uplink")):
+        as_another_edge = asyncio.run(measure_mqtt(uplink, identity, prefix=client_id("")))
+        if as_another_edge.answer is MqttAnswer.ACCEPTED:  # a broker, which does not go by the name
+            return [found]
+    return [found] if name is None else [found, name]
+
+
+def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
+    """One cause gives one line: nothing is tried with a certificate that has failed."""
+    is_unusable = plan.tls is not None and judge_identity(plan.tls).verdict is Verdict.FAILED
+    found = [
+        skipped(f"{setting} {url.address}", _UNUSABLE) if is_unusable and url.is_tls else _mqtt(plan, setting, url)
+        for setting, url in plan.mqtt.items()
+    ]
+    if plan.core is not None:
+        about_core = [skipped(f"core {plan.core}", _UNUSABLE)] if is_unusable else _core(plan.core, plan)
+        found += [_with_cause(one, plan) if one.exit_code else one for one in about_core]
+    answers = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in found)
+    if answers and plan.tls is not None and plan.settings.get("join"):
+        found.append(_join(str(plan.settings["join"]), plan.tls))
+    return found + _running(plan, uplink_answers=answers) if asks_running else found
+
+
+def _mqtt(plan: Plan, setting: str, url: MqttUrl) -> Finding:
+    authorities = plan.settings.get("tls_authorities")
+    try:
+        return check_mqtt(url, plan.tls or TlsTrust(Path(str(authorities)) if authorities else None), name=setting)
+    except ConfigError as error:
+        return failed(f"{setting} {url.address}", str(error), "see tls_authorities", error.exit_code)
+
+
+def _with_cause(failure: Finding, plan: Plan) -> Finding:
+    """A failure at the core, with the remedy for TLS where that is why."""
+    if remedy := tls_remedy(failure.found):
+        return replace(failure, remedy=remedy)
+    is_plain = not any(map(plan.settings.get, ("tls_certificate", "sasl_username", "client_properties")))
+    if is_plain and failure.check == f"core {plan.core}" and failure.exit_code == EXIT_UNREACHABLE:
+        with suppress(AddressError):
+            if speaks_tls(Address.parse(str(plan.core).split(",")[0])):
+                remedy = "give tls_certificate, tls_key and tls_authorities, or a login"
+                return replace(failure, found="it speaks TLS", remedy=remedy)
+    return failure
+
+
+def _join(address: str, identity: TlsIdentity) -> Finding:
+    try:
+        asyncio.run(ask(Address.parse(address), identity.client_context(), {"ask": "check"}))
+    except (TidegateError, AddressError) as error:
+        return warning(f"join {address}", f"nothing renews the certificate: {error}", getattr(error, "hint", ""))
+    return ok(f"join {address}", "answers")
+
+
+def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
+    listen = plan.listens.get("metrics_listen")
+    running, found = None, []
+    if listen is not None and measure_port("metrics_listen", listen).error == errno.EADDRINUSE:
+        running = measure_running(listen)
+    if running is not None:
+        found = list(judge_running(running, part=plan.part or "", uplink_answers=uplink_answers))
+    elif plan.part == "edge":
+        found = [skipped("link", "its bytes a day are told by an edge that runs with metrics_listen")]
+    budget = plan.settings.get("disk_write_budget_gb_day")
+    if plan.data_dir is not None and isinstance(budget, int | float):
+        found += judge_card(running, budget_gb_day=budget, card_bytes=measure_data_dir(plan.data_dir).total_bytes)
+    return found
 
 
 def _core(core: str, plan: Plan) -> list[Finding]:

@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import socket
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
 from tidegate.doctor.findings import EXIT_REFUSED, EXIT_UNREACHABLE, Finding, failed, ok
-from tidegate_wire.address import MqttUrl
+from tidegate.doctor.tls import tls_remedy
+from tidegate_wire.address import Address, MqttUrl
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import MqttError
-from tidegate_wire.mqtt.packets import Connack, Connect, Disconnect, ProtocolVersion
+from tidegate_wire.mqtt.packets import Connack, Connect, Disconnect, ProtocolVersion, Publish
 from tidegate_wire.mqtt.reason_codes import ConnectReturnCode
-from tidegate_wire.tls import TlsIdentity, tls_failure
+from tidegate_wire.tls import ClientTls, tls_failure
 
 TIMEOUT_S: Final = 5.0
 _ANSWER_BYTES_MAX: Final = 4_096
@@ -34,6 +36,8 @@ class MqttAnswer(Enum):
     STRANGE = "strange"
     """An answer that is not MQTT, or none but the end."""
     UNREACHABLE = "unreachable"
+    NO_TLS = "no TLS"
+    """The two ends do not agree on it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,8 +50,15 @@ class MqttReach:
     took_ms: float = 0.0
 
 
-async def measure_mqtt(url: MqttUrl, identity: TlsIdentity | None = None, *, timeout_s: float = TIMEOUT_S) -> MqttReach:
-    """Connect with a client id of its own, and disconnect."""
+async def measure_mqtt(
+    url: MqttUrl,
+    identity: ClientTls | None = None,
+    *,
+    timeout_s: float = TIMEOUT_S,
+    prefix: str = "tidegate-",
+    event: tuple[str, bytes] | None = None,
+) -> MqttReach:
+    """Connect with a client id of its own, publish the topic and payload of an `event`, and disconnect."""
     loop = asyncio.get_running_loop()
     began_s = loop.time()
     writer: asyncio.StreamWriter | None = None
@@ -56,7 +67,7 @@ async def measure_mqtt(url: MqttUrl, identity: TlsIdentity | None = None, *, tim
             tls = identity.client_context() if identity is not None and url.is_tls else url.is_tls
             reader, writer = await asyncio.open_connection(url.address.host, url.address.port, ssl=tls or None)
             version = ProtocolVersion.V311
-            client_id = f"tidegate-doctor-{os.urandom(4).hex()}"
+            client_id = f"{prefix}doctor-{os.urandom(4).hex()}"
             password = None if url.password is None else url.password.encode()
             connect = Connect(
                 client_id=client_id, version=version, keep_alive_s=30, username=url.username, password=password
@@ -65,12 +76,17 @@ async def measure_mqtt(url: MqttUrl, identity: TlsIdentity | None = None, *, tim
             answer, reason = await _read_answer(reader, version)
             took_ms = (loop.time() - began_s) * 1000
             if answer is MqttAnswer.ACCEPTED:
+                if event is not None:
+                    writer.write(encode(Publish(topic=event[0], payload=event[1], qos=1, packet_id=1), version))
+                    await reader.read(_ANSWER_BYTES_MAX)
                 writer.write(encode(Disconnect(), version))
                 await writer.drain()
             return MqttReach(url=url, answer=answer, reason=reason, took_ms=took_ms)
     except TimeoutError:
         silent = MqttAnswer.UNREACHABLE if writer is None else MqttAnswer.SILENT
         return MqttReach(url=url, answer=silent, reason=f"no answer in {timeout_s:.0f} s")
+    except ssl.SSLError as error:
+        return MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason=tls_failure(error))
     except OSError as error:
         kind = MqttAnswer.UNREACHABLE if writer is None else MqttAnswer.STRANGE
         return MqttReach(url=url, answer=kind, reason=_reason(error))
@@ -81,10 +97,44 @@ async def measure_mqtt(url: MqttUrl, identity: TlsIdentity | None = None, *, tim
                 await writer.wait_closed()
 
 
+def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str) -> Finding:
+    """Connect, and where the other end hangs up find out whether that is about TLS."""
+    reach = asyncio.run(measure_mqtt(url, tls))
+    if reach.answer is MqttAnswer.STRANGE and url.is_tls and not reach.reason.startswith("it answers"):
+        found = "it ends the connection behind the TLS handshake, as for a certificate that is revoked"
+        return failed(f"{name} {url.address}", found, "its log says why; `tidegate site list` says who is revoked")
+    if reach.answer is MqttAnswer.STRANGE and not url.is_tls and speaks_tls(url.address):
+        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it speaks TLS")
+    elif reach.answer is MqttAnswer.UNREACHABLE and url.is_tls and speaks_tls(url.address) is False:
+        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it does not speak TLS")
+    elif reach.answer is MqttAnswer.UNREACHABLE:
+        try:
+            hosts = {str(one[4][0]) for one in socket.getaddrinfo(url.address.host, None)} - {url.address.host}
+        except (OSError, UnicodeError):
+            found = f"can't be reached: the name {url.address.host} has no address"
+            return failed(f"{name} {url.address}", found, "is it spelt right, and does DNS answer?", EXIT_UNREACHABLE)
+        if hosts:
+            reach = replace(reach, reason=f"{reach.reason}; its name leads to {', '.join(sorted(hosts))}")
+    return judge_mqtt(reach, name=name)
+
+
+def speaks_tls(address: Address) -> bool | None:
+    """Whether a handshake is answered in TLS, be it with a refusal; None: nothing answers."""
+    try:
+        plain = socket.create_connection((address.host, address.port), TIMEOUT_S)
+    except (OSError, UnicodeError):
+        return None
+    try:
+        with plain, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(plain, server_hostname=address.host):
+            return True
+    except TimeoutError:
+        return None
+    except OSError as error:
+        return isinstance(error, ssl.SSLCertVerificationError) or "_ALERT_" in str(error)
+
+
 def _reason(error: OSError) -> str:
     """asyncio says "Connect call failed" where the kernel says why."""
-    if isinstance(error, ssl.SSLError):
-        return f"no TLS: {tls_failure(error)}"
     return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
 
 
@@ -115,6 +165,10 @@ def judge_mqtt(reach: MqttReach, *, name: str) -> Finding:
             return ok(check, f"accepts MQTT in {reach.took_ms:.0f} ms")
         case MqttAnswer.REFUSED:
             return failed(check, f"refuses: {reach.reason}", "see the log of the bridge or broker there", EXIT_REFUSED)
+        case MqttAnswer.NO_TLS:
+            other = f"{'mqtt' if reach.url.is_tls else 'mqtts'}://{reach.url.address}"
+            remedy = f'{name} = "{other}"' if reach.reason.endswith(("speak TLS", "speaks TLS")) else None
+            return failed(check, reach.reason, remedy or tls_remedy(reach.reason) or "see its log", EXIT_REFUSED)
         case MqttAnswer.STRANGE:
             return failed(check, f"does not speak MQTT: {reach.reason}", f"is the port of {name} right?", EXIT_REFUSED)
         case MqttAnswer.SILENT:

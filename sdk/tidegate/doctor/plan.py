@@ -20,6 +20,8 @@ class Plan:
 
     part: str | None
     """None: none in particular."""
+    settings: Mapping[str, Any]
+    config: Path | None
     data_dir: Path | None
     listens: Mapping[str, Address]
     """By setting."""
@@ -37,16 +39,22 @@ class Plan:
     memory_bytes: int
 
 
-def make_plan(part: str | None, settings: Mapping[str, Any]) -> Plan:
+def make_plan(part: str | None, settings: Mapping[str, Any], config: Path | None = None) -> Plan:
     """The plan for a part with these settings; what is no address is left to the check of the settings."""
     core = settings.get("core")
     backlog = settings.get("backlog_bytes_max")
     mqtt = {name: _mqtt_url(settings.get(name)) for name in ("uplink", "broker")}
     targets = settings.get("target") if isinstance(settings.get("target"), list) else []
     mqtt |= {f"target {number}": _mqtt_url(target) for number, target in enumerate(targets or [], start=1)}
-    listens = {name: _address(settings.get(name)) for name in ("listen", "tls_listen", "metrics_listen")}
+    listens = {name: _address(settings.get(name)) for name in ("listen", "tls_listen", "join_listen", "metrics_listen")}
+    further = settings.get("listeners")
+    for number, one in enumerate(further if isinstance(further, list) else []):  # an edge's tables, a core's URLs
+        text = one.get("listen") if isinstance(one, dict) else str(one).partition("://")[2]
+        listens[f"listeners[{number}]"] = _address(text)
     return Plan(
         part=part,
+        settings=settings,
+        config=config,
         data_dir=_path(settings, "data_dir"),
         listens={name: address for name, address in listens.items() if address is not None},
         mqtt={name: address for name, address in mqtt.items() if address is not None},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import re
 import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -60,6 +61,7 @@ def find_holders(port: int) -> Iterator[str]:
         if process.name.isdecimal() and _has_one_of(process, sockets):
             with contextlib.suppress(OSError):
                 command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
+                command = re.sub(r"^\S*python\S* \S*/(?=tidegate )", "", command)  # or long paths are all that is shown
                 yield f"{process.name} {command[:_COMMAND_LENGTH_MAX]}"
 
 
@@ -85,7 +87,7 @@ def _has_one_of(process: Path, sockets: set[str]) -> bool:
 def judge_port(state: PortState, *, part: str) -> Finding:
     """Whether the part could listen."""
     check = f"port {state.address}"
-    flag = "--" + state.setting.replace("_", "-")
+    flag = state.setting if "[" in state.setting else "--" + state.setting.replace("_", "-")
     if not state.error:
         return ok(check, "any free one" if state.address.port == 0 else "free")
     if state.error == errno.EADDRINUSE:

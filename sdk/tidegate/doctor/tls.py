@@ -15,9 +15,24 @@ ENDS_SOON_DAYS: Final = 30
 """Time enough to renew a certificate by hand."""
 
 _RENEW: Final = "`tidegate pki issue NAME --dir DIR --renew` where the authority is, and copy the files here"
+_RENEWS_ITSELF: Final = "an edge that runs renews it as soon as it reaches the address of its setting join"
+_REMEDIES: Final = {
+    "not of an authority": "put the authority.crt that signed its certificate into tls_authorities",
+    "does not believe the authority": "it needs our authority in its tls_authorities, or as its site_authority",
+    "not valid for": "use a name that its certificate has, or `tidegate pki issue NAME --renew --host HOST` for it",
+    "has expired": "renew its certificate, unless the clock here is wrong",
+    "not yet valid": "set the clock here: sudo timedatectl set-ntp true",
+    "our certificate is out of date": "renew ours, unless its clock is wrong",
+    "wants a certificate": "`tidegate site add` or `tidegate pki issue` makes one",
+}
 
 
-def judge_identity(identity: TlsIdentity) -> Finding:
+def tls_remedy(reason: str) -> str | None:
+    """What helps against a failure in the words of `tls_failure`."""
+    return next((remedy for words, remedy in _REMEDIES.items() if words in reason), None)
+
+
+def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Finding:
     """Whether its files can be used, and for how long."""
     check = f"certificate {identity.certificate}"
     try:
@@ -31,10 +46,11 @@ def judge_identity(identity: TlsIdentity) -> Finding:
     if now < starts:
         return failed(check, f"it is valid from {starts:%Y-%m-%d %H:%M} UTC on", "is the clock right?", EXIT_SETTINGS)
     days = (ends - now).total_seconds() / 86_400
+    renew = _RENEWS_ITSELF if renews_itself else _RENEW
     if days < 0:
-        return failed(check, f"it ended on {ends:%Y-%m-%d}: nobody believes it", _RENEW, EXIT_SETTINGS)
+        return failed(check, f"it ended on {ends:%Y-%m-%d}: nobody believes it", renew, EXIT_SETTINGS)
     if days < ENDS_SOON_DAYS:
-        return warning(check, f"it ends in {days:.0f} days", _RENEW)
+        return warning(check, f"it ends in {days:.0f} days", renew)
     return ok(check, f"valid for {days:.0f} days")
 
 
