@@ -38,7 +38,7 @@ from tidegate_wire.tls_server import REVIEW_INTERVAL_S, TlsAcceptor
 from tidegate_wire.uplink.event import EDGES_STREAM, partition_for
 
 LATE_MAX: Final = timedelta(days=365)
-"""For so long after its end a certificate is still renewed: a site may be off for a season, not be found in a drawer."""
+"""So long after its end a certificate is still renewed: a site may be off for a season, not be found in a drawer."""
 
 QUESTION_BYTES_MAX: Final = 8_192
 STRANGERS_MAX: Final = 256

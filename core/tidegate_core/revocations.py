@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
@@ -15,6 +16,7 @@ from typing import Any, Final
 import structlog
 
 from tidegate_core.node import Node
+from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.certificates import REVOKED
 from tidegate_wire.errors import TidegateError, UnreachableError
@@ -31,7 +33,21 @@ _TIMEOUT_MS: Final = 3_000
 _log = structlog.get_logger()
 
 
-async def follow_revocations(node: Node, identity: TlsIdentity, data_dir: Path) -> None:
+@contextmanager
+def revocations_followed(settings: CoreSettings, node: Callable[[], Node | None]) -> Iterator[None]:
+    """Around a node's life, from before it listens; `node` gives None until it has found its cluster.
+
+    Raises:
+        ConfigError: the list in the data directory can't be read.
+    """
+    with ExitStack() as stack:
+        if identity := settings.tls_identity:
+            REVOKED.load(settings.data_dir)
+            stack.callback(asyncio.create_task(_follow(node, identity, settings.data_dir)).cancel)
+        yield
+
+
+async def _follow(node: Callable[[], Node | None], identity: TlsIdentity, data_dir: Path) -> None:
     """Until cancelled. A gateway without that stream pays one look into the metadata a second."""
     register, saved, has_failed = None, REVOKED.version, False
     options = ClientOptions(
@@ -42,14 +58,14 @@ async def follow_revocations(node: Node, identity: TlsIdentity, data_dir: Path) 
     )
     while True:
         await asyncio.sleep(FOLLOW_INTERVAL_S)
-        if (leader := _leader(node)) is None:
+        if (leader := _leader(node())) is None:
             continue
         try:
             if register is None:  # loading `cryptography` on the event loop would hold up heartbeats
                 module = await asyncio.to_thread(importlib.import_module, "tidegate_wire.sites.register")
                 register = module.Register(identity.authorities, REVOKED)
             with closing(await KafkaConnection.open(leader, options)) as connection:
-                while _leader(node) == leader:
+                while _leader(node()) == leader:
                     await _read_to_end(connection, register)
                     if (version := REVOKED.version) != saved:
                         await asyncio.to_thread(REVOKED.save, data_dir)
@@ -62,7 +78,9 @@ async def follow_revocations(node: Node, identity: TlsIdentity, data_dir: Path) 
             has_failed = True
 
 
-def _leader(node: Node) -> Address | None:
+def _leader(node: Node | None) -> Address | None:
+    if node is None:
+        return None
     topic = node.image.topics.get(SITES_STREAM)
     leadership = None if topic is None else node.leaders.get(topic.key(0))
     leader = None if leadership is None else node.image.nodes.get(leadership.leader)

@@ -19,11 +19,10 @@ from tidegate_core.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.metrics import CoreMetrics
 from tidegate_core.replication.bootstrap import Greeter, find_cluster
 from tidegate_core.replication.peers import PeerName, TcpPeerNetwork
-from tidegate_core.revocations import follow_revocations
+from tidegate_core.revocations import revocations_followed
 from tidegate_core.server import KafkaServer
 from tidegate_core.settings import CoreSettings, parse_voters
 from tidegate_wire.address import Address
-from tidegate_wire.certificates import REVOKED
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.observability.serving import observable
 from tidegate_wire.readiness import announce_ready
@@ -45,13 +44,13 @@ async def run(settings: CoreSettings) -> None:
     data_dir = DataDir.claim(settings.data_dir, node_id=node_id)
     async with AsyncExitStack() as stack:
         stack.callback(data_dir.release)
-        REVOKED.load(settings.data_dir)
         name = PeerName(node_id, data_dir.directory_id, data_dir.cluster_id or "")
         network = TcpPeerNetwork(name, settings.tls_identity)
         stack.push_async_callback(network.close)
         peers = PeerServer(data_dir.cluster_id)
         server = KafkaServer(settings, peers)
         stack.push_async_callback(server.close)
+        stack.enter_context(revocations_followed(settings, lambda: server.node))
         listening = await server.bind(Address.parse(settings.listen))
         advertised = Address.parse(settings.advertise or settings.listen)
         advertised = Address(advertised.host, advertised.port or listening.port)
@@ -90,8 +89,6 @@ async def run(settings: CoreSettings) -> None:
         peers.handler = core
         greeter.voters_of_today = core.membership.voters
         server.serve(core.node)
-        if identity := settings.tls_identity:
-            stack.callback(asyncio.create_task(follow_revocations(core.node, identity, settings.data_dir)).cancel)
         await core.joined()
         listeners = core.node.listeners
         registering = asyncio.create_task(core.node.link.register_listeners(node_id, listeners))

@@ -1,4 +1,4 @@
-"""A part as a service of this machine: its settings in /etc, its unit, its data in /var/lib, which nothing here removes."""
+"""A part as a service of this machine: settings in /etc, a unit, and data in /var/lib, which always stays."""
 
 from __future__ import annotations
 

@@ -94,7 +94,9 @@ class SiteOffice:
             )
         now_s = _starts_s()
         expires_s = int(time.time()) + _ORDER_S
-        self._ask("revoke", Statement(kind="remove" if remove else "revoke", name=name, starts_s=now_s, expires_s=expires_s))
+        self._ask(
+            "revoke", Statement(kind="remove" if remove else "revoke", name=name, starts_s=now_s, expires_s=expires_s)
+        )
         while _starts_s() == now_s:  # certificates count in seconds, and the next one made here has to be valid
             time.sleep(0.05)
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.toml_lines import KeyPath, key_lines, line_of
+from tidegate.configuration import KeyPath, key_lines, line_of
 
 TEXT = """\
 # a comment = 1

@@ -36,7 +36,7 @@ COMMANDS: Final = {
     "demo": ("demo.demo", "Run the whole path with an outage, and prove it."),
     "passwd": ("passwd.passwd", "Set the password of a device's account."),
     "doctor": ("doctor.doctor", "Look for what would go wrong here."),
-    "init": ("init.init", "Write a commented configuration file."),
+    "init": ("config.init", "Write a commented configuration file."),
     "completion": ("completion.completion", "Print the script for completion in your shell."),
     "dev": ("dev.make_app", "Run a whole Tidegate on this machine."),
     "quorum": ("quorum.make_app", "Choose which core nodes vote."),

@@ -95,9 +95,8 @@ def examine(
     Raises:
         ConfigError: the options do not fit together.
     """
-    from tidegate.doctor.checks import checks  # noqa: PLC0415 # `tidegate --help` must not load the checks
+    from tidegate.doctor.checks import checks, make_plan  # noqa: PLC0415 # `--help` must not load the checks
     from tidegate.doctor.findings import Verdict  # noqa: PLC0415 # as above
-    from tidegate.doctor.plan import make_plan  # noqa: PLC0415 # as above
 
     about_settings, settings = _settings(part, config, options)
     findings = list(about_settings)

@@ -21,9 +21,8 @@ import typer
 from pydantic import BaseModel, create_model
 from pydantic.fields import FieldInfo
 
-from tidegate.cli.extras import extra_required
+from tidegate.cli.extras import extra_required, left_out
 from tidegate.cli.failures import failures_reported
-from tidegate.cli.lean_imports import left_out
 from tidegate.cli.logs import LogSettings, configure_logs
 from tidegate.cli.parts import Part
 from tidegate.cli.running import run_until_stopped

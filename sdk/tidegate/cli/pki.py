@@ -54,7 +54,6 @@ Print whose a certificate is, by whom, and until when.
 DAYS: Final = 365
 
 
-
 def make_app() -> typer.Typer:
     """The command with its subcommands."""
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)

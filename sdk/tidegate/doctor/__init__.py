@@ -3,15 +3,13 @@
 Each check measures (reads files, times a disk, connects), and judges what it measured in a function without I/O.
 
     findings.py    verdicts, and what a check has to say
-    plan.py        what there is to check for a part and its settings
-    checks.py      the checks in their order
-    versions.py    Python and packages
-    data_dir.py    the data directory, its file system, room on it
-    sync.py        how long fdatasync takes, and whether it is to be believed
-    clock.py       whether the kernel's clock is kept in step
+    checks.py      what there is to check for a part and its settings, and the order
+    machine.py     Python and packages, the clock, open files, memory
+    data_dir.py    the data directory, room on it, and whether its fdatasync is to be believed
+    start.py       whose the data are, the certificate's name, device accounts, the service's rights
+    running.py     what a part that runs knows of itself; the life of an edge's card
     ports.py       whether ports are free, and who has them
     tls.py         the certificate, and ports that others reach without TLS
-    limits.py      open files, memory
     mqtt.py        a CONNECT to a bridge or broker
     core.py        the cluster: nodes, and whether every partition is led
 """

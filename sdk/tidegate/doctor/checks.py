@@ -4,40 +4,137 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from tidegate.doctor.accounts import judge_accounts
-from tidegate.doctor.clock import judge_clock, measure_clock
 from tidegate.doctor.data_dir import (
     DataDir,
     judge_data_dir,
     judge_file_system,
     judge_room,
+    judge_sync,
     measure_data_dir,
+    measure_sync,
 )
 from tidegate.doctor.findings import EXIT_UNREACHABLE, Finding, Verdict, failed, ok, skipped, warning
-from tidegate.doctor.limits import judge_memory, judge_open_files, measure_limits
+from tidegate.doctor.machine import (
+    MEMORY_BYTES_PART,
+    OPEN_FILES_PART,
+    judge_clock,
+    judge_memory,
+    judge_open_files,
+    judge_versions,
+    measure_clock,
+    measure_limits,
+    measure_versions,
+)
 from tidegate.doctor.mqtt import MqttAnswer, check_mqtt, measure_mqtt, speaks_tls
-from tidegate.doctor.plan import Plan
 from tidegate.doctor.ports import judge_port, measure_port
 from tidegate.doctor.running import judge_card, judge_running, measure_running
-from tidegate.doctor.start import judge_name, judge_owner, judge_service
-from tidegate.doctor.sync import judge_sync, measure_sync
+from tidegate.doctor.start import judge_accounts, judge_name, judge_owner, judge_service
 from tidegate.doctor.tls import judge_exposure, judge_identity, tls_remedy
-from tidegate.doctor.versions import judge_versions, measure_versions
 from tidegate_wire.address import Address, AddressError, MqttUrl
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+from tidegate_wire.kafka.login import Login
 from tidegate_wire.sites import ask
 from tidegate_wire.tls import TlsIdentity, TlsTrust
 from tidegate_wire.uplink.topics import client_id
 
-_UNUSABLE: Final = "not tried with this certificate"
+# What there is to check, from a part's settings and the command's own options.
 
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What to look at; what is empty or None is left out."""
+
+    part: str | None
+    """None: none in particular."""
+    settings: Mapping[str, Any]
+    config: Path | None
+    data_dir: Path | None
+    listens: Mapping[str, Address]
+    """By setting."""
+    mqtt: Mapping[str, MqttUrl]
+    """Where a CONNECT should be answered, by setting."""
+    tls: TlsIdentity | None
+    password_file: Path | None
+    acl_file: Path | None
+    core: str | None
+    login: Callable[[], Login] = Login
+    """How the core is entered; raises ConfigError."""
+    free_bytes_min: int
+    backlog_bytes_max: int | None
+    open_files: int
+    memory_bytes: int
+
+
+def make_plan(part: str | None, settings: Mapping[str, Any], config: Path | None = None) -> Plan:
+    """The plan for a part with these settings; what is no address is left to the check of the settings."""
+    core = settings.get("core")
+    backlog = settings.get("backlog_bytes_max")
+    mqtt = {name: _mqtt_url(settings.get(name)) for name in ("uplink", "broker")}
+    targets = settings.get("target") if isinstance(settings.get("target"), list) else []
+    mqtt |= {f"target {number}": _mqtt_url(target) for number, target in enumerate(targets or [], start=1)}
+    listens = {name: _address(settings.get(name)) for name in ("listen", "tls_listen", "join_listen", "metrics_listen")}
+    further = settings.get("listeners")
+    for number, one in enumerate(further if isinstance(further, list) else []):  # an edge's tables, a core's URLs
+        text = one.get("listen") if isinstance(one, dict) else str(one).partition("://")[2]
+        listens[f"listeners[{number}]"] = _address(text)
+    return Plan(
+        part=part,
+        settings=settings,
+        config=config,
+        data_dir=_path(settings, "data_dir"),
+        listens={name: address for name, address in listens.items() if address is not None},
+        mqtt={name: address for name, address in mqtt.items() if address is not None},
+        tls=_identity(settings),
+        password_file=_path(settings, "password_file"),
+        acl_file=_path(settings, "acl_file"),
+        core=",".join(map(str, core)) if isinstance(core, list) else core,
+        login=partial(Login.from_settings, settings, _identity(settings)),
+        free_bytes_min=_number(settings, "disk_free_bytes_min"),
+        backlog_bytes_max=backlog if isinstance(backlog, int) else None,
+        open_files=OPEN_FILES_PART + _number(settings, "connections_max") + _number(settings, "devices"),
+        memory_bytes=MEMORY_BYTES_PART
+        + _number(settings, "memory_bytes_max")
+        + _number(settings, "in_flight_bytes_max"),
+    )
+
+
+def _path(settings: Mapping[str, Any], name: str) -> Path | None:
+    value = settings.get(name)
+    return Path(value) if isinstance(value, str) else None
+
+
+def _identity(settings: Mapping[str, Any]) -> TlsIdentity | None:
+    certificate, key, authorities = (_path(settings, f"tls_{name}") for name in ("certificate", "key", "authorities"))
+    return TlsIdentity(certificate, key, authorities) if certificate and key and authorities else None
+
+
+def _number(settings: Mapping[str, Any], name: str) -> int:
+    value = settings.get(name)
+    return value if isinstance(value, int) else 0
+
+
+def _address(text: Any) -> Address | None:
+    try:
+        return Address.parse(text) if isinstance(text, str) else None
+    except AddressError:
+        return None
+
+
+def _mqtt_url(text: Any) -> MqttUrl | None:
+    try:
+        return MqttUrl.parse(text) if isinstance(text, str) else None
+    except AddressError:
+        return None
+
+
+_UNUSABLE: Final = "not tried with this certificate"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""What a part would find as it starts: whose the data are, what its certificate names, whether it may read its files."""
+"""What a part would find as it starts: whose the data are, what its certificate names, which files it may read."""
 
 # ruff: noqa: PLC0415 # a machine has the packages of its own part alone
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tidegate.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
-from tidegate_wire.errors import TidegateError
+from tidegate_wire.errors import ConfigError, TidegateError
 from tidegate_wire.tls import TlsIdentity
 
 _READ, _ENTER = stat.S_IROTH, stat.S_IXOTH
@@ -108,7 +108,9 @@ def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[
 def _account(users: list[str], groups: list[str]) -> tuple[int | None, set[int]]:
     """A user that systemd makes up is in no list, and owns nothing."""
     known = [one for one in pwd.getpwall() if one.pw_name in users or str(one.pw_uid) in users]
-    named = {one.gr_gid for one in grp.getgrall() if {one.gr_name, str(one.gr_gid)} & {*groups} or {*one.gr_mem} & {*users}}
+    named = {
+        one.gr_gid for one in grp.getgrall() if {one.gr_name, str(one.gr_gid)} & {*groups} or {*one.gr_mem} & {*users}
+    }
     return known[0].pw_uid if known else None, named | {one.pw_gid for one in known}
 
 
@@ -121,3 +123,24 @@ def _closed(file: Path, root: Path, user: int | None, groups: set[int]) -> Itera
             if not status.st_mode & right << (6 if status.st_uid == user else 3 if status.st_gid in groups else 0):
                 yield place
                 return
+
+
+# Whether an edge can use its password_file and acl_file, and whether others read the hashes.
+
+
+def judge_accounts(password_file: Path | None, acl_file: Path | None) -> Finding:
+    """Both files together, read as the edge reads them."""
+    from tidegate_edge.access import DeviceAccess  # only an edge has these settings
+
+    check = "device accounts"
+    try:
+        DeviceAccess(password_file, acl_file, use_username_as_clientid=False)
+    except ConfigError as error:
+        return failed(check, str(error), error.hint or "see password_file and acl_file", EXIT_SETTINGS)
+    if password_file is not None and password_file.stat().st_mode & stat.S_IROTH:
+        return warning(
+            check,
+            f"everybody on this machine may read {password_file}, and try passwords on its hashes",
+            f"chmod o= {password_file}, and see that the edge may still read it",
+        )
+    return ok(check, " and ".join(str(file) for file in (password_file, acl_file) if file is not None))

@@ -12,9 +12,8 @@ import pytest
 from tests.sdk.cli.tidegate import tidegate
 from tidegate.cli.part_command import settings_model
 from tidegate.cli.parts import PARTS, Part
-from tidegate.config_template import config_template
 from tidegate.configuration import load_settings
-from tidegate.setting_facts import plain
+from tidegate.setting_facts import config_template, plain
 
 EDGE = 'id = "plant-7"\nuplink = "mqtt://127.0.0.1:1884"\n\nlinger_ms = 20\n'
 

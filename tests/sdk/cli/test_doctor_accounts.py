@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tidegate.doctor.accounts import judge_accounts
-from tidegate.doctor.checks import checks
+from tidegate.doctor.checks import checks, make_plan
 from tidegate.doctor.findings import EXIT_SETTINGS, Verdict
-from tidegate.doctor.plan import make_plan
+from tidegate.doctor.start import judge_accounts
 from tidegate_wire.mqtt.password_file import PasswordHash
 
 

@@ -9,23 +9,32 @@ from pathlib import Path
 
 import pytest
 
-from tidegate.doctor.clock import ClockState, judge_clock
+from tidegate.doctor.checks import make_plan
 from tidegate.doctor.core import CoreReach, judge_core
 from tidegate.doctor.data_dir import (
     DataDir,
     Mount,
+    SyncTimes,
     find_mount,
     judge_data_dir,
     judge_file_system,
     judge_room,
+    judge_sync,
 )
 from tidegate.doctor.findings import Finding, Verdict, size
-from tidegate.doctor.limits import Limits, available_bytes, judge_memory, judge_open_files
+from tidegate.doctor.machine import (
+    ClockState,
+    Limits,
+    Versions,
+    available_bytes,
+    judge_clock,
+    judge_memory,
+    judge_open_files,
+    judge_versions,
+    needed_packages,
+)
 from tidegate.doctor.mqtt import MqttAnswer, MqttReach, judge_mqtt
-from tidegate.doctor.plan import make_plan
 from tidegate.doctor.ports import PortState, judge_port, listening_sockets
-from tidegate.doctor.sync import SyncTimes, judge_sync
-from tidegate.doctor.versions import Versions, judge_versions, needed_packages
 from tidegate.kafka_admin import Allowed, ClusterInfo, PartitionInfo, TopicInfo
 from tidegate_wire.address import Address, MqttUrl
 
