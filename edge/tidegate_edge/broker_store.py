@@ -110,6 +110,8 @@ class BrokerStore:
     def events_among(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
         """See `Host`."""
         goes_up = self._goes_up
+        if len(messages) == 1:
+            return messages if goes_up(messages[0].topic) else []
         if all(map(goes_up, {message.topic for message in messages})):
             return messages
         return [message for message in messages if goes_up(message.topic)]

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import groupby, islice
 from operator import itemgetter
 from typing import Final
 
@@ -22,18 +21,16 @@ Heard = Mapping[str, tuple[int, int]]
 """By device: how many events a group has, and the time of the last."""
 
 _device = itemgetter(1)
-_device_and_time = itemgetter(1, 3)
-"""Of an `Event`, which is a tuple; the names would take three times as long."""
+"""Of an `Event`, which is a tuple; the name would take three times as long."""
 
 
 class DeviceTable:
-    """Told of each group of events that was stored; costs a group some 0.2 us an event. The names outlive a restart,
+    """Told of each group of events that was stored. The names outlive a restart,
     so that a device that does not come back is shown as gone.
     """
 
     def __init__(self) -> None:
         assert Event._fields[1] == "device"
-        assert Event._fields[3] == "event_time_ms"
         self._counts: dict[str, int] = {}
         """Ordered by when they were last heard, the latest last."""
         self._last_ms: dict[str, int] = {}
@@ -48,9 +45,11 @@ class DeviceTable:
     @staticmethod
     def heard_in(events: Sequence[Event]) -> Heard:
         """What a group says of its devices."""
-        last_ms = dict(map(_device_and_time, events))
-        counts = dict.fromkeys(last_ms, len(events)) if len(last_ms) == 1 else Counter(map(_device, events))
-        return {device: (count, last_ms[device]) for device, count in counts.items()}
+        heard: dict[str, tuple[int, int]] = {}
+        for device, run in groupby(events, _device):
+            own = list(run)
+            heard[device] = (heard.get(device, (0, 0))[0] + len(own), own[-1].event_time_ms)
+        return heard
 
     def changes(self, heard: Heard, now_ms: int) -> list[tuple[Row, Row | None]]:
         """What to keep with the group."""

@@ -156,11 +156,13 @@ def _listener_table(listener: _Listener, shared: Mapping[str, _Line]) -> dict[st
     if "protocol" in options and options["protocol"].take() == "websockets":
         table["protocol"] = "websocket"
     if "certfile" in options and "keyfile" in options:
-        table |= {"tls": True, **{setting: options[name].take() for name, setting in _FILES.items()}}
+        table["tls"] = True
+        table.update((setting, options[name].take()) for name, setting in _FILES.items())
         if _flag(options, "require_certificate"):
             authorities = options["cafile"].take() if "cafile" in options else None
             table |= {"require_certificate": True, "tls_authorities": authorities}
-    table |= {"own_rules": True, **{name: options[name].take() for name in _SECURITY[:2] if name in options}}
+    table["own_rules"] = True
+    table.update((name, options[name].take()) for name in ("password_file", "acl_file") if name in options)
     is_open = _flag(options, "allow_anonymous", default=listener.line is None)
     if is_open and "password_file" in table:
         table["allow_anonymous"] = True
@@ -251,7 +253,8 @@ def _limits(lines: list[_Line]) -> dict[str, Any]:
 def _forwarded(line: _Line) -> str | None:
     """The filter of what a bridge's `topic PATTERN [DIRECTION [QOS [LOCAL_PREFIX REMOTE_PREFIX]]]` sends out."""
     words = [word.strip('"') for word in re.findall(r'"[^"]*"|\S+', line.take())]
-    pattern, direction, _, local_prefix, remote_prefix, *_ = (*words, *("", "out", "0", "", "")[len(words) :])
+    words += ["", "out", "0", "", ""][len(words) :]
+    pattern, direction, _, local_prefix, remote_prefix = words[:5]
     if direction not in ("out", "in", "both"):
         raise line.error("out, in or both")
     try:

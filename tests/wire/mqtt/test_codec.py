@@ -301,3 +301,23 @@ def test_limits_on_topics_are_the_decoders() -> None:
 def test_what_no_packet_can_carry_is_not_encoded(packet: Any, version: ProtocolVersion) -> None:
     with pytest.raises(ValueError, match=r"."):
         encode(packet, version)
+
+
+@pytest.mark.parametrize("version", list(ProtocolVersion))
+def test_packets_that_are_alike_but_for_any_one_byte_are_taken_as_they_are_one_by_one(version: ProtocolVersion) -> None:
+    run = b"".join(encode(Publish(topic="ab", payload=b"xyz", qos=1, packet_id=n), version) for n in range(1, 13))
+    counts = set()
+    for data in (run[:at] + byte + run[at + 1 :] for at in range(len(run)) for byte in (b"\0", b"\3", b"\x3a")):
+        fast, slow = Decoder(version=version), Decoder(version=version)
+        fast.append(data)
+        slow.append(data)
+        messages, packet_ids = [], []
+        fast.take_publishes("c", messages, packet_ids, messages_max=11, bytes_max=1_000)
+        for message, packet_id in zip(messages, packet_ids, strict=True):
+            assert int.from_bytes(packet_id) == message.packet_id
+            assert slow.next_packet() == Publish(
+                topic=message.topic, payload=message.payload, qos=1, packet_id=message.packet_id
+            )
+        assert fast.buffered_bytes == slow.buffered_bytes
+        counts.add(len(messages))
+    assert counts == set(range(12))

@@ -11,6 +11,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from tidegate_wire.mqtt.access import Access, Client
+from tidegate_wire.mqtt.encode import publish_head
 from tidegate_wire.mqtt.errors import ProtocolViolationError
 from tidegate_wire.mqtt.journal import Kept, Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -50,9 +51,13 @@ class _Run:
             key = (version, retain, grant.identifiers)
             packets = self._packets.get(key)
             if packets is None:
-                parts = [one.parts(version, self._now_s) for one in self._as(0, retain, grant.identifiers)]
-                packets = self._packets[key] = [head + tail for _, head, tail in parts]
+                packets = self._packets[key] = self._encode(*key)
             session.deliver_qos0(packets)
+
+    def _encode(self, version: ProtocolVersion, retain: bool, identifiers: tuple[int, ...]) -> list[bytes]:
+        if version is ProtocolVersion.V311:
+            return [publish_head(one.topic, 0x30 | retain, len(one.payload)) + one.payload for one in self._messages]
+        return [b"".join(one.parts(version, self._now_s)[1:]) for one in self._as(0, retain, identifiers)]
 
     def _as(self, qos: int, retain: bool, identifiers: tuple[int, ...]) -> list[Delivery]:
         deliveries = self._deliveries.get((qos, retain, identifiers))
@@ -240,9 +245,13 @@ class Broker:
 
     def publish_plain(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
         """Give messages of one client, neither retained nor with properties, to every subscriber."""
-        if self._subscriptions:
-            for _, alike in groupby(messages, _topic_and_qos):
-                self._fan_out(list(alike), now_s)
+        if not self._stats.subscriptions_now:
+            return
+        if len(messages) == 1:
+            self._fan_out(messages, now_s)
+            return
+        for _, alike in groupby(messages, _topic_and_qos):
+            self._fan_out(list(alike), now_s)
 
     def _fan_out(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
         client_id = messages[0].client_id

@@ -103,7 +103,7 @@ class ServerConnection:
 
     def receive(self, data: bytes, now_s: float) -> None:
         """Take bytes in from the socket."""
-        if self.state is not State.CLOSED:
+        if self._machine.state is not State.CLOSED:
             self._last_received_s = now_s
             self._server.stats.bytes_received += len(data)
             self._decoder.append(data)
@@ -247,6 +247,8 @@ class ServerConnection:
                     output.flush()
                 if not output.writable or self._waits_for_intake:
                     self._pause()
+                    return
+                if self._decoder.is_drained:
                     return
                 if machine.state is State.CONNECTED and self._take_run(now_s):
                     continue

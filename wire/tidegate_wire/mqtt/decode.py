@@ -11,6 +11,7 @@ import re
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import repeat
 from typing import Final
 
 from tidegate_wire.mqtt.access import PermittedTopics
@@ -57,6 +58,9 @@ _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType
 _V5: Final = ProtocolVersion.V5
 
 _PUBACKS: Final = re.compile(rb"(?:\x40\x02(?!\0\0)..)+", re.DOTALL)
+
+_ALIKE_MIN: Final = 8
+"""From so many packets on it pays to look whether they all have one topic and size, as a backlog of readings has."""
 
 _HEAD_BYTES: Final = 1 << 17
 """What is looked at of a PUBLISH that is too large: the longest topic, and as much again for its properties."""
@@ -147,6 +151,11 @@ class Decoder:
         return len(self._buffer) - self._offset + len(self._partial)
 
     @property
+    def is_drained(self) -> bool:
+        """Whether nothing can come of it without more bytes."""
+        return self._offset >= len(self._buffer) and self._skipped is None
+
+    @property
     def first_byte(self) -> int:
         """Of the next packet, whole or not; 0 where none is at hand."""
         return self._buffer[self._offset] if self._offset < len(self._buffer) and self._skipped is None else 0
@@ -235,9 +244,7 @@ class Decoder:
         v5 = self.version is _V5
         add_message = messages.append
         add_packet_id = packet_ids.append
-        for _ in range(messages_max):
-            if offset >= stop:
-                break
+        while offset < stop and messages_max > 0:
             first_byte = buffer[offset]
             if first_byte != 0x32 and first_byte != 0x30:  # noqa: PLR1714 - faster than a set
                 break
@@ -282,6 +289,17 @@ class Decoder:
                 add_packet_id(buffer[topic_end : topic_end + 2])
             else:
                 add_message(ReceivedMessage(client_id, topic, buffer[payload_start:end]))
+            messages_max -= 1
+            stride = end - offset
+            if offset == start and packet_id and (count := min(messages_max, (stop + 4 - end) // stride)) >= _ALIKE_MIN:
+                head, between = buffer[offset:topic_end], buffer[topic_end + 2 : payload_start]
+                ids, payloads = _cut_alike(buffer[end : end + count * stride], head, between, stride)
+                numbers = struct.unpack(f">{len(ids)}H", b"".join(ids))
+                no = repeat(False)
+                messages += map(ReceivedMessage, repeat(client_id), repeat(topic), payloads, repeat(1), no, no, numbers)
+                packet_ids += ids
+                messages_max -= len(ids)
+                end += len(ids) * stride
             offset = end
         self._offset = offset
         return offset - start
@@ -353,6 +371,16 @@ class Decoder:
             topic, reason_code = raw_topic[:_TOPIC_KEPT_BYTES].decode(errors="replace"), error.reason_code
         head = Publish(topic=topic, qos=qos, dup=bool(first_byte & 0x08), packet_id=packet_id, properties=properties)
         return Oversized(head, end - reader.offset, str(excess), reason_code)
+
+
+def _cut_alike(data: bytes, head: bytes, between: bytes, stride: int) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    """Packet ids and payloads, if `data` is all packets of `stride` bytes with these bytes around the id; else none."""
+    if data.startswith(head, len(data) - stride):
+        layout = f"{len(head)}s2s{len(between)}s{stride - len(head) - 2 - len(between)}s"
+        heads, ids, betweens, payloads = zip(*struct.iter_unpack(layout, data), strict=True)
+        if heads.count(head) == betweens.count(between) == len(ids) and b"\0\0" not in ids:
+            return ids, payloads
+    return (), ()
 
 
 def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:

@@ -5,6 +5,7 @@ A value that no packet can carry is a ValueError: it comes from our own program,
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from tidegate_wire.mqtt.packets import (
@@ -82,11 +83,15 @@ def publish_parts(
     Raises:
         ValueError: the topic is longer than a packet can say, or a property does not belong into PUBLISH.
     """
-    name = encode_string(topic)
     tail = payload if version is Version.V311 else encode_properties(properties, PacketType.PUBLISH) + payload
-    size = len(name) + len(tail) + (2 if first_byte & 0x06 else 0)
-    length = bytes((size,)) if size < 0x80 else encode_varint(size)
-    return b"".join((bytes((first_byte,)), length, name)), tail
+    return publish_head(topic, first_byte, len(tail)), tail
+
+
+@lru_cache(maxsize=2_048)
+def publish_head(topic: str, first_byte: int, tail_bytes: int) -> bytes:
+    """A PUBLISH up to its packet id, if so many bytes of properties and payload follow that."""
+    name = encode_string(topic)
+    return bytes((first_byte,)) + encode_varint(len(name) + tail_bytes + (2 if first_byte & 0x06 else 0)) + name
 
 
 def _framed(first_byte: int, *body: bytes) -> bytes:

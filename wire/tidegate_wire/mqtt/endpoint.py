@@ -76,9 +76,11 @@ class MqttEndpoint:
         self._keeping: deque[asyncio.Task[None]] = deque()
         self._start_handle: asyncio.Handle | None = None
         self._start_at_s = 0.0
+        """0 for as soon as can be."""
         self._group_since_s: float | None = None
         self._page_since_s: float | None = None
         """When the first message, and the first change, came that the host was not given yet."""
+        self._is_round_open = False
         self._closing = False
         self._all_gone = asyncio.Event()
         self._all_gone.set()
@@ -210,8 +212,26 @@ class MqttEndpoint:
     def _end_turn(self) -> None:
         server = self._server
         server.flush()
-        if not server.intake.is_empty or not server.journal.is_empty:
+        is_starting = self._start_handle is not None and not self._start_at_s
+        if not is_starting and not (server.intake.is_empty and server.journal.is_empty):
             self._schedule()
+
+    def _end_read(self, loop: asyncio.AbstractEventLoop) -> None:
+        """The first socket of a round of the loop ends its turn at once; the others share one, so that a subscriber of
+        a hundred devices is written to twice, not a hundred times.
+        """
+        if self._is_round_open:
+            return
+        if self._server.unflushed:
+            self._server.flush()
+            self._is_round_open = True
+            loop.call_soon(self._end_round)
+        else:
+            self._end_turn()
+
+    def _end_round(self) -> None:
+        self._is_round_open = False
+        self._end_turn()
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         now_s = loop.time()
@@ -244,7 +264,7 @@ class MqttEndpoint:
             return
         if self._start_handle is not None:
             self._start_handle.cancel()
-        self._start_at_s = at_s
+        self._start_at_s = at_s if at_s > now_s else 0.0
         self._start_handle = loop.call_soon(self._start) if at_s <= now_s else loop.call_at(at_s, self._start)
 
     def _start(self) -> None:
@@ -391,7 +411,7 @@ class _ClientProtocol(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self.connection.receive(bytes(self._view[:nbytes]), self._loop.time())
-        self._endpoint._end_turn()
+        self._endpoint._end_read(self._loop)
 
     def pause_writing(self) -> None:
         self.connection.pause_writing(self._loop.time())

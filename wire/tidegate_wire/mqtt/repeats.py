@@ -51,7 +51,14 @@ Verdict = tuple[ReceivedMessage, bool]
 
 
 def _entries(messages: Iterable[ReceivedMessage]) -> array[int]:
-    return array("Q", [m.packet_id << 32 | crc32(m.payload, crc32(m.topic.encode())) for m in messages if m.qos])
+    entries = array("Q")
+    topic, seed = "", 0
+    for message in messages:
+        if message.qos:
+            if message.topic is not topic:
+                topic, seed = message.topic, crc32(message.topic.encode())
+            entries.append(message.packet_id << 32 | crc32(message.payload, seed))
+    return entries
 
 
 class Window:
