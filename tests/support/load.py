@@ -203,7 +203,7 @@ class Load:
         producer = Producer(
             {
                 "enable.idempotence": True,
-                "linger.ms": 5,
+                "linger.ms": 0,  # librdkafka spins through the last millisecond of each lingering
                 "request.timeout.ms": REQUEST_TIMEOUT_MS,
                 "socket.timeout.ms": REQUEST_TIMEOUT_MS,
                 "message.timeout.ms": 120_000,
@@ -228,7 +228,8 @@ class Load:
         next_s = time.monotonic()
         while self._producing.is_set():
             if time.monotonic() < next_s:
-                producer.poll(min(_TICK_S, max(0.0, next_s - time.monotonic())))
+                time.sleep(min(_TICK_S, max(0.0, next_s - time.monotonic())))
+                producer.poll(0)
                 continue
             next_s += 1 / self._rate_hz
             for device, index in devices:
@@ -251,6 +252,8 @@ class Load:
                 "enable.auto.commit": False,
                 "session.timeout.ms": 6000,
                 "heartbeat.interval.ms": 500,
+                "fetch.min.bytes": 65_536,  # one fetch for each `consume`, not one for each batch
+                "fetch.wait.max.ms": 100,
                 "socket.timeout.ms": READER_TIMEOUT_MS,
                 **CHECKED,
                 **self._clients,

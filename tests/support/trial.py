@@ -117,6 +117,8 @@ class Trial:
             for index in [index for index in waiting if leaders.get(index, without) != without]:
                 if self.load.produce_directly(self.cluster.plans[leaders[index]].address, index, timeout_s=2.0):
                     waiting.discard(index)
+            if waiting:
+                time.sleep(0.02)
         took_s = time.monotonic() - since_s
         self.recovery_s.append(took_s)
         return took_s
