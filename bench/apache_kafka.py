@@ -29,34 +29,38 @@ SERVER_OPTIONS = (
 """Those of Kafka's own kafka-server-start."""
 
 
-def run(directory: Path) -> list[Measurement]:
+def require_java() -> None:
     for program in ("java", "mvn"):
         if shutil.which(program) is None:
             raise Skipped(f"there is no {program}, with which Apache Kafka would be run")
+
+
+def run(directory: Path) -> list[Measurement]:
+    require_java()
     rows: list[Measurement] = []
     with bench_gateway(directory) as gateway:
         gateway.start("core")
-        rows += _measure("Tidegate", gateway.core)
+        rows += measure("Tidegate", gateway.core)
     # Acknowledged from memory as it comes; with the other setting after a sync, as the core always does.
     for name, settings in (("Kafka", {}), ("Kafka, synced", {"log_flush_interval_messages": "1"})):
         home = directory / ("kafka-synced" if settings else "kafka")
         home.mkdir()
         with ApacheKafka(home, java_options=SERVER_OPTIONS, **settings) as kafka:
-            rows += _measure(name, str(kafka.address))
+            rows += measure(name, str(kafka.address))
     return rows
 
 
-def _measure(name: str, core: str) -> list[Measurement]:
+def measure(name: str, core: str, replicas: int = 1) -> list[Measurement]:
     rows: list[Measurement] = []
     admin = AdminClient({"bootstrap.servers": core})
     for message_bytes, count in (WARM_UP, *LOADS):
-        _create(admin, f"bench-{message_bytes}", PARTITIONS)
+        _create(admin, f"bench-{message_bytes}", PARTITIONS, replicas)
         measured = throughput(name, core, message_bytes, count)
         if (message_bytes, count) != WARM_UP:
             rows += measured
-    _create(admin, "sync", 1)
+    _create(admin, "sync", 1, replicas)
     return rows + latency(name, core)
 
 
-def _create(admin: AdminClient, topic: str, partitions: int) -> None:
-    admin.create_topics([NewTopic(topic, partitions, 1)])[topic].result(30)
+def _create(admin: AdminClient, topic: str, partitions: int, replicas: int) -> None:
+    admin.create_topics([NewTopic(topic, partitions, replicas)])[topic].result(30)

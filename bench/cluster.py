@@ -1,18 +1,15 @@
-"""Three core nodes: what a majority's disks cost, for how long a dead leader is missed, what idling costs."""
+"""Three core nodes: what a majority's disks cost, and what idling costs."""
 
 from __future__ import annotations
 
 import json
 import os
-import random
-import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
-from confluent_kafka import KafkaError, Message, Producer
+from confluent_kafka import Producer
 from tests.support.cluster import Cluster
 
 from bench.parts import bench_gateway, cpu_seconds, resident_mib
@@ -23,9 +20,8 @@ LOADS = ((100, 1_000_000), (1_024, 200_000))
 
 PARTITIONS = 4
 SYNC_MESSAGES = 2_000
-KILLS = 20
 IDLE_PARTITIONS = 1_000
-IDLE_S = 20.0
+IDLE_S = 10.0
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -45,7 +41,6 @@ def run(directory: Path) -> list[Measurement]:
         for message_bytes, count in LOADS:
             cluster.create_topic(f"bench-{message_bytes}", PARTITIONS)
             rows += throughput("three nodes", cluster.bootstrap, message_bytes, count)
-        rows += _failover(cluster)
     with Cluster(directory / "idle", 3) as cluster:
         cluster.start()
         rows += _idle(cluster)
@@ -101,53 +96,6 @@ def synchronous(core: str) -> tuple[float, float]:
             times_ms.append((time.perf_counter() - start_s) * 1000)
     times_ms.sort()
     return times_ms[len(times_ms) // 2], times_ms[len(times_ms) * 99 // 100]
-
-
-def _failover(cluster: Cluster) -> list[Measurement]:
-    """kill -9 of a partition's leader, to the next acknowledgement of a producer that never stops."""
-    cluster.create_topic("failover", 1)
-    missed: list[float] = []
-    for _ in range(KILLS):
-        leader = cluster.leader("failover", 0)
-        missed.append(_missed_s(cluster, leader))
-        cluster.start(leader)
-        cluster.wait_in_step("failover", 1)
-    note = f"{KILLS} leaders killed with kill -9 under a producer; to its next acknowledgement"
-    return [
-        Measurement(subject="three nodes: leader missed, median", value=statistics.median(missed), unit="s", note=note),
-        Measurement(subject="three nodes: leader missed, worst", value=max(missed), unit="s"),
-    ]
-
-
-def _missed_s(cluster: Cluster, leader: int) -> float:
-    acknowledged_s: list[float] = []
-
-    def delivered(error: KafkaError | None, _message: Message) -> None:
-        if error is None:
-            acknowledged_s.append(time.perf_counter())
-
-    producer = Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True, "linger.ms": 0})
-    # librdkafka looks for lost leaders once a second from its start on: a kill must not always hit the same moment.
-    end_s = time.perf_counter() + random.uniform(1.0, 2.0)
-    while time.perf_counter() < end_s:
-        _produce_one(producer, delivered)
-    cluster.kill(leader)
-    killed_s = time.perf_counter()
-    before = len(acknowledged_s)
-    while True:
-        _produce_one(producer, delivered)
-        later = [at_s for at_s in acknowledged_s[before:] if at_s > killed_s + 0.005]  # after what was on its way
-        if later:
-            break
-        if time.perf_counter() - killed_s > 60:
-            raise TimeoutError("nothing is acknowledged a minute after the leader's death")
-    producer.flush(30)
-    return later[0] - killed_s
-
-
-def _produce_one(producer: Producer, delivered: Callable[[KafkaError | None, Message], None]) -> None:
-    producer.produce("failover", b"x" * 100, partition=0, on_delivery=delivered)
-    producer.poll(0.005)
 
 
 def _idle(cluster: Cluster) -> list[Measurement]:

@@ -75,6 +75,8 @@ def produce(core: str, topic: str, message_bytes: int, count: int) -> float:
     )
     producer.list_topics(topic, timeout=10)
     value = b"x" * message_bytes
+    producer.produce(topic, value)  # librdkafka takes up to a second to ask for its producer id
+    producer.flush(30)
     start_s = time.perf_counter()
     for number in range(count):
         while True:

@@ -10,6 +10,8 @@ import sys
 import time
 from pathlib import Path
 
+from tests.support.cluster import Cluster
+
 from bench.parts import STREAM, bench_gateway
 from bench.report import Measurement
 from tidegate import Consumer
@@ -25,25 +27,27 @@ PAYLOAD_BYTES = 100
 
 
 def run(directory: Path) -> list[Measurement]:
-    with bench_gateway(directory) as gateway:
-        for name in ("core", "bridge", "edge"):
-            gateway.start(name)
-        command = [sys.executable, "-m", "bench.latency", gateway.edge]
-        with subprocess.Popen(command) as publisher:
-            try:
-                latencies_ms = asyncio.run(_consume(gateway.core))
-            finally:
-                publisher.kill()
-    return [
-        Measurement(subject="PUBLISH to consumer, p50", value=statistics.median(latencies_ms), unit="ms"),
-        Measurement(subject="PUBLISH to consumer, p99", value=_percentile(latencies_ms, 0.99), unit="ms"),
-        Measurement(
-            subject="PUBLISH to consumer, max",
-            value=max(latencies_ms),
-            unit="ms",
-            note=f"{len(latencies_ms):,} events at {RATE_HZ:,} events/s",
-        ),
-    ]
+    rows: list[Measurement] = []
+    for size, subject in ((1, "PUBLISH to consumer"), (3, "three nodes: PUBLISH to consumer")):
+        home = directory / str(size)
+        home.mkdir()
+        with Cluster(home, size) as cluster, bench_gateway(home) as gateway:
+            cluster.start()
+            gateway.ports["core"] = cluster.plans[1].address.port
+            for name in ("bridge", "edge"):
+                gateway.start(name)
+            with subprocess.Popen([sys.executable, "-m", "bench.latency", gateway.address("edge")]) as publisher:
+                try:
+                    latencies_ms = asyncio.run(_consume(cluster.bootstrap))
+                finally:
+                    publisher.kill()
+        note = f"{len(latencies_ms):,} events at {RATE_HZ:,} events/s"
+        rows += [
+            Measurement(subject=f"{subject}, p50", value=statistics.median(latencies_ms), unit="ms"),
+            Measurement(subject=f"{subject}, p99", value=_percentile(latencies_ms, 0.99), unit="ms"),
+            Measurement(subject=f"{subject}, max", value=max(latencies_ms), unit="ms", note=note),
+        ]
+    return rows
 
 
 async def _consume(core: str) -> list[float]:

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
+import re
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 
 from tests.support.cluster import Cluster
+from tests.support.processes import Process, wait_until
 from tests.support.seeds import seeded
 from tests.support.trial import PARTITIONS, TOPIC, round_timeout_s, rounds, trial
-from tidegate.kafka_admin import KafkaAdmin, Place, requests
+from tidegate.local.topology import TIDEGATE
 
 STOPS = 3
 WIPES = 1
 REPLACEMENTS = 1
-MOVED_WITHIN_S = 60.0
+MOVED_WITHIN_S = 120.0
 
 pytestmark = pytest.mark.slow
 
@@ -71,9 +71,8 @@ def test_a_new_node_takes_the_vote_and_the_partitions_of_one_that_never_comes_ba
             cluster.kill(gone)
             under.recovered(under.hit(), led)
             cluster.replace(gone, new)
-            for words in (["add", str(new)], ["remove", str(gone)]):
-                quorum(cluster, *words)
-            asyncio.run(move_partitions(cluster.addresses(cluster.running()), gone, new))
+            assert f"node {gone} does not answer" in tidegate(cluster, "cluster", "health", code=3)
+            assert f"node {new} votes" in tidegate(cluster, "node", "drain", str(gone))
             under.healed()
             other = chance.choice([node_id for node_id in cluster.node_ids if node_id != new])
             cluster.kill(other)  # with the votes of the beginning, nobody could be elected now
@@ -84,27 +83,42 @@ def test_a_new_node_takes_the_vote_and_the_partitions_of_one_that_never_comes_ba
         under.finish()
 
 
-def quorum(cluster: Cluster, *words: str) -> None:
-    """Change the voters as an operator does."""
-    command = [sys.executable, "-m", "tidegate", "quorum", *words, "--core", cluster.addresses(cluster.running())]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
+@pytest.mark.timeout(400)
+def test_a_node_is_added_the_controller_drained_and_all_restarted_by_the_commands(tmp_path: Path) -> None:
+    with trial("node add, node drain, cluster restart", Cluster(tmp_path), rate_hz=5) as under:
+        cluster = under.cluster
+        assert "nothing was moved" in tidegate(cluster, "node", "drain", "1", code=4)
+        cluster.add(4)
+        tidegate(cluster, "node", "add", "4")
+        leaving = cluster.controller()
+        assert any(4 in part.replicas for part in cluster.view(leaving, TOPIC).partitions.values())
+        tidegate(cluster, "node", "drain", str(leaving))
+        cluster.stop(leaving)
+        cluster.node_ids = cluster.running()
+        assert "exit code 7" in tidegate(cluster, "cluster", "restart", "--command", "exit 7", code=4)
+        restarted = []
+        with Process([*TIDEGATE, "cluster", "restart", "--core", cluster.bootstrap], tmp_path / "restart.log") as guide:
+
+            def named() -> list[int]:
+                return [int(node) for node in re.findall(r"node (\d+) at \S+ may be restarted", guide.output())]
+
+            for _ in cluster.node_ids:
+                wait_until(lambda: len(named()) > len(restarted), 60, "the next node is named")
+                restarted.append(named()[-1])
+                under.hit()
+                cluster.stop(restarted[-1])
+                wait_until(lambda: "waiting" in guide.output().rpartition("may be")[2], 60, "the node is missed")
+                assert named() == restarted
+                cluster.start(restarted[-1])
+            assert guide.wait(60) == 0
+        assert sorted(restarted) == sorted(cluster.node_ids)
+        under.healed()
+        assert under.finish().failed == 0
 
 
-async def move_partitions(core: str, gone: int, new: int) -> None:
-    """Give a node all replicas of one that is gone."""
-    async with KafkaAdmin(core) as admin, asyncio.timeout(MOVED_WITHIN_S):
-        for topic in (await admin.describe_cluster()).topics.values():
-            for part in topic.partitions:
-                place = Place(topic.name, part.partition)
-                replicas = [new if node == gone else node for node in part.replicas]
-                request = requests.reassign_request(place, replicas, admin.request_timeout_ms)
-                requests.read_reassign(await admin.call_node(await admin.controller(), request), place)
-        while gone in await holders(admin):  # noqa: ASYNC110  # nobody tells us
-            await asyncio.sleep(0.1)
-
-
-async def holders(admin: KafkaAdmin) -> set[int]:
-    """The nodes that have, or are to have, a replica of anything."""
-    topics = (await admin.describe_cluster()).topics.values()
-    return {node for topic in topics for part in topic.partitions for node in part.replicas}
+def tidegate(cluster: Cluster, *words: str, code: int = 0) -> str:
+    """What a command says to an operator."""
+    command = [*TIDEGATE, *words, "--core", cluster.addresses(cluster.running())]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=MOVED_WITHIN_S, check=False)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr

@@ -76,6 +76,8 @@ class Plan:
     fills_disks: bool = False
     moves_partitions: bool = False
     changes_voters: bool = False
+    only: tuple[str, ...] = ()
+    """The faults to choose from, by the names that they are counted under; by default all that the plan allows."""
 
     @classmethod
     def draw(cls, chance: Random) -> Plan:
@@ -229,6 +231,8 @@ class _Run:
     # --- faults
 
     def _actions(self) -> list[Callable[[], Awaitable[None]]]:
+        if self.plan.only:
+            return [getattr(self, "_" + name.replace(" ", "_")) for name in self.plan.only]
         actions: list[Callable[[], Awaitable[None]]] = [
             self._new_weather,
             self._new_weather,

@@ -14,6 +14,7 @@ from tidegate_core.log.flusher import SyncJob
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.raft.messages import VoteRequest, VoteResponse
 from tidegate_core.raft.replica import Replica, Role, majority_offset
+from tidegate_core.replication.seal import Seal
 from tidegate_wire.identifiers import Offset
 
 
@@ -125,6 +126,13 @@ def logs_are_not_synced() -> Iterator[None]:
 @contextmanager
 def producers_are_not_recognised() -> Iterator[None]:
     with patch.object(ProducerStates, "check", lambda *_arguments, **_options: None):
+        yield
+
+
+@contextmanager
+def copies_are_not_noticed() -> Iterator[None]:
+    """As with a snapshot of a whole machine."""
+    with patch.object(Seal, "is_broken", property(lambda _self: False, lambda _self, _value: None), create=True):
         yield
 
 

@@ -9,45 +9,39 @@ import pytest
 
 from tests.simulator import mutants
 from tests.simulator.campaign import replay_command
-from tests.simulator.cluster_seeds import ClusterRun, run_cluster_seed, run_voters_seed
+from tests.simulator.cluster_seeds import Plan, run_cluster_seed, run_voters_seed
 from tests.simulator.invariants import Violation
 
 SEEDS = 5
 VOTERS_SEEDS = 5
 """A taste; `make check` runs hundreds beside the tests, `make simulate` as many as wanted."""
 SEEDS_OF_A_TEST = 5
-FAULTS_SEEDS_MAX = 60
-RICH_SEEDS = (15, 20, 36, 88)
-"""Where all of them happened when this was written; others take a minute to have them all."""
 ONCE_BROKEN = (55, 118, 372, 404)
 """Found faults: who leads was not told again, a topic vanished while it was asked for, a high watermark was missed."""
 MUTANT_SEEDS_MAX = 20
-FAULTS = (
-    "bit flip",
-    "disk replaced",
-    "EIO",
-    "disk full",
-    "power cut in the middle",
-    "cut power of all",
-    "kill leader",
-    "cut links",
-    "isolate leader",
-    "jump clock",
-    "move a partition",
-    "partition_moved",
-    "log_damaged",
-    "replica_fetched_anew",
-    "node_cut_off",
-)
-"""As a run counts them: what was done to the cluster, and what its nodes said then."""
+FAULTS_SEEDS_MAX = 30
+FAULTS = {
+    "damage a disk": {"bit flip", "disk replaced", "log_damaged", "replica_fetched_anew"},
+    "fail a sync": {"EIO"},
+    "fill a disk": {"disk full"},
+    "cut power of one in the middle": {"power cut in the middle"},
+    "move a partition": {"partition_moved"},
+    "isolate leader": {"node_cut_off"},
+    "put back a disk": {"disk from the past", "disk_from_the_past"},
+    "stick a disk": {"disk_stuck"},
+    **{fault: {fault} for fault in ("cut power of all", "kill leader", "cut links", "jump clock", "hang leader")},
+}
+"""What is done to the cluster, and what a run has to count then: what did happen, and what the nodes said."""
 
 
-_runs: dict[int, ClusterRun] = {}
+def plan_of(fault: str, rounds: int = 2) -> Plan:
+    nodes = 4 if fault == "move a partition" else 3
+    return Plan(nodes=nodes, voters=3, rounds=rounds, partitions=2, damages_disks=True, only=(fault,))
 
 
 def _run(seed: int) -> None:
     try:
-        _runs[seed] = run_cluster_seed(seed)
+        run_cluster_seed(seed)
     except AssertionError as error:
         error.add_note(f"to see it again: {replay_command('cluster', seed)}")
         raise
@@ -74,16 +68,30 @@ def test_what_was_broken_once_is_not_broken_again(seed: int) -> None:
     _run(seed)
 
 
-def test_each_kind_of_fault_does_happen_in_the_seeds_and_is_repaired() -> None:
+@pytest.mark.parametrize("fault", FAULTS)
+def test_each_kind_of_fault_does_happen_and_is_repaired(fault: str) -> None:
     """A plan to break something is not enough."""
-    missing = set(FAULTS)
-    for seed in (*RICH_SEEDS, *range(FAULTS_SEEDS_MAX)):
-        if seed not in _runs:
-            _run(seed)
-        missing -= _runs[seed].happened.keys()
+    missing = set(FAULTS[fault])
+    for seed in range(FAULTS_SEEDS_MAX):
+        missing -= run_cluster_seed(seed, plan=plan_of(fault)).happened.keys()
         if not missing:
             return
     pytest.fail(f"in {FAULTS_SEEDS_MAX} seeds there was no {missing}")
+
+
+def test_without_the_seal_a_disk_from_the_past_is_noticed_by_a_leader_or_costs_records() -> None:
+    is_noticed = is_lost = False
+    with mutants.copies_are_not_noticed():
+        for seed in range(2 * FAULTS_SEEDS_MAX):
+            try:
+                is_noticed |= (
+                    "disk_from_the_past" in run_cluster_seed(seed, plan=plan_of("put back a disk", 1)).happened
+                )
+            except Violation:
+                is_lost = True
+            if is_noticed and is_lost:
+                return
+    pytest.fail(f"noticed: {is_noticed}, records lost: {is_lost}")
 
 
 def test_the_same_seed_does_the_same_again() -> None:

@@ -166,10 +166,15 @@ class Cluster:
     def replace(self, gone: int, new: int) -> None:
         """Start a node of another number for one that is gone for good; it is told of the voters of the beginning."""
         assert gone not in self.running(), f"node {gone} runs"
+        self.node_ids = tuple(node_id for node_id in self.node_ids if node_id != gone)
+        self.add(new)
+
+    def add(self, new: int) -> None:
+        """Start one more node, which does not vote."""
         (port,) = free_ports(1)
-        data_dir, options = self.directory / f"core-{new}", self.plans[gone].options
+        data_dir, options = self.directory / f"core-{new}", self.plans[1].options
         self.plans[new] = NodePlan(address=Address("127.0.0.1", port), data_dir=data_dir, options=list(options))
-        self.node_ids = tuple(new if node_id == gone else node_id for node_id in self.node_ids)
+        self.node_ids += (new,)
         self.start(new)
 
     def wipe(self, node_id: int) -> None:
@@ -200,8 +205,14 @@ class Cluster:
 
     def leader(self, topic: str, partition: int) -> int:
         """Who leads a partition, waited for."""
-        wait_until(lambda: partition in self.leaders(topic), SERVES_TIMEOUT_S, f"{topic}-{partition} has a leader")
-        return self.leaders(topic)[partition]
+        found: dict[int, int] = {}
+
+        def is_known() -> bool:
+            found.update(self.leaders(topic))
+            return partition in found
+
+        wait_until(is_known, SERVES_TIMEOUT_S, f"{topic}-{partition} has a leader")
+        return found[partition]
 
     def controller(self) -> int:
         """Who leads the metadata, as most of the nodes that answer say; waited for."""

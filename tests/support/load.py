@@ -135,7 +135,7 @@ class Load:
 
         An event that was on its way is no progress: only what was sent after `since_s` counts.
         """
-        wanted = set(range(self.partitions) if partitions is None else partitions)
+        wanted = set(partitions or range(self.partitions))  # a victim may have handed over all it led just before
         deadline_s = since_s + timeout_s
         while not wanted <= (first := self.first_ack_after(since_s)).keys():
             assert time.monotonic() < deadline_s, (

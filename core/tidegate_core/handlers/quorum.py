@@ -18,7 +18,7 @@ from tidegate_core.raft.messages import ReplicaKey
 from tidegate_core.replication.messages import METADATA_KEY
 from tidegate_core.replication.quorum import QuorumState, ReplicaProgress
 from tidegate_core.replication.quorum import describe_quorum as describe
-from tidegate_wire.identifiers import NodeId
+from tidegate_wire.identifiers import NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:
@@ -105,6 +105,12 @@ def _quorum_or_error(node: Node, topic: str, index: int, client: Client) -> dict
             "current_voters": [],
             "observers": [],
         }
+    observers = [one for one in quorum.observers if one.node in node.image.nodes]
+    if key == METADATA_KEY:  # every node follows it, also one that this leader has never heard
+        unheard = sorted(node.image.nodes.keys() - {one.node for one in (*quorum.voters, *observers)})
+        observers += [
+            ReplicaProgress(node=one, end_offset=Offset(-1), last_fetch_ms=-1, last_caught_up_ms=-1) for one in unheard
+        ]
     return {
         "partition_index": index,
         "error_code": ErrorCode.none,
@@ -113,7 +119,7 @@ def _quorum_or_error(node: Node, topic: str, index: int, client: Client) -> dict
         "leader_epoch": quorum.epoch,
         "high_watermark": quorum.high_watermark,
         "current_voters": _replicas(node, quorum.voters),
-        "observers": _replicas(node, (one for one in quorum.observers if one.node in node.image.nodes)),
+        "observers": _replicas(node, observers),
     }
 
 

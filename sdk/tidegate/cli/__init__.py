@@ -39,6 +39,8 @@ COMMANDS: Final = {
     "init": ("config.init", "Write a commented configuration file."),
     "completion": ("completion.completion", "Print the script for completion in your shell."),
     "dev": ("dev.make_app", "Run a whole Tidegate on this machine."),
+    "cluster": ("cluster.make_cluster_app", "See how the core is, and restart it."),
+    "node": ("cluster.make_node_app", "Add a core node, or empty one."),
     "quorum": ("quorum.make_app", "Choose which core nodes vote."),
     "user": ("access.make_user_app", "Choose who can log in to the core."),
     "acl": ("access.make_acl_app", "Choose who may do what on the core."),

@@ -1,0 +1,74 @@
+"""For how long a producer with librdkafka's default timeouts misses a leader that died, or hangs."""
+
+from __future__ import annotations
+
+import random
+import statistics
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from confluent_kafka import KafkaError, Message, Producer
+from tests.support.cluster import Cluster
+
+from bench.report import Measurement
+
+ROUNDS = 6
+
+PRODUCERS = {
+    1: "it may know no other node: librdkafka then asks who leads only at its next full second",
+    3: "it writes to other nodes too, and asks them at once",
+}
+"""By the partitions of their topic."""
+
+
+def run(directory: Path) -> list[Measurement]:
+    rows: list[Measurement] = []
+    with Cluster(directory) as cluster:
+        cluster.start()
+        for fault, hit, mend in (("kill -9", cluster.kill, cluster.start), ("SIGSTOP", cluster.freeze, cluster.thaw)):
+            for partitions, note in PRODUCERS.items():
+                missed = []
+                for number in range(ROUNDS):
+                    topic = f"{hit.__name__}-{partitions}-{number}"  # a new one has its leaders spread
+                    cluster.create_topic(topic, partitions)
+                    leader = cluster.leader(topic, 0)
+                    missed.append(_missed_s(cluster.bootstrap, topic, partitions, leader, hit))
+                    mend(leader)
+                    cluster.wait_in_step(topic, partitions)
+                subject = f"{fault}, producer of {partitions} partition{'s' * (partitions > 1)}"
+                rows += [
+                    Measurement(subject=f"{subject}: median", value=statistics.median(missed), unit="s", note=note),
+                    Measurement(subject=f"{subject}: worst of {ROUNDS}", value=max(missed), unit="s"),
+                ]
+    return rows
+
+
+def _missed_s(core: str, topic: str, partitions: int, leader: int, hit: Callable[[int], None]) -> float:
+    """From the fault to the first acknowledgement of what was sent to partition 0 after it."""
+    acknowledged_s: list[float] = []
+
+    def delivered(error: KafkaError | None, message: Message) -> None:
+        if error is None and message.partition() == 0 and message.value() == b"after":
+            acknowledged_s.append(time.perf_counter())
+
+    def produce(value: bytes) -> None:
+        for partition in range(partitions):
+            producer.produce(topic, value, partition=partition, on_delivery=delivered)
+        time.sleep(0.01)
+        producer.poll(0)
+
+    producer = Producer({"bootstrap.servers": core, "enable.idempotence": True, "linger.ms": 0, "log_level": 0})
+    produce(b"before")
+    producer.flush(30)
+    end_s = time.perf_counter() + random.uniform(0.1, 1.1)  # any moment of librdkafka's second
+    while time.perf_counter() < end_s:
+        produce(b"before")
+    hit_s = time.perf_counter()
+    hit(leader)
+    while not acknowledged_s:
+        produce(b"after")
+        if time.perf_counter() - hit_s > 90:
+            raise TimeoutError("nothing is acknowledged any more")
+    producer.flush(30)
+    return acknowledged_s[0] - hit_s
