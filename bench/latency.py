@@ -33,10 +33,10 @@ def run(directory: Path) -> list[Measurement]:
         home.mkdir()
         with Cluster(home, size) as cluster, bench_gateway(home) as gateway:
             cluster.start()
-            gateway.ports["core"] = cluster.plans[1].address.port
+            gateway.core = cluster.bootstrap
             for name in ("bridge", "edge"):
                 gateway.start(name)
-            with subprocess.Popen([sys.executable, "-m", "bench.latency", gateway.address("edge")]) as publisher:
+            with subprocess.Popen([sys.executable, "-m", "bench.latency", gateway.edge]) as publisher:
                 try:
                     latencies_ms = asyncio.run(_consume(cluster.bootstrap))
                 finally:
