@@ -7,16 +7,25 @@ import heapq
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate_core.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey, VoteState
 from tidegate_core.raft.replica import Replica, Standing
-from tidegate_core.replication.seal import NOTHING_COMMITTED, Committed
-from tidegate_wire.identifiers import LeaderEpoch
+from tidegate_wire.identifiers import LeaderEpoch, Offset
 
 if TYPE_CHECKING:
     from tidegate_core.replication.sessions import FollowerSession
+
+
+class Committed(NamedTuple):
+    """Every leader from `epoch` on has to have what a log has before `offset`."""
+
+    epoch: LeaderEpoch
+    offset: Offset
+
+
+NOTHING_COMMITTED: Final = Committed(LeaderEpoch(0), Offset(0))
 
 
 @dataclass(slots=True, eq=False)

@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from random import Random
-from typing import Final
 from uuid import UUID
 
 import structlog
@@ -26,10 +25,9 @@ from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteSt
 from tidegate_core.raft.replica import Replica, Role, Standing, Timing
 from tidegate_core.replication.elections import Elections
 from tidegate_core.replication.fetcher import LeaderFetcher
-from tidegate_core.replication.hosted import Deadlines, HostedReplica
+from tidegate_core.replication.hosted import NOTHING_COMMITTED, Committed, Deadlines, HostedReplica
 from tidegate_core.replication.leaders import Announcer, LeaderDirectory
 from tidegate_core.replication.messages import (
-    FEATURE_LEVEL,
     HIDES_CONTROL_RECORDS,
     METADATA_KEY,
     BeginEpochs,
@@ -45,19 +43,13 @@ from tidegate_core.replication.messages import (
     Votes,
 )
 from tidegate_core.replication.peers import PeerNetwork
-from tidegate_core.replication.seal import NOTHING_COMMITTED, Committed, Seal, keep_diverged
+from tidegate_core.replication.seal import Seal, Sealer, keep_diverged
 from tidegate_core.replication.sessions import FollowerSessions, Snapshots, Throttle
 from tidegate_core.replication.vote_store import VoteStore
 from tidegate_core.replication.watch import Followers, Room, Watch
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
-
-DOUBT_POLL_S: Final = 0.1
-"""Between two looks at whether all doubts of the start are saved; once in the life of a disk."""
-
-SEAL_INTERVAL_S: Final = 10.0
-"""Between two seals while records are committed: each takes four syncs."""
 
 _log = structlog.get_logger()
 
@@ -156,10 +148,7 @@ class ReplicaManager:
         )
         self.followers = Followers(self.sessions, self._watch, self._announcer, self.now_ms)
         self._reading: asyncio.Task[None] | None = None
-        self._sealing: asyncio.Task[None] | None = None
-        self._is_seal_due = asyncio.Event()
-        self._is_closed = False
-        self._feature_levels = seal.feature_levels | {node_id: FEATURE_LEVEL}
+        self._sealer = Sealer(node_id, seal, self._hosted, votes)
         self._snapshots = Snapshots(self._hosted)
 
     # --- what others ask
@@ -220,7 +209,7 @@ class ReplicaManager:
             hosted.sealed = NOTHING_COMMITTED if is_shorter else sealed
         self._watch.start()
         self._reading = asyncio.create_task(self._read_news(), name="news of partitions")
-        self._sealing = asyncio.create_task(self._keep_sealed(), name="seal")
+        self._sealer.start()
 
     async def close(self) -> None:
         """Stop at once; `replication.caretaker` is how to leave politely before."""
@@ -233,10 +222,7 @@ class ReplicaManager:
         if self._reading is not None:
             self._reading.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
-        self._is_closed = True
-        self._is_seal_due.set()
-        if self._sealing is not None:
-            await self._sealing
+        await self._sealer.close()
 
     def forget_topics(self, topic_ids: Collection[UUID]) -> None:
         """These topics are deleted, and this node has no replica of them any more."""
@@ -370,7 +356,7 @@ class ReplicaManager:
 
     def _may_hide(self, hosted: HostedReplica, voters: Iterable[NodeId]) -> bool:
         """Whether a control record may be left out of the clients' offsets: all who could lead would count alike."""
-        levels = (self._feature_levels.get(voter, 0) for voter in {*voters, *hosted.partition.voters})
+        levels = (self._sealer.feature_levels.get(voter, 0) for voter in {*voters, *hosted.partition.voters})
         return hosted.key != METADATA_KEY and min(levels) >= HIDES_CONTROL_RECORDS
 
     def _fetcher(self, leader: NodeId) -> LeaderFetcher:
@@ -430,9 +416,7 @@ class ReplicaManager:
     def _on_leaderships(self, sender: NodeId, message: Leaderships) -> PeerResponse:
         if message.begins:
             self._told_by.add(sender)
-            if self._feature_levels.get(sender) != message.feature_level:
-                self._feature_levels[sender] = message.feature_level
-                self._is_seal_due.set()
+            self._sealer.note_level(sender, message.feature_level)
         elif sender not in self._told_by:
             return Refused(ErrorCode.fetch_session_id_not_found, f"node {self.node_id} has not heard all of it")
         now_ms = self.now_ms()
@@ -560,39 +544,6 @@ class ReplicaManager:
                 self.settle(hosted)
 
     # --- a disk from the past
-
-    async def _keep_sealed(self) -> None:
-        """Once every replica's doubt is on the disk, the next start need not doubt them all again."""
-        while not all(map(self._is_doubt_saved, self._hosted.values())):
-            if self._is_closed:
-                return
-            await asyncio.sleep(DOUBT_POLL_S)
-        try:
-            if self._votes.is_damaged:
-                await self._votes.settle_damage()
-        except StorageError as error:
-            _log.warning("damaged_votes_not_settled", error=str(error))
-        await self._renew_seal(even_unchanged=True)
-        while not self._is_closed or self._is_seal_due.is_set():
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SEAL_INTERVAL_S):
-                    await self._is_seal_due.wait()
-            self._is_seal_due.clear()
-            await self._renew_seal()
-
-    def _is_doubt_saved(self, hosted: HostedReplica) -> bool:
-        saved = self._votes.get(hosted.key)
-        return hosted.replica.may_vote or (saved is not None and not saved.may_vote)
-
-    async def _renew_seal(self, *, even_unchanged: bool = False) -> None:
-        seal, levels = self._seal, dict(self._feature_levels)
-        committed = {key: one.committed for key, one in self._hosted.items() if not self._is_alone(one.partition)}
-        is_changed = (committed, levels) != (seal.committed, seal.feature_levels)
-        if seal.is_broken or (committed and (even_unchanged or is_changed)):
-            try:
-                await asyncio.to_thread(seal.renew, committed, levels)
-            except OSError as error:
-                _log.warning("seal_not_written", error=str(error))
 
     def _report_past(self, evidence: str) -> None:
         self.times_from_the_past += 1

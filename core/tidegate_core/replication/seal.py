@@ -12,16 +12,24 @@ It is written anew every few seconds while that changes, and when the node stops
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 from uuid import UUID
 
+import structlog
+
+from tidegate_core.errors import StorageError
 from tidegate_core.log.files import replace_file, storage_error, sync_directory
 from tidegate_core.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey
+from tidegate_core.replication.hosted import Committed, HostedReplica
+from tidegate_core.replication.messages import FEATURE_LEVEL
+from tidegate_core.replication.vote_store import VoteStore
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import BatchHeader, iter_batches
 
@@ -30,15 +38,13 @@ FORMAT_VERSION: Final = 1
 COPY_BYTES: Final = 1024 * 1024
 """Of diverged records, read at once."""
 
+DOUBT_POLL_S: Final = 0.1
+"""Between two looks at whether all doubts of the start are saved; once in the life of a disk."""
 
-class Committed(NamedTuple):
-    """Every leader from `epoch` on has to have what a log has before `offset`."""
+SEAL_INTERVAL_S: Final = 10.0
+"""Between two seals while records are committed: each takes four syncs."""
 
-    epoch: LeaderEpoch
-    offset: Offset
-
-
-NOTHING_COMMITTED: Final = Committed(LeaderEpoch(0), Offset(0))
+_log = structlog.get_logger()
 
 
 class Seal:
@@ -92,6 +98,71 @@ class Seal:
 
     def _mark(self, turn: int) -> Path:
         return self._path.with_suffix(f".{turn}")
+
+
+class Sealer:
+    """Keeps the seal up to date while the node runs. Owned by the replica manager."""
+
+    def __init__(
+        self, node_id: NodeId, seal: Seal, hosted: Mapping[ReplicaKey, HostedReplica], votes: VoteStore
+    ) -> None:
+        self.feature_levels = seal.feature_levels | {node_id: FEATURE_LEVEL}
+        self._seal = seal
+        self._hosted = hosted
+        self._votes = votes
+        self._is_due = asyncio.Event()
+        self._is_closed = False
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Begin; all replicas on the disk are hosted by now."""
+        self._task = asyncio.create_task(self._run(), name="seal")
+
+    async def close(self) -> None:
+        """Write the last seal."""
+        self._is_closed = True
+        self._is_due.set()
+        if self._task is not None:
+            await self._task
+
+    def note_level(self, node: NodeId, level: int) -> None:
+        """A node showed its feature level."""
+        if self.feature_levels.get(node) != level:
+            self.feature_levels[node] = level
+            self._is_due.set()
+
+    async def _run(self) -> None:
+        # Once every replica's doubt is on the disk, the next start need not doubt them all again.
+        while not all(map(self._is_doubt_saved, self._hosted.values())):
+            if self._is_closed:
+                return
+            await asyncio.sleep(DOUBT_POLL_S)
+        try:
+            if self._votes.is_damaged:
+                await self._votes.settle_damage()
+        except StorageError as error:
+            _log.warning("damaged_votes_not_settled", error=str(error))
+        await self._renew(even_unchanged=True)
+        while not self._is_closed or self._is_due.is_set():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SEAL_INTERVAL_S):
+                    await self._is_due.wait()
+            self._is_due.clear()
+            await self._renew()
+
+    def _is_doubt_saved(self, hosted: HostedReplica) -> bool:
+        saved = self._votes.get(hosted.key)
+        return hosted.replica.may_vote or (saved is not None and not saved.may_vote)
+
+    async def _renew(self, *, even_unchanged: bool = False) -> None:
+        seal, levels = self._seal, dict(self.feature_levels)
+        committed = {key: one.committed for key, one in self._hosted.items() if not one.partition.had_one_voter_only}
+        is_changed = (committed, levels) != (seal.committed, seal.feature_levels)
+        if seal.is_broken or (committed and (even_unchanged or is_changed)):
+            try:
+                await asyncio.to_thread(seal.renew, committed, levels)
+            except OSError as error:
+                _log.warning("seal_not_written", error=str(error))
 
 
 def changed_ns(path: Path) -> int:

@@ -554,3 +554,24 @@ def test_a_partition_of_one_replica_keeps_its_epoch_over_restarts() -> None:
 )
 def test_what_a_majority_has(ends: list[int], offset: int) -> None:
     assert majority_offset(ends) == offset
+
+
+def test_a_voter_does_not_wait_for_its_turn_behind_one_that_can_not_win() -> None:
+    group = Group.of(3)
+    group.start(is_new=True)
+    assert group.elect() == 1
+    group.logs[1].append(group.replicas[1].epoch)
+    group.fetch(3, 1)
+    group.lose(1)
+    group.pass_time(TIMING.stagger_ms - 20)
+    assert group.leaders() == [3]
+
+
+def test_a_leader_remembers_over_sessions_what_a_voter_had_confirmed() -> None:
+    group = Group.of(3)
+    group.start(is_new=True)
+    leader = group.replicas[group.elect()]
+    group.logs[1].append(leader.epoch, leader.epoch)
+    group.fetch(2, 1)
+    leader.on_session(2)
+    assert [leader.has_forgotten(2, 1), leader.has_forgotten(2, 2), leader.has_forgotten(3, 0)] == [True, False, False]
