@@ -1,0 +1,141 @@
+"""What the uplink costs a link that is paid by the byte, beside a bridge of mosquitto, and how it uses a slow one.
+
+Bytes are those of both directions through a relay, and 52 of TCP/IP for each piece that it passes on. The scenes mostly
+wait, so they run side by side.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from tests.support.device import Device
+from tests.support.ports import free_port
+from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
+from tests.support.relay import Relay
+
+from bench.parts import BenchGateway, StreamEnd, bench_gateway
+from bench.report import Measurement
+from tidegate_wire.address import Address
+
+DAY_S = 86_400
+SEGMENT_BYTES = 52
+SETTLE_S = 8
+"""Until an edge has sent the reports of its start."""
+SLOW_BYTES_PER_S = 1_000
+
+
+def run(directory: Path) -> list[Measurement]:
+    with bench_gateway(directory) as gateway, ThreadPoolExecutor(4) as threads:
+        gateway.start("core")
+        gateway.start("bridge")
+        scenes = [threads.submit(scene, gateway) for scene in (_usual, _mosquitto, _gathered, _slow)]
+        return [row for scene in scenes for row in scene.result()]
+
+
+@contextmanager
+def _edge(gateway: BenchGateway, name: str, *options: str) -> Iterator[tuple[int, Relay]]:
+    port = free_port()
+    with Relay(Address.parse(gateway.bridge).port) as relay:
+        arguments = ["edge", "--id", name, "--default-stream", name, "--listen", f"127.0.0.1:{port}", *options]
+        arguments += ["--uplink", f"mqtt://127.0.0.1:{relay.port}", "--data-dir", str(gateway.directory / name)]
+        with TidegatePart(arguments, gateway.directory, name=name) as part:
+            part.wait_ready()
+            yield port, relay
+
+
+def _publish(port: int, device: int) -> None:
+    """A reading of 30 bytes."""
+    reading = f'{{"value":{random.uniform(10, 30):.2f},"unit":"deg C"}}'
+    with Device(port, f"sensor-{device:04}") as sensor:
+        sensor.connect()
+        sensor.publish_acknowledged([reading.encode()], topic=f"sensors/{device}")
+
+
+def _carried(relay: Relay) -> int:
+    return relay.bytes_up + relay.bytes_down + SEGMENT_BYTES * relay.chunks
+
+
+def _lone_and_idle(who: str, port: int, relay: Relay, keepalive_s: int) -> list[Measurement]:
+    for device in range(200):
+        _publish(port, device)
+    time.sleep(SETTLE_S)
+    before = _carried(relay)
+    for device in range(10):
+        _publish(port, device)
+        time.sleep(0.3)
+    lone = _carried(relay) - before
+    time.sleep(keepalive_s + 3)
+    idle = _carried(relay) - before - lone
+    return [
+        Measurement(subject=f"{who}: an event of 30 B alone", value=lone / 10, unit="B"),
+        Measurement(
+            subject=f"{who}: idle, 200 devices",
+            value=idle * DAY_S / keepalive_s / 1e6,
+            unit="MB/day",
+            note=f"from one keep-alive of {keepalive_s} s",
+        ),
+    ]
+
+
+def _usual(gateway: BenchGateway) -> list[Measurement]:
+    with _edge(gateway, "usual") as (port, relay):
+        return _lone_and_idle("Tidegate", port, relay, 45)
+
+
+def _mosquitto(gateway: BenchGateway) -> list[Measurement]:
+    program = shutil.which("mosquitto")
+    if program is None:
+        return []
+    near, far = gateway.directory / "near", gateway.directory / "far"
+    near.mkdir()
+    far.mkdir()
+    with mosquitto_broker(program, far) as far_port, Relay(far_port) as relay:
+        config = f"connection up\naddress 127.0.0.1:{relay.port}\ntopic sensors/# out 1"
+        with mosquitto_broker(program, near, extra_config=config) as port:
+            return _lone_and_idle("mosquitto's bridge", port, relay, 60)
+
+
+def _gathered(gateway: BenchGateway) -> list[Measurement]:
+    options = ("--metered", "--uplink-linger-ms", "25000", "--keepalive-s", "20")
+    with _edge(gateway, "metered", *options) as (port, relay), closing(StreamEnd(gateway.core, "metered")) as end:
+        time.sleep(SETTLE_S)
+        before = _carried(relay)
+        for number in range(100):
+            _publish(port, number % 20)
+            time.sleep(0.2)
+        end.wait_for(100, 60)
+        time.sleep(1)
+        note = "20 devices with an event a minute, five minutes of linger; time runs 12 times as fast"
+        cost = (_carried(relay) - before) / 100
+    return [Measurement(subject="Tidegate, metered: an event of 30 B", value=cost, unit="B", note=note)]
+
+
+def _slow(gateway: BenchGateway) -> list[Measurement]:
+    events, payload_bytes = 50, 1_000
+    with (
+        _edge(gateway, "slow", "--reconnect-delay-max-s", "0.2") as (port, relay),
+        closing(StreamEnd(gateway.core, "slow")) as end,
+    ):
+        relay.cut()
+        with Device(port, "camera") as camera:
+            camera.connect()
+            camera.publish_acknowledged([random.randbytes(payload_bytes) for _ in range(events)])
+        relay.up_bytes_per_s, connections = SLOW_BYTES_PER_S, relay.connections
+        relay.mend()
+        wait_until(lambda: relay.connections > connections, 30, "the edge is back")
+        start_s = time.perf_counter()
+        seconds = end.wait_for(events, 200) - start_s
+    return [
+        Measurement(
+            subject="Tidegate: a backlog over 1 kB/s",
+            value=100 * events * payload_bytes / seconds / SLOW_BYTES_PER_S,
+            unit="%",
+            note="of the link's rate is payload that does not compress; connecting included",
+        )
+    ]
