@@ -52,6 +52,8 @@ class EdgeRoster:
     """Told of presences, tombstones, watches and hellos."""
 
     def __init__(self) -> None:
+        self.reported_events: dict[str, int] = {}
+        """By edge: what it had stored at its last report, to whichever bridge."""
         self._edges: dict[str, EdgeState] = {}
         self._removed: dict[str, None] = {}
         self._instances: dict[str, _Instances] = {}
@@ -84,10 +86,17 @@ class EdgeRoster:
         if presence.online:
             self.set_removed(presence.edge, is_removed=False)
 
+    def note_stored(self, presence: Presence) -> None:
+        """Remember how far the edge's log had got."""
+        if presence.streams:
+            stored = sum(stream.stored for stream in presence.streams)
+            _put(self.reported_events, presence.edge, min(stored, 2**63 - 1))
+
     def set_removed(self, edge: str, *, is_removed: bool) -> None:
         """Whether the edge's last record is a tombstone."""
         if is_removed:
             _put(self._removed, edge, None)
+            self.reported_events.pop(edge, None)
         else:
             self._removed.pop(edge, None)
 

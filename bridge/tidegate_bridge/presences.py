@@ -149,8 +149,9 @@ class Presences:
         if not is_edge_id(edge):
             return
         self.roster.set_removed(edge, is_removed=record.value is None)
-        if record.value is None or (presence := Presence.decode(record.value, with_lists=False)).edge != edge:
+        if record.value is None or (presence := Presence.decode(record.value, with_devices=False)).edge != edge:
             return
+        self.roster.note_stored(presence)
         if self._is_behind_broker:
             self._note(presence, record.timestamp_ms / 1000)
         else:

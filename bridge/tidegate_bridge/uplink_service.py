@@ -325,6 +325,7 @@ class UplinkService:
             time_ms=int(now_s * 1000),
             address=hello.address,
             twin_address=twin,
+            reported_events=self.roster.reported_events.get(hello.edge),
         )
         self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
 

@@ -6,6 +6,7 @@ import re
 import shutil
 import time
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
@@ -22,11 +23,14 @@ from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
 from tests.support.relay import Relay
 from tidegate_bridge import lane, presences
+from tidegate_bridge.edge_roster import EdgeRoster
+from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_edge.agent import Agent
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.uplink import condition, limits, link, metrics, reports, uplink
 from tidegate_wire.address import Address
+from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.mqtt.packets import ProtocolVersion
 from tidegate_wire.mqtt.password_file import PasswordHash
 from tidegate_wire.records import RecordBatchBuilder
@@ -334,3 +338,46 @@ async def test_edges_go_on_when_the_core_is_put_back_to_an_older_state(site, tmp
         await site.publish(edge, 300)
         await site.all_arrive(edge)
     assert len(site.said("uplink.sequence_lost")) == 1
+
+
+async def test_an_edge_learns_that_its_log_is_an_older_copy_and_its_new_events_arrive(site, tmp_path, monkeypatch):
+    rosters = []
+    monkeypatch.setattr(presences, "EdgeRoster", lambda: rosters.append(EdgeRoster()) or rosters[0])
+    await site.bridge()
+    for number, card in enumerate(("card", "card", "backup-0")):
+        await until(lambda number=number: rosters[0].reported_events.get(EDGE, 0) == 10 * number)
+        async with site.edge(card=card) as edge:
+            await site.publish(edge, 10)
+            await site.all_arrive(edge)
+        shutil.copytree(tmp_path / card, tmp_path / f"backup-{number}")
+    (said,) = site.said("uplink.log_is_older")
+    assert (said["stored_events"], said["reported_events"]) == (10, 20)
+
+
+async def test_the_pause_grows_after_connections_that_end_soon_after_their_welcome(site, monkeypatch):
+    longest_s = []
+    monkeypatch.setattr(uplink, "STEADY_S", TIMEOUT_S)
+    monkeypatch.setattr(uplink, "random", SimpleNamespace(uniform=lambda _, most: longest_s.append(most) or 0))
+    await site.bridge()
+    async with site.edge(reconnect_delay_max_s=3) as edge:
+        for count in range(1, 5):
+            await until(lambda: edge.uplink.is_up)
+            edge.uplink._lost("a test")
+            await until(lambda count=count: len(longest_s) >= count)
+    assert longest_s == [0.5, 1, 2, 3]
+
+
+async def test_behind_a_bridge_that_may_not_read_watches_edges_report_often(site, monkeypatch):
+    fetch = KafkaClient.fetch
+
+    async def refuse_watches(self, stream, *place):
+        if stream == WATCHES_STREAM:
+            raise refused(stream, ErrorCode.topic_authorization_failed)
+        return await fetch(self, stream, *place)
+
+    monkeypatch.setattr(KafkaClient, "fetch", refuse_watches)
+    monkeypatch.setattr(presences, "WATCH_RENEWAL_MS", 10)
+    await site.bridge()
+    async with site.edge():
+        await site.presence(lambda presence: presence.watched)
+    assert [line["log_level"] for line in site.said("watches_not_read")].count("warning") == 1

@@ -28,8 +28,6 @@ def event(number: int, *, stream: str = "events", device: str = "d1", **fields: 
         "headers": None,
         "dup": False,
     }
-    if isinstance(fields.get("headers"), str):
-        fields["headers"] = json.loads(fields["headers"])
     return Event(stream=stream, device=device, **(values | fields))
 
 

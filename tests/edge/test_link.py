@@ -101,6 +101,13 @@ def test_batches_grow_within_five_on_a_fast_link_and_shrink_at_once_on_a_slow_on
     assert (flow.batch_bytes, flow.slow_bytes_per_s) == (2_048, 1_000)
 
 
+def test_batches_grow_though_they_compress_to_next_to_nothing():
+    flow = FlowLimit()
+    for _ in range(3):
+        flow.confirmed(flow.batch_bytes // 10, flow.batch_bytes // 10, 2, flow.batch_bytes)
+    assert flow.batch_bytes > 500_000
+
+
 def test_a_packet_that_moves_is_never_given_up():
     liveness = Liveness(45)
     liveness.asked(0)

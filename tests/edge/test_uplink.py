@@ -75,7 +75,7 @@ async def drained(log: EventLog) -> None:
 
 async def test_events_arrive_as_kafka_records_and_leave_the_log(tmp_path: Path, broker: int) -> None:
     async with open_log(tmp_path) as log, ScriptedBridge(broker) as bridge, running(log, options(broker)):
-        await log.append([event(1), event(2, device="d\u00e9", headers='[["unit", "\u00b0C"]]', payload=b"\x00\xff")])
+        await log.append([event(1), event(2, device="d\u00e9", headers=(("unit", "\u00b0C"),), payload=b"\x00\xff")])
         await bridge.until_stored(2)
         await drained(log)
         first, second = bridge.records()

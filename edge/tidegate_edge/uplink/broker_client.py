@@ -39,6 +39,7 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.properties import NO_PROPERTIES
 from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
+from tidegate_wire.mqtt.states import CLIENT, State, StateMachine
 from tidegate_wire.tls import ClientTls, tls_failure
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -100,7 +101,8 @@ class BrokerClient(asyncio.Protocol):
         self._socket: socket.socket | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._filters: Sequence[str] = ()
-        self._has_connack = self._is_open = False
+        self._machine = StateMachine(CLIENT)
+        self._is_open = False
         self._greeting: asyncio.Future[BrokerUnreachable | None] = self._loop.create_future()
         self._gone = asyncio.Event()
         self._packet_id = 0
@@ -206,7 +208,13 @@ class BrokerClient(asyncio.Protocol):
 
     # Packets ---------------------------------------------------------------------------------------------------------
 
+    @property
+    def _has_connack(self) -> bool:
+        return self._machine.state is State.CONNECTED
+
     def _handle(self, packet: Packet) -> None:
+        if not isinstance(packet, self._machine.may_come):  # reason codes are let be: mosquitto's go beyond the table
+            self._machine.check(packet)
         match packet:
             case Puback():
                 self._answered(packet.packet_id, packet.reason_code)
@@ -218,7 +226,7 @@ class BrokerClient(asyncio.Protocol):
                 self._answered(_PING, ReasonCode.SUCCESS)
             case Suback():
                 self._answered(packet.packet_id, max(packet.reason_codes, default=ReasonCode.PROTOCOL_ERROR))
-            case Connack() if not self._has_connack:
+            case Connack():
                 self._connected(packet)
             case Disconnect():
                 self.may_have_refused_size = packet.reason_code is ReasonCode.PACKET_TOO_LARGE
@@ -228,13 +236,12 @@ class BrokerClient(asyncio.Protocol):
 
     def _connected(self, connack: Connack) -> None:
         code = connack.reason_code
-        self._has_connack = code not in (
-            ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
-            ConnectReturnCode.UNACCEPTABLE_PROTOCOL_VERSION,
-        )
         if code:
-            self._fail(f"the broker refused the connection: {_reason(connack)}")
+            of_version = (ReasonCode.UNSUPPORTED_PROTOCOL_VERSION, ConnectReturnCode.UNACCEPTABLE_PROTOCOL_VERSION)
+            kind = NotUnderstood if code in of_version else BrokerUnreachable
+            self._fail(f"the broker refused the connection: {_reason(connack)}", kind)
             return
+        self._machine.enter(State.CONNECTED)
         self.granted = connack.properties
         self.liveness.keepalive_s = self.granted.server_keep_alive_s or self.liveness.keepalive_s
         self.subscribe(self._filters, self._subscribed)

@@ -25,7 +25,9 @@ log = structlog.get_logger()
 class Condition:
     """One uplink, since the edge started."""
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, stored_events: int = 0) -> None:
+        self.stored_events: int | None = stored_events
+        """What the log had ever stored at the start; None once this process has reported, or compared."""
         self.trouble = "not connected yet"
         """Why events do not get to the core; empty while they do."""
         self.connects = 0
@@ -101,6 +103,15 @@ class Condition:
                     hint="a copied card? Give one of the two another id and an empty data directory",
                 )
             self._twin, self._twin_until_s = welcome.twin_address, (answered_ms + TWIN_MS) / 1000
+        stored, self.stored_events = self.stored_events, None
+        if stored is not None and stored < (welcome.reported_events or 0):
+            log.warning(
+                "uplink.log_is_older",
+                stored_events=stored,
+                reported_events=welcome.reported_events,
+                reason="this id had got further than this log: a backup was put back, or the card is new or a copy",
+                hint="new events are safe; those that waited in a backup may come twice, and sequences are used again",
+            )
         if welcome.time_ms is not None:
             self._bridge_clock_ms = (welcome.time_ms - answered_ms, welcome.time_ms + 1 - asked_ms)
 

@@ -94,13 +94,15 @@ class FlowLimit:
         """What a batch of several events should not exceed, though nobody has said so."""
         return self._ceiling_bytes if now_ms < self._ceiling_until_ms else 2**31
 
-    def confirmed(self, size_bytes: int, queued_bytes: int, after_ms: float) -> None:
-        """The broker has a batch, so long after it became the end of `queued_bytes` that were not confirmed."""
+    def confirmed(self, size_bytes: int, queued_bytes: int, after_ms: float, planned_bytes: int = 0) -> None:
+        """The broker has a batch, so long after it became the end of `queued_bytes` that were not confirmed. It had
+        `planned_bytes` of the limit: more than its size, if it compressed better than a cut dares to expect.
+        """
         self.passed_bytes_max = max(self.passed_bytes_max, size_bytes)
         self._fastest_ms = min(self._fastest_ms, after_ms)
         flight_ms = FLIGHT_MS + 2 * self._fastest_ms
         bytes_per_ms = queued_bytes / max(after_ms, 1.0)
-        fitting = int(min(bytes_per_ms * flight_ms, GROWTH_MAX * queued_bytes))
+        fitting = int(min(bytes_per_ms * flight_ms, GROWTH_MAX * max(queued_bytes, planned_bytes)))
         if after_ms < flight_ms:  # little was sent: that says nothing against more
             fitting = max(fitting, self.bytes_max)
         self.bytes_max = max(FLIGHT_BYTES_MIN, min(FLIGHT_BYTES_MAX, fitting))

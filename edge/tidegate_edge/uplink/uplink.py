@@ -135,7 +135,8 @@ class Uplink:
         self._log = event_log
         self._status = status
         self._options = options
-        self.condition = Condition(options.address)
+        stored_events = sum(stream.next_sequence - 1 for stream in event_log.stats.streams.values())
+        self.condition = Condition(options.address, stored_events)
         self._reports = ReportSchedule(options.presence_interval_s, metered=options.metered)
         self._report_now = asyncio.Event()
         self._instance = secrets.token_hex(8)
@@ -614,6 +615,7 @@ class Uplink:
         size_bytes = len(presence.encode(bytes_max))
         interval_ms = round(1000 * self._reports.interval_s(now_s, size_bytes, slow_bytes_per_s))
         self._reports.sent(now_s, presence, size_bytes, self.condition.sent.total_bytes)
+        self.condition.stored_events = None
         answers: asyncio.Queue[ReasonCode] = asyncio.Queue()
         payload = replace(presence, interval_ms=interval_ms).encode(bytes_max)
         client.publish(self._topics[UplinkKind.PRESENCE], payload, answers.put_nowait, retain=True)

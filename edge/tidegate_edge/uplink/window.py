@@ -31,7 +31,16 @@ from typing import Final, NamedTuple
 
 from tidegate_edge.event_log.cuts import CutBatch
 from tidegate_edge.uplink import limits
-from tidegate_edge.uplink.flights import TRIES_UNKNOWN, Chain, ChainKey, Cut, Fate, Flight, StreamWindow
+from tidegate_edge.uplink.flights import (
+    COMPRESSION_MAX,
+    TRIES_UNKNOWN,
+    Chain,
+    ChainKey,
+    Cut,
+    Fate,
+    Flight,
+    StreamWindow,
+)
 from tidegate_edge.uplink.greeting import Greeting
 from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import CutWanted, Notice, Output, Reconnect, SendBatch, TakeProducer
@@ -175,7 +184,8 @@ class Window:
         if flight is not None and flight.is_sent and flight.confirmed_ms is None:
             flight.confirmed_ms = now_ms
             self._expect_answer(now_ms)
-            self.flow.confirmed(flight.link_bytes, flight.queued_bytes, now_ms - flight.sent_ms)
+            planned_bytes = 0 if flight.is_probing else int(flight.encoded_bytes / COMPRESSION_MAX)
+            self.flow.confirmed(flight.link_bytes, flight.queued_bytes, now_ms - flight.sent_ms, planned_bytes)
         self._pump(now_ms)
 
     def too_large(self, now_ms: float, sent: SendBatch, reason: str) -> None:

@@ -109,6 +109,8 @@ class Welcome:
     """Where the edge connects from."""
     twin_address: str = ""
     """Where another edge with its id does."""
+    reported_events: int | None = None
+    """How many events the edge had stored, in all its streams, when it last reported: a log with fewer is older."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -142,6 +144,7 @@ class Welcome:
             time_ms=get_optional(fields, "time_ms", int),
             address=get(fields, "address", str, ""),
             twin_address=get(fields, "twin_address", str, ""),
+            reported_events=get_optional(fields, "reported_events", int),
         )
 
 

@@ -112,8 +112,8 @@ class Presence:
         return payload
 
     @classmethod
-    def decode(cls, payload: bytes | memoryview, *, with_lists: bool = True) -> Self:
-        """Read a payload; its lists of streams and devices are most of the work.
+    def decode(cls, payload: bytes | memoryview, *, with_devices: bool = True) -> Self:
+        """Read a payload; its devices are most of the work.
 
         Raises:
             UplinkMessageError: it is not a presence.
@@ -151,8 +151,8 @@ class Presence:
             clock_offset_ms=get_optional(fields, "clock_offset_ms", int),
             address=get(fields, "address", str, ""),
             twin_address=get(fields, "twin_address", str, ""),
-            streams=tuple(_stream(stream) for stream in _list(fields, "streams")) if with_lists else (),
-            devices=tuple(_device(device) for device in _list(fields, "devices")) if with_lists else (),
+            streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
+            devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
         )
 
 
