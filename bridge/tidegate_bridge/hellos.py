@@ -19,7 +19,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.producers import Producers
 from tidegate_bridge.streams import StreamPolicy
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.uplink.messages import Hello, StreamInfo, Welcome
+from tidegate_wire.uplink.messages import Feature, Hello, StreamInfo, Welcome
 
 EDGES_AT_ONCE_MAX: Final = 2_000
 """Edges whose hello is being answered; beyond it a hello is passed over, and the edge says it again."""
@@ -138,13 +138,16 @@ class Hellos:
         producer_id, producer_epoch = None, -1
         if hello.wants_producer_id:
             producer_id, producer_epoch = await self._producers.give_out(hello.edge)
+        batch_bytes_max = self._batch_bytes_max
+        if Feature.PROBE not in hello.features:  # others learn a topic's limit by themselves, and for its stream alone
+            batch_bytes_max = min(batch_bytes_max, self._client.limits.batch_bytes_max)
         return Welcome(
             session=hello.session,
             producer_id=producer_id,
             producer_epoch=producer_epoch,
             streams=tuple(streams),
             refused_streams=refused,
-            batch_bytes_max=min(self._batch_bytes_max, self._client.limits.batch_bytes_max),
+            batch_bytes_max=batch_bytes_max,
             window_batches_max=self._window_batches_max,
             bridge=self._bridge,
             cluster=self._client.cluster_id,

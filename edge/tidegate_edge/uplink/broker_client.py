@@ -19,7 +19,6 @@ from typing import Final, cast
 from tidegate_edge.uplink.link import Liveness, TcpState
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.packets import (
@@ -37,9 +36,8 @@ from tidegate_wire.mqtt.packets import (
     Subscribe,
     Subscription,
 )
-from tidegate_wire.mqtt.properties import NO_PROPERTIES
 from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
-from tidegate_wire.mqtt.states import CLIENT, State, StateMachine
+from tidegate_wire.mqtt.states import ClientConnection, State
 from tidegate_wire.tls import ClientTls, tls_failure
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -85,8 +83,7 @@ class BrokerClient(asyncio.Protocol):
         on_look: Callable[[int, int], None],
         patience: int = 1,
     ) -> None:
-        self.granted = NO_PROPERTIES
-        """What the broker's CONNACK allows."""
+        self.mqtt = ClientConnection(connect, packet_bytes_max=INBOUND_BYTES_MAX)
         self.local_address = ""
         self.liveness = Liveness(connect.keep_alive_s, patience)
         self.may_have_refused_size = False
@@ -96,12 +93,10 @@ class BrokerClient(asyncio.Protocol):
         self._on_message = on_message
         self._on_lost = on_lost
         self._on_look = on_look
-        self._decoder = Decoder(version=connect.version, packet_bytes_max=INBOUND_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
         self._socket: socket.socket | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._filters: Sequence[str] = ()
-        self._machine = StateMachine(CLIENT)
         self._is_open = False
         self._greeting: asyncio.Future[BrokerUnreachable | None] = self._loop.create_future()
         self._gone = asyncio.Event()
@@ -145,7 +140,7 @@ class BrokerClient(asyncio.Protocol):
 
     def publish(self, topic: str, payload: bytes, answered: Answered | None = None, *, retain: bool = False) -> None:
         """Publish with QoS 1; nothing happens if the connection is gone."""
-        retain = retain and self.granted.retain_available != 0
+        retain = retain and self.mqtt.granted.retain_available != 0
         self._request(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._next_id()), answered)
 
     def subscribe(self, filters: Sequence[str], answered: Answered) -> None:
@@ -169,6 +164,7 @@ class BrokerClient(asyncio.Protocol):
     def abort(self) -> None:
         """Close the socket; the broker will publish the will."""
         self._is_open = False
+        self.mqtt.close()
         if self._timer is not None:
             self._timer.cancel()
         if self._transport is not None:
@@ -181,13 +177,12 @@ class BrokerClient(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send CONNECT."""
         self._transport = cast("asyncio.Transport", transport)
-        self._write(encode(self._connect, self._connect.version))
+        self._write(self.mqtt.greeting)
 
     def data_received(self, data: bytes) -> None:
         """Handle the packets that are whole."""
-        self._decoder.append(data)
         try:
-            while self._transport is not None and (packet := self._decoder.next_packet()) is not None:
+            for packet in self.mqtt.receive(data):
                 self._handle(packet)
         except MqttError as error:
             self._fail(f"it does not answer in MQTT: {error}")
@@ -210,11 +205,9 @@ class BrokerClient(asyncio.Protocol):
 
     @property
     def _has_connack(self) -> bool:
-        return self._machine.state is State.CONNECTED
+        return self.mqtt.state is not State.AWAITING_CONNACK
 
     def _handle(self, packet: Packet) -> None:
-        if not isinstance(packet, self._machine.may_come):  # reason codes are let be: mosquitto's go beyond the table
-            self._machine.check(packet)
         match packet:
             case Puback():
                 self._answered(packet.packet_id, packet.reason_code)
@@ -241,9 +234,7 @@ class BrokerClient(asyncio.Protocol):
             kind = NotUnderstood if code in of_version else BrokerUnreachable
             self._fail(f"the broker refused the connection: {_reason(connack)}", kind)
             return
-        self._machine.enter(State.CONNECTED)
-        self.granted = connack.properties
-        self.liveness.keepalive_s = self.granted.server_keep_alive_s or self.liveness.keepalive_s
+        self.liveness.keepalive_s = self.mqtt.keep_alive_s
         self.subscribe(self._filters, self._subscribed)
 
     def _subscribed(self, code: ReasonCode) -> None:
@@ -265,7 +256,7 @@ class BrokerClient(asyncio.Protocol):
         self._send_held()
 
     def _send_held(self) -> None:
-        while self._held and len(self._unanswered) < (self.granted.receive_maximum or PACKET_ID_MAX // 2):
+        while self._held and len(self._unanswered) < self.mqtt.send_window:
             packet_id, data, answered = self._held.popleft()
             self._unanswered[packet_id] = (len(data), answered)
             self.liveness.asked(self._loop.time())
@@ -315,9 +306,9 @@ class BrokerClient(asyncio.Protocol):
 
     def _fail(self, reason: str, kind: type[BrokerUnreachable] | None = None) -> None:
         was_open = self._is_open
+        kind = kind or (BrokerUnreachable if self._has_connack else NotUnderstood)
         self.abort()
         if not self._greeting.done():
-            kind = kind or (BrokerUnreachable if self._has_connack else NotUnderstood)
             self._greeting.set_result(kind(reason))
         elif was_open:
             self._on_lost(reason)

@@ -37,6 +37,7 @@ from tidegate_edge.uplink.broker_client import (
 )
 from tidegate_edge.uplink.condition import NO_BRIDGE, STALLED, Condition
 from tidegate_edge.uplink.encoder import BatchEncoder, EncodedCut, TooLarge
+from tidegate_edge.uplink.link import MIN_MS
 from tidegate_edge.uplink.outputs import (
     CutWanted,
     Notice,
@@ -280,7 +281,7 @@ class Uplink:
         return was_welcomed
 
     def _broker_limit(self, client: BrokerClient) -> SizeLimit | None:
-        packet_bytes = client.granted.maximum_packet_size
+        packet_bytes = client.mqtt.granted.maximum_packet_size
         if packet_bytes is None:
             return None
         names = len(self._topics[UplinkKind.BATCH]) + max(map(len, self._log.stats.streams))
@@ -315,12 +316,16 @@ class Uplink:
         for output in self._window.take_outputs():
             await self._carry_out(output)
         deadline_ms = self._window.next_deadline_ms() if until_ms is None else until_ms
-        # An alarm that is early costs one step; setting one for each step would cost more.
-        if deadline_ms is not None and (self._alarm is None or deadline_ms < self._alarm.when() * 1000):
+        if deadline_ms is not None:
+            self._wake_by(deadline_ms)
+        await self._wake.wait()
+
+    def _wake_by(self, time_ms: float) -> None:
+        """An alarm that is early costs one step; setting one for each step would cost more."""
+        if self._alarm is None or time_ms < self._alarm.when() * 1000:
             if self._alarm is not None:
                 self._alarm.cancel()
-            self._alarm = asyncio.get_running_loop().call_at(deadline_ms / 1000, self._ring)
-        await self._wake.wait()
+            self._alarm = asyncio.get_running_loop().call_at(time_ms / 1000, self._ring)
 
     def _ring(self) -> None:
         self._alarm = None
@@ -502,7 +507,11 @@ class Uplink:
             self._input(lambda now_ms: self._window.too_large(now_ms, send, f"it is above {BROKER_LIMIT}"))
             return
         self._check(UplinkKind.BATCH, code)  # what the broker refused gets no ack, and is sent again
-        self._input(lambda now_ms: self._window.confirmed(now_ms, send.number))
+        self._window.confirmed(_now_ms(), send.number)
+        if len(self._batches) > 1 or any(self._uncut.values()):
+            self._wake.set()
+        else:  # nothing waits for room, and the ack comes in a moment: spare a step
+            self._wake_by(_now_ms() + MIN_MS)
 
     def _check(self, kind: UplinkKind, code: ReasonCode) -> None:
         if code.is_error:

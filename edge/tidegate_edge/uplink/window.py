@@ -68,7 +68,7 @@ class SizeLimit(NamedTuple):
 
 
 class Window:
-    """One edge's window over all its streams. Call an input, then carry out `take_outputs()`."""
+    """One edge's window over all its streams. Call inputs, then carry out `take_outputs()`."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class Window:
         for chain in self._chains.values():
             chain.retries = 0
             chain.not_before_ms = 0.0
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def disconnected(self, now_ms: float, *, may_be_size: bool = False) -> None:
         """The connection is gone, perhaps over a packet's size; what was on its way may have arrived or not."""
@@ -140,7 +140,7 @@ class Window:
             flight.first_sent_ms = None
         for chain in self._chains.values():
             self._send_again(chain.flights)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def welcome(self, now_ms: float, welcome: Welcome) -> None:
         """A bridge answered; a welcome to another hello than the last is passed over."""
@@ -164,7 +164,7 @@ class Window:
                 if not was_held:
                     reason = welcome.refused_streams.get(stream.name, "the bridge did not name it")
                     self._notice("uplink.stream_not_granted", stream=stream.name, reason=reason)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def hello_by(self, time_ms: float) -> None:
         """Say hello again no later than that: what the last welcome said may have changed."""
@@ -176,7 +176,7 @@ class Window:
         assert self._taking is not None
         self._producer, self._taking = self._taking, None
         self._next_base.clear()
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def confirmed(self, now_ms: float, number: int) -> None:
         """The broker has a batch."""
@@ -186,14 +186,14 @@ class Window:
             self._expect_answer(now_ms)
             planned_bytes = 0 if flight.is_probing else int(flight.encoded_bytes / COMPRESSION_MAX)
             self.flow.confirmed(flight.link_bytes, flight.queued_bytes, now_ms - flight.sent_ms, planned_bytes)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def too_large(self, now_ms: float, sent: SendBatch, reason: str) -> None:
         """A transmission did not get past the broker for its size."""
         flight = self._by_number.get(sent.number)
         if flight is not None and flight.fate is None and flight.is_probing == sent.is_probe:
             self._refused_for_size(flight, reason)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def ack(self, now_ms: float, ack: Ack) -> None:
         """A bridge's answer to a batch; one for a batch that has its final answer is passed over."""
@@ -207,12 +207,12 @@ class Window:
                 self._stored(now_ms, chain, flight, ack.records)
             elif flight is not None and ack.error is not None and flight.is_meant_by(ack.records):
                 self._failed(now_ms, chain, flight, ack.error)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def rows_available(self, now_ms: float, stream: str, count: int) -> None:
         """How many uncut rows a stream has now."""
         self._streams[stream].count_rows(now_ms, count)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def cut_made(self, now_ms: float, stream: str, batches: Sequence[CutBatch], encoded_bytes: int) -> None:
         """The batches asked for are written down; they took `encoded_bytes` before compression."""
@@ -228,13 +228,13 @@ class Window:
             if self._producer is not None and batch.producer_id == self._producer[0]:
                 following = (batch.base_sequence + batch.record_count) % (SEQUENCE_MAX + 1)
                 self._next_base[stream, batch.partition] = BatchSequence(following)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def cut_failed(self, now_ms: float, stream: str) -> None:
         """Nothing was cut: the rows were dropped meanwhile, or the only one was too large."""
         assert self._cutting == stream
         self._cutting = None
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def settled(self, now_ms: float, cut: int) -> None:
         """The log has settled a cut."""
@@ -242,18 +242,19 @@ class Window:
             if (done := stream.cuts.pop(cut, None)) is not None:
                 for flight in done.flights:
                     del self._by_number[flight.batch.number]
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     def tick(self, now_ms: float) -> None:
         """Time has passed; call it when `next_deadline_ms` comes."""
         for chain in list(self._chains.values()):
             self._check_answer_time(now_ms, chain)
-        self._pump(now_ms)
+        self._now_ms = now_ms
 
     # What the shell asks ---------------------------------------------------------------------------------------------
 
     def take_outputs(self) -> list[Output]:
         """What to do, in order; each is given once."""
+        self._pump(self._now_ms)
         outputs, self._outputs = self._outputs, []
         return outputs
 
@@ -535,7 +536,6 @@ class Window:
 
     def _pump(self, now_ms: float) -> None:
         """Do what the state allows: give up what was never sent, say hello, send, ask for a cut."""
-        self._now_ms = now_ms
         if self._welcome is not None and self.limit is not None:
             for chain in list(self._chains.values()):
                 self._fit(now_ms, chain, self.limit)
