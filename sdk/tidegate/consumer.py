@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from tidegate import kafka_settings
-from tidegate.errors import ConfigError
+from tidegate.errors import CommitRefusedError, ConfigError, UnreachableError
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, ReaderOptions, Start
@@ -242,7 +242,11 @@ class Consumer:
         """
         while True:
             if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
-                await self.commit()
+                try:
+                    await self.commit()
+                except (CommitRefusedError, UnreachableError) as error:  # nobody asked for it, and the next makes up
+                    _log.warning("an automatic commit failed, events may come again: %s", error)
+                    self._committed_s = time.monotonic()
             if not self._finished:
                 await self._read()
             if self._yielded < len(self._batch):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
@@ -19,10 +20,15 @@ from tidegate.errors import (
 )
 from tidegate.event import StreamPartition
 
+T = TypeVar("T")
+
+_RETRY_S: Final = 0.05
+
 # librdkafka's own codes begin with an underscore; there are no other names for them.
 _UNREACHABLE: Final = frozenset(
     {
         KafkaError._TRANSPORT,
+        KafkaError._DESTROY_BROKER,  # it drops the bootstrap connection once it knows the nodes
         KafkaError._TIMED_OUT,
         KafkaError._TIMED_OUT_QUEUE,
         KafkaError._ALL_BROKERS_DOWN,
@@ -92,6 +98,11 @@ def is_passing(error: KafkaError) -> bool:
     return not error.fatal() and (error.retriable() or error.code() in _UNREACHABLE)
 
 
+def is_rebalance(error: KafkaError) -> bool:
+    """Whether a commit came between two generations of its group: the member has its partitions still."""
+    return error.code() == KafkaError.REBALANCE_IN_PROGRESS
+
+
 def may_pass(error: KafkaError) -> bool:
     """Whether it passes of a stream that is known to be there.
 
@@ -108,6 +119,18 @@ def unless_it_may_pass() -> Iterator[None]:
     except KafkaException as exception:
         if not may_pass(exception.args[0]):
             raise
+
+
+def patiently(ask: Callable[[], T], timeout_s: float, passes: Callable[[KafkaError], bool] = is_passing) -> T:
+    """Ask again after an error that `passes`, until the time is over."""
+    end_s = time.monotonic() + timeout_s
+    while True:
+        try:
+            return ask()
+        except KafkaException as exception:
+            if time.monotonic() + _RETRY_S >= end_s or not passes(exception.args[0]):
+                raise
+        time.sleep(_RETRY_S)
 
 
 def offsets_of(answers: Iterable[TopicPartition]) -> dict[StreamPartition, int]:

@@ -112,7 +112,7 @@ class KafkaReader:
             if self._options.group is not None:
                 if self._options.start == "latest":  # which means now, not when the group has let us in
                     with kafka_errors.unless_it_may_pass():
-                        self._resolve(partitions)
+                        kafka_errors.patiently(lambda: self._resolve(partitions), self._options.timeout_s)
                 self._subscribe()
                 return
             if self._options.until_end:
@@ -145,7 +145,7 @@ class KafkaReader:
 
     def _find_partitions(self, timeout_s: float) -> list[StreamPartition]:
         with kafka_errors.translated(self._options.core):
-            topics = self._client.list_topics(timeout=timeout_s).topics
+            topics = kafka_errors.patiently(lambda: self._client.list_topics(timeout=timeout_s), timeout_s).topics
             for stream in self._options.streams:
                 if stream not in topics:
                     self._check_allowed(stream, timeout_s)
@@ -166,7 +166,8 @@ class KafkaReader:
 
     def _check_allowed(self, stream: str, timeout_s: float) -> None:
         """Of streams that we may not know of a core says so only when asked for them by name."""
-        error = self._client.list_topics(stream, timeout=timeout_s).topics[stream].error
+        answer = kafka_errors.patiently(lambda: self._client.list_topics(stream, timeout=timeout_s), timeout_s)
+        error = answer.topics[stream].error
         if error is not None and kafka_errors.is_refusal(error):
             raise KafkaException(error)
 
@@ -355,8 +356,9 @@ class KafkaReader:
         partitions = [StreamPartition(item.topic, item.partition) for item in assigned]
         # Then librdkafka asks; where it is refused, or the group has no offset, it says so, and `_resume` does it.
         places = dict.fromkeys(partitions, OFFSET_STORED)
-        with kafka_errors.unless_it_may_pass():
-            places = self._places(partitions)
+        if partitions and not self.stop.is_set():  # a client that is closing answers no question
+            with kafka_errors.unless_it_may_pass():
+                places = self._places(partitions)
         self._take(places)
 
     def _places(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
@@ -432,7 +434,7 @@ class KafkaReader:
         """
         ours = self._still_ours(positions)
         with kafka_errors.translated(self._options.core):
-            self._store(ours)
+            kafka_errors.patiently(lambda: self._store(ours), self._options.timeout_s, kafka_errors.is_rebalance)
         return ours
 
     def _still_ours(self, positions: Mapping[StreamPartition, int]) -> dict[StreamPartition, int]:
@@ -493,7 +495,8 @@ class KafkaReader:
                 if time.monotonic() > end_s or not kafka_errors.is_passing(error.args[0]):
                     raise
             # Who leads now; within a callback list_topics takes the callback's state away, and the process ends.
-            self._client.list_topics(partition.stream, timeout=_ONE_LEADER_S)
+            with kafka_errors.unless_it_may_pass():
+                self._client.list_topics(partition.stream, timeout=_ONE_LEADER_S)
 
     def _ask_watermarks(self, partition: StreamPartition) -> tuple[int, int]:
         timeout_s = min(_ONE_LEADER_S, self._options.timeout_s)

@@ -84,19 +84,7 @@ def required(options: ReaderOptions) -> dict[str, Any]:
         "message.max.bytes": min(limits.fetch_bytes_max, 1_000_000),  # librdkafka wants it below fetch.max.bytes
         "socket.timeout.ms": max(int(options.timeout_s * 1000), 1000),
         "topic.metadata.refresh.interval.ms": _METADATA_MAX_AGE_MS,
-    } | (login_settings(options.login.or_identity(options.tls)) if options.login else tls_settings(options.tls))
-
-
-def tls_settings(identity: TlsIdentity | None) -> dict[str, Any]:
-    """For a core in TLS; nothing without an identity."""
-    if identity is None:
-        return {}
-    return {
-        "security.protocol": "ssl",
-        "ssl.certificate.location": str(identity.certificate),
-        "ssl.key.location": str(identity.key),
-        "ssl.ca.location": str(identity.authorities),
-    }
+    } | login_settings(options.login.or_identity(options.tls) if options.login else Login(identity=options.tls))
 
 
 def login_settings(login: Login) -> dict[str, Any]:

@@ -82,4 +82,6 @@ def _list_offsets(
 ) -> dict[StreamPartition, int]:
     """ListOffsets: the time -1 asks for the end; a negative offset says that no record is that late."""
     asked = [TopicPartition(*partition, time_ms) for partition in partitions]
-    return kafka_errors.offsets_of(client.offsets_for_times(asked, timeout=timeout_s))
+    return kafka_errors.patiently(
+        lambda: kafka_errors.offsets_of(client.offsets_for_times(asked, timeout=timeout_s)), timeout_s
+    )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -227,7 +227,8 @@ async def reading(consumer: Consumer) -> AsyncIterator[Reader]:
             yield reader
         finally:
             reader.task.cancel()
-            await asyncio.gather(reader.task, return_exceptions=True)
+            with suppress(asyncio.CancelledError):
+                await reader.task
 
 
 async def test_a_new_member_takes_over_without_loss_or_double(core: Core) -> None:
@@ -235,6 +236,7 @@ async def test_a_new_member_takes_over_without_loss_or_double(core: Core) -> Non
     core.produce(stream, 2000)
     async with asyncio.timeout(TIMEOUT_S), reading(member(core, stream, auto_commit=True)) as first:
         first.pause_s = 0.02
+        await until(lambda: bool(first.events))  # or the second, if it is let in first, reads all
         async with reading(member(core, stream, auto_commit=True)) as second:
             await until(lambda: bool(first.events and second.events))
             first.pause_s = 0.0
@@ -257,6 +259,7 @@ async def test_a_member_that_leaves_hands_over_without_loss_or_double(core: Core
     core.produce(stream, 1000)
     async with asyncio.timeout(TIMEOUT_S), reading(member(core, stream, auto_commit=True)) as first:
         first.pause_s = 0.02
+        await until(lambda: bool(first.events))  # or the second, if it is let in first, reads all
         async with reading(member(core, stream, auto_commit=True)) as second:
             await until(lambda: bool(first.events and second.events))
         first.pause_s = 0.0
@@ -365,3 +368,23 @@ async def test_beyond_its_timeout_a_stuck_handler_loses_its_partitions(core: Cor
             assert numbers(await take(other, 1)) == [1]
             with pytest.raises(CommitRefusedError):
                 await stuck.commit(event)
+
+
+async def test_a_member_that_commits_all_the_time_keeps_its_partitions_while_others_come_and_go(core: Core) -> None:
+    stream, quick = core.new_stream(partitions=1), {"heartbeat.interval.ms": 50}
+    core.produce(stream, 50_000, partitions=1)
+
+    async def come_and_go() -> None:
+        other = await asyncio.to_thread(core.new_stream, 1)
+        await asyncio.to_thread(core.produce, other, 1, partitions=1)
+        for _ in range(3):
+            async with Consumer(other, core=core.address, group=f"group-of-{stream}") as guest:
+                await take(guest, 1)
+
+    async with member(core, stream, client_options=quick) as consumer, asyncio.TaskGroup() as tasks:
+        events = await take(consumer, 1)
+        guests = tasks.create_task(come_and_go())
+        while not guests.done():
+            events += await take(consumer, 1)
+            await consumer.commit(events[-1])
+    assert_in_order(events)

@@ -182,7 +182,10 @@ class Group:
         if error is not ErrorCode.none:
             return error
         if generation != self.generation:
-            return ErrorCode.illegal_generation
+            # A commit that waited behind the member's own JoinGroup could not know better. Kafka calls it illegal
+            # too, at which librdkafka gives up all its partitions, and what was handled of them comes again.
+            crossed = generation == self.generation - 1 and not self.members[member_id].has_synced
+            return ErrorCode.rebalance_in_progress if crossed else ErrorCode.illegal_generation
         if self.state is GroupState.COMPLETING_REBALANCE:
             return ErrorCode.rebalance_in_progress  # its partitions may be another's by now
         self.members[member_id].hear_of(now_ms)
@@ -303,6 +306,7 @@ class Group:
             return
         member = self.members[request.member_id]
         member.hear_of(now_ms)
+        member.has_synced = True
         if self.state is GroupState.STABLE:
             self._answer_sync(token, ErrorCode.none, member.assignment)
             return
@@ -311,7 +315,6 @@ class Group:
         if waiting is not None:
             self._answer_sync(waiting, ErrorCode.rebalance_in_progress)
         member.sync_token = token
-        member.has_synced = True
         if member.member_id == self.leader_id and self._assigned_generation != self.generation:
             self._take_assignments(request.assignments)
 

@@ -556,8 +556,10 @@ def test_a_commit_during_a_rebalance_is_taken_until_the_next_generation_begins()
     check = driver.group.check_commit
     assert check(member.generation, member.member_id, None, driver.now_ms) is ErrorCode.none
     again = driver.joins[driver.join(member_id=member.member_id)]
-    assert check(member.generation, member.member_id, None, driver.now_ms) is ErrorCode.illegal_generation
+    assert check(member.generation, member.member_id, None, driver.now_ms) is ErrorCode.rebalance_in_progress
     assert check(again.generation, member.member_id, None, driver.now_ms) is ErrorCode.rebalance_in_progress
+    driver.sync(again)
+    assert check(member.generation, member.member_id, None, driver.now_ms) is ErrorCode.illegal_generation
 
 
 # Written down and restored.
