@@ -138,6 +138,15 @@ def test_a_garbled_note_does_not_keep_the_edge_from_starting_and_runs_nothing(tm
     assert not (tmp_path / "made").exists()
 
 
+def test_other_bytes_under_a_qos_2_id_that_was_never_released_are_a_new_message():
+    site = Site()
+    for payload in (b"a", b"a", b"b", b"b"):
+        site.connect("reboots", clean_start=False).publish("t", payload, 2)
+        site.commit()
+        site.restart()
+    assert site.stored == [b"a", b"b"]
+
+
 class Peer:
     """A client that keeps its half of a session as the specification says, with few packet ids."""
 

@@ -105,8 +105,8 @@ class Broker:
             self._grant(sessions[number], topic_filter, grant)
         for row in self._of(sessions, kept, "deliveries"):
             sessions[row[0]].restore_delivery(row, last_sent[row[0]])
-        for number, packet_id, is_stored in self._of(sessions, kept, "qos2_received"):
-            sessions[number].set_qos2(packet_id, Qos2.STORED if is_stored else Qos2.DELIVERED)
+        for number, packet_id, is_stored, crc in self._of(sessions, kept, "qos2_received"):
+            sessions[number].set_qos2(packet_id, Qos2.STORED if is_stored else Qos2.DELIVERED, crc)
         for number, session in sessions.items():
             if last_sent[number] is None:  # it was connected: its time runs from this start, not from each
                 session.detach(self._away[session])

@@ -27,7 +27,7 @@ TABLES: Final[dict[str, tuple[str, str]]] = {
     "sessions": ("session", "client_id, username, rules, expiry_interval_s, ends_ms, last_sent"),
     "subscriptions": ("session, topic_filter", "qos, no_local, retain_as_published, identifier"),
     "deliveries": ("session, number", f"granted_qos, retain, identifiers, {_MESSAGE}"),
-    "qos2_received": ("session, packet_id", "is_stored"),
+    "qos2_received": ("session, packet_id", "is_stored, crc"),
     "repeats": ("device", "start, went_on, began, is_doubted, position, entries"),
 }
 """Key, and the other columns. A change takes the place of its row; but see `repeats.merge_rows`."""

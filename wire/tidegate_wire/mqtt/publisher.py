@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 from tidegate_wire.mqtt.access import PermittedTopics
 from tidegate_wire.mqtt.decode import Decoder
@@ -131,6 +132,8 @@ class Publisher:
             properties.payload_format_indicator,
             properties.message_expiry_interval_s,
         )
+        if packet.qos == 2:
+            self._session.forget_stale_qos2(packet.packet_id, _crc(message))
         if packet.qos != 2 or self._session.qos2_state(packet.packet_id) is None:
             if not self._may_publish(message.topic):
                 self._refuse_forbidden(packet, message.topic, now_s)
@@ -288,7 +291,7 @@ class Publisher:
                 self._append(group, [message], message.content_bytes, now_s)
         if qos == 2:
             if state is not Qos2.STORED:
-                session.set_qos2(packet_id, Qos2.STORED if group is None else Qos2.APPENDING)
+                session.set_qos2(packet_id, Qos2.STORED if group is None else Qos2.APPENDING, _crc(message))
             if group is not None and state is not Qos2.STORED:
                 group.acks_for(self).pubrecs.append(packet_id)
                 if session.is_kept and state is not Qos2.APPENDING:
@@ -393,3 +396,7 @@ class Publisher:
 
 def _ack(qos: int, packet_id: int) -> bytes:
     return (_PUBACK if qos == 1 else _PUBREC) + packet_id.to_bytes(2, "big")
+
+
+def _crc(message: ReceivedMessage) -> int:
+    return crc32(message.payload, crc32(message.topic.encode()))

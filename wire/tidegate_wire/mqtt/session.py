@@ -120,6 +120,8 @@ class Session:
         self.output: Output | None = None
         self._limits, self._stats, self._journal, self._warnings = shared
         self._qos2: dict[int, Qos2] = {}
+        self._qos2_crcs: dict[int, int] = {}
+        """Of their topics and payloads."""
         self._queue: deque[tuple[int, Delivery]] = deque()
         """Each behind its number."""
         self._inflight: dict[int, tuple[int, Delivery | None]] = {}
@@ -208,22 +210,30 @@ class Session:
         """Where the client's QoS 2 message stands; None if there is none with this packet id."""
         return self._qos2.get(packet_id)
 
-    def set_qos2(self, packet_id: int, state: Qos2 | None) -> None:
-        """Say where it stands; None frees the packet id."""
+    def forget_stale_qos2(self, packet_id: int, crc: int) -> None:
+        """Other bytes under a packet id that is taken are no repetition: the client has lost its half of the session,
+        or ours comes from a backup.
+        """
+        if self._qos2_crcs.get(packet_id, crc) != crc:
+            self.set_qos2(packet_id, None)
+
+    def set_qos2(self, packet_id: int, state: Qos2 | None, crc: int = 0) -> None:
+        """Say where it stands, the first time with its `crc`; None frees the packet id."""
         before = self._qos2.pop(packet_id, None)
         self._stats.qos2_now += (state is not None) - (before is not None)
+        crc = self._qos2_crcs.pop(packet_id, crc)
         if state is not None:
-            self._qos2[packet_id] = state
+            self._qos2[packet_id], self._qos2_crcs[packet_id] = state, crc
         if self.is_kept and state is not before:
             key = ("qos2_received", self.number, packet_id)
             if state is None:
                 self._journal.delete(key)
             else:
-                self._journal.put(key, (state is Qos2.STORED,))
+                self._journal.put(key, (state is Qos2.STORED, crc))
 
     def qos2_receipt(self, packet_id: int) -> tuple[Row, Row]:
         """The change to keep in the transaction that stores the message."""
-        return ("qos2_received", self.number, packet_id), (True,)
+        return ("qos2_received", self.number, packet_id), (True, self._qos2_crcs[packet_id])
 
     def qos2_appended(self, packet_id: int) -> None:
         """It is safe, and so is its receipt. A session that ended meanwhile does not remember it."""
