@@ -6,11 +6,31 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from bench import apache_kafka, cluster, drain, kafka, latency, link, memory, monitor, puback, restart
+from bench import (
+    apache_kafka,
+    cluster,
+    cluster_kafka,
+    drain,
+    failover,
+    fanout,
+    kafka,
+    latency,
+    link,
+    memory,
+    monitor,
+    puback,
+    restart,
+    startup,
+    wear,
+)
 
 BENCHMARKS: Final[dict[str, ModuleType]] = {
     module.__name__.removeprefix("bench.").replace("_", "-"): module
-    for module in (puback, drain, kafka, cluster, apache_kafka, restart, latency, link, memory, monitor)
+    for module in (
+        *(puback, fanout, drain, wear, link),
+        *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
+        *(latency, startup, memory, monitor),
+    )
 }
 """Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of."""
 
