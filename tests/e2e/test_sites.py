@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.observability.scrape import get
 from tests.sdk.cli.tidegate import tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_port
@@ -50,6 +51,7 @@ class Gateway:
             own = ["--node-id", str(number), "--listen", node, "--data-dir", str(directory / f"data-{number}")]
             self.words[f"core-{number}"] = ["core", *own, "--voters", voters]
         bridge = ["bridge", "--core", ",".join(self.nodes), "--site-authority", str(self.pki / "site-authority.pem")]
+        bridge += ["--metrics-listen", "127.0.0.1:0"]
         self.words["bridge-1"] = [*bridge, "--listen", local(), "--join-listen", self.join]
         self.words["bridge-2"] = [*bridge, "--listen", self.uplink, "--join-listen", local()]
         for name, words in self.words.items():
@@ -145,6 +147,8 @@ def test_a_site_joins_with_one_line_on_each_side_and_leaves_with_one(gateway, tm
             gateway.site("remove", "plant-7")
             wait_for(gateway.parts["bridge-2"], "is revoked (it names 'plant-7')")
             assert json.loads(gateway.site("list", "--json"))["plant-7"] == "removed"
+            metrics, gone = gateway.ready["bridge-1"]["metrics"], b'tidegate_bridge_edge_removed{edge="plant-7"} 1'
+            wait_until(lambda: gone in get(metrics, "/metrics").body, PATIENCE_S, "its tombstone is read")
             (failure,) = (one for one in tidegate(*doctor).stdout.splitlines() if one.startswith("failed"))
             assert "revoked" in failure
 

@@ -48,7 +48,7 @@ def test_bash_completes_the_options_of_a_command() -> None:
 
 def test_bash_completes_the_options_of_a_part_though_no_other_command_loads_it() -> None:
     assert completed_by_bash("tidegate", "edge", "--ling") == ["--linger-ms"]
-    assert completed_by_bash("tidegate", "config", "explain", "edge", "--upl") == ["--uplink"]
+    assert completed_by_bash("tidegate", "config", "explain", "edge", "--data") == ["--data-dir"]
 
 
 def test_bash_completes_parts_and_choices() -> None:
