@@ -22,7 +22,7 @@ async def main(directory, ledger):
     committer.CHECKPOINT_BYTES = 50_000
     async with open_log(directory) as log:
         courier = await Courier(log, produce).start()
-        for count in (1, 1, 3, 60, 1, 1, 30, 1) * 4:
+        for count in (1, 1, 3, 60, 1, 1, 30, 1) * 7:
             first = log.stats.streams["events"].next_sequence
             await log.append([event(number) for number in range(first, first + count)], b"note" * count)
             os.write(ledger, f"stored {first + count - 1}\n".encode())

@@ -23,8 +23,8 @@ EVENTS = 603
 
 
 async def fill(log):
-    for first in range(1, EVENTS + 1, 30):
-        await log.append([event(number) for number in range(first, min(first + 30, EVENTS + 1))], b"note")
+    for first in range(1, EVENTS + 1, 40):
+        await log.append([event(number) for number in range(first, min(first + 40, EVENTS + 1))], b"note")
 
 
 def flip(path, sequence):
@@ -56,7 +56,7 @@ async def test_whichever_page_is_destroyed_no_more_than_its_events_are_lost(tmp_
         copy.mkdir()
         rubbish = chance.choice([bytes(2048), chance.randbytes(2048)])
         (copy / FILE_NAME).write_bytes(content[: page * 2048] + rubbish + content[(page + 1) * 2048 :])
-        assert await lost_from(copy) <= 8 * 30, page
+        assert await lost_from(copy) <= 8 * 40, page
         shutil.rmtree(copy)
 
 
@@ -68,9 +68,9 @@ async def test_a_flipped_bit_costs_one_run_and_batches_notes_and_the_old_file_ar
     flip(tmp_path / FILE_NAME, 301)
     content = (tmp_path / FILE_NAME).read_bytes()
     async with open_log(tmp_path) as log:
-        assert log.stats.losses["damaged"] == 30
-        assert await log.change(TakeNotes()) == [b"note"] * 21
-    assert await lost_from(tmp_path, core) == 30
+        assert log.stats.losses["damaged"] == 40
+        assert await log.change(TakeNotes()) == [b"note"] * 16
+    assert await lost_from(tmp_path, core) == 40
     assert (tmp_path / "damaged-1" / FILE_NAME).read_bytes() == content
 
 
@@ -79,7 +79,7 @@ async def test_what_is_left_of_a_damaged_batch_in_flight_is_cut_anew(tmp_path):
         await fill(log)
         await (await Courier(log, None).start()).cut(sends=False)
     flip(tmp_path / FILE_NAME, 301)
-    assert await lost_from(tmp_path) == 30
+    assert await lost_from(tmp_path) == 40
 
 
 async def test_a_file_that_is_cut_short_keeps_its_first_events(tmp_path):
@@ -95,7 +95,7 @@ async def test_commits_behind_a_damaged_frame_of_the_write_ahead_log_are_kept(tm
         await fill(log)
         copy = crashed(tmp_path, tmp_path / "copy")
     flip(copy / f"{FILE_NAME}-wal", 61)
-    assert await lost_from(copy) == 30
+    assert await lost_from(copy) == 40
 
 
 async def test_damage_in_a_large_log_ends_it_when_it_is_read_and_is_mended_by_the_next_start(tmp_path, monkeypatch):
@@ -106,7 +106,7 @@ async def test_damage_in_a_large_log_ends_it_when_it_is_read_and_is_mended_by_th
     async with open_log(tmp_path) as log:
         with pytest.raises(EventLogFailed, match="checksum"):
             await stored(log)
-    assert await lost_from(tmp_path) == 30
+    assert await lost_from(tmp_path) == 40
 
 
 @pytest.mark.parametrize("is_migrated", [False, True])
@@ -120,6 +120,16 @@ async def test_rows_of_format_1_are_salvaged_too(tmp_path, is_migrated):
     content[start : start + 4096] = bytes(4096)
     (tmp_path / FILE_NAME).write_bytes(content)
     assert 0 < await lost_from(tmp_path) < 70
+
+
+async def test_a_garbled_row_of_format_1_does_not_end_every_start(tmp_path):
+    write_format1(tmp_path, [event(n, headers=(("a", "b"),) if n == 300 else None) for n in range(1, EVENTS + 1)])
+    path = tmp_path / FILE_NAME
+    path.write_bytes(path.read_bytes().replace(b'[["a"', b'[{"a"'))
+    async with open_log(tmp_path) as log:
+        with pytest.raises(EventLogFailed):
+            await stored(log)
+    assert await lost_from(tmp_path) == 1
 
 
 async def test_a_file_with_nothing_of_an_event_log_is_refused_and_left_as_it_is(tmp_path):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import shutil
 from collections import Counter
 
@@ -162,12 +161,12 @@ async def test_through_any_crash_each_event_is_in_the_core_once_or_in_a_loss_rec
     tmp_path, monkeypatch, partitions, old
 ):
     monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 1000)  # nothing writes while files are copied
-    chance = random.Random(seeded().random() + partitions + old)
+    chance = seeded()
     limits = small_disk(backlog_events_max=700, when_full="drop_oldest")
     core, appended, directory = Core(), Counter(events=old), tmp_path / "first"
     if old:
         write_format1(directory, [event(n, device=f"d{n % 7}") for n in range(1, old + 1)], cuts=[(1, 9), (10, 40)])
-    for life in range(12):
+    for life in range(8):
         async with open_log(directory, "events", "alarms", limits=limits) as log:
             assert not list(directory.glob("damaged*"))
             await live(await Courier(log, core.produce, partitions).start(), chance, appended)

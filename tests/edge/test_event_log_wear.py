@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.edge.courier import Core, Courier
-from tests.edge.support import event, open_log
+from tests.edge.courier import Core, Courier, crashed, drained
+from tests.edge.support import event, open_log, query
 from tidegate_edge.event_log import LogLimits
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.schema import PAGE_BYTES
@@ -34,6 +34,31 @@ async def test_an_event_that_is_stored_cut_and_settled_costs_one_page_of_a_file_
         assert len(list(frames(path, PAGE_BYTES))) - before == 100
         assert wal_of(path).stat().st_size == size_bytes
     assert sum(map(len, core.records.values())) == 102
+
+
+async def test_a_group_that_outgrows_the_head_costs_one_page_more(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 1000)
+    async with open_log(tmp_path) as log:
+        courier = await Courier(log, Core().produce).start()
+        written = []
+        for _ in range(11):
+            await log.append([event(n, payload=bytes(140)) for n in range(12)])
+            await courier.drain()
+            written.append(len(list(frames(tmp_path / FILE_NAME, PAGE_BYTES))))
+    assert written[-1] - written[0] == 20
+
+
+async def test_more_busy_streams_than_the_head_has_room_for_lose_nothing(tmp_path):
+    names = [f"stream-{number}" for number in range(64)]
+    async with open_log(tmp_path, *names) as log:
+        await log.append([event(1, stream=name) for name in names])
+        for name in names:
+            await log.append([event(2, stream=name)], b"note" * 20)
+        copy = crashed(tmp_path, tmp_path / "copy")
+    assert query(copy, "SELECT count(payload) FROM all_events") == [(128,)]
+    async with open_log(copy, *names) as log:
+        core = await drained(log)
+    assert [core.sequences(name) for name in names] == [[1, 2]] * 64
 
 
 def run(budget, start_s, end_s, rate_hz):

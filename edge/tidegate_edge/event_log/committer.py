@@ -86,6 +86,8 @@ class Committer:
         self._encoder = EventEncoder(edge)
         self._reserve = Reserve(path, limits.reserve_bytes)
         self._looked_at_bytes = 0
+        self._pinned_bytes = 0
+        """Of the write-ahead log, when a reader last kept it from being copied: the next try counts from there."""
         self._is_checkpoint_due = self._has_vacuumed = self._is_shrunk = False
         with self._if_possible():
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # a torn commit is left behind for good
@@ -195,7 +197,7 @@ class Committer:
 
     def _look_at_wal(self) -> None:
         self._looked_at_bytes = self.estimated_bytes
-        self._is_checkpoint_due = reaches(self._path, CHECKPOINT_BYTES, self.state.page_bytes)
+        self._is_checkpoint_due = reaches(self._path, self._pinned_bytes + CHECKPOINT_BYTES, self.state.page_bytes)
 
     def _wants_vacuum(self, *, is_idle: bool) -> bool:
         """Giving back moves pages in use to the front, and appends wait for it: so only once most of the file is free,
@@ -224,9 +226,10 @@ class Committer:
         if frames * self.state.page_bytes > self.limits.wal_bytes_max:
             # Readers come so thick that SQLite finds no moment to begin again at the start: wait for one.
             _, frames, copied = self._connection.execute(_TRUNCATE_WAL).fetchone()
-        if frames == copied:
-            self._has_vacuumed = False
-        return int(frames) * self.state.page_bytes
+        wal_bytes = int(frames) * self.state.page_bytes
+        self._has_vacuumed &= frames != copied
+        self._pinned_bytes = 0 if frames == copied else wal_bytes
+        return wal_bytes
 
     @contextmanager
     def _if_possible(self) -> Iterator[None]:

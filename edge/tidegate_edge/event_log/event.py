@@ -14,7 +14,7 @@ import sqlite3
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
@@ -68,6 +68,7 @@ class Rows:
     event_times_ms: list[int]
     packet_ids: list[int]
     bodies: list[bytes]
+    _size_bytes: int = field(default=0, compare=False)
 
     def __len__(self) -> int:
         return len(self.bodies)
@@ -88,12 +89,19 @@ class Rows:
     @property
     def size_bytes(self) -> int:
         """As one run."""
-        return _bodies_at(len(self)) + sum(map(len, self.bodies)) if self.bodies else 0
+        if self.bodies and not self._size_bytes:
+            self._size_bytes = _bodies_at(len(self)) + sum(map(len, self.bodies))
+        return self._size_bytes
 
     @property
     def payloads(self) -> list[bytes]:
         """What the devices published."""
         return [_field(body, sum(decode_varint(body, 0))) for body in self.bodies]
+
+    def fitting(self, size_bytes: int) -> int:
+        """How many of the oldest make a run of at most that size."""
+        ends = list(accumulate(len(body) + _INDEX_BYTES for body in self.bodies))
+        return bisect_right(ends, size_bytes - _bodies_at(0))
 
     def between(self, first: int, last: int) -> Rows:
         """Those with sequences from `first` to `last`."""
@@ -122,6 +130,9 @@ class Rows:
 
     def runs(self) -> Iterator[Rows]:
         """In parts of consecutive sequences, of at most `RUN_BYTES`."""
+        if 0 < self.size_bytes <= RUN_BYTES and self.sequences[-1] - self.sequences[0] < len(self):
+            yield self
+            return
         sequences, offsets = self.sequences, list(accumulate(map(len, self.bodies), initial=0))
         start = 0
         while start < len(sequences):
@@ -192,13 +203,16 @@ class EventEncoder:
         """The events under these sequences."""
         numbers, times_ms, packet_ids, bodies = list(sequences), [], [], []
         templates, join, small = self._templates, b"".join, SMALL_VARINTS
-        last_ms, received = None, b""
+        last_ms = last_device = last_topic = None
+        received = key = plain_lead = b""
         for sequence, event in zip(numbers, events, strict=True):
             _, device, topic, time_ms, received_ms, payload, packet_id, headers, _ = event
             if received_ms != last_ms:
                 last_ms, received = received_ms, _texts(HEADER_RECEIVED, str(received_ms))
-            key, lead = templates.get((device, topic)) or self._template(device, topic)
-            tail = received
+            if topic != last_topic or device != last_device:
+                last_device, last_topic = device, topic
+                key, plain_lead = templates.get((device, topic)) or self._template(device, topic)
+            lead, tail = plain_lead, received
             if headers:
                 lead = encode_varint(4 + len(headers)) + lead[1:]
                 tail += join([_texts(*header) for header in headers])

@@ -66,8 +66,14 @@ def last_sequence(connection: sqlite3.Connection, queue: int) -> int:
 
 
 def count(connection: sqlite3.Connection, queue: int, first: int) -> int:
-    """Rows from `first` on."""
-    return int(connection.execute(f"SELECT count(*) FROM format1_{queue} WHERE sequence >= ?", (first,)).fetchone()[0])
+    """Rows from `first` on that look like events; they have no checksum."""
+    (rows,) = connection.execute(
+        f"SELECT count(*) FROM format1_{queue} WHERE sequence >= ? AND json_valid(coalesce(headers, '[]'))"
+        " AND typeof(device) = 'text' AND typeof(topic) = 'text' AND typeof(payload) = 'blob'"
+        " AND typeof(event_time_ms) = 'integer' AND typeof(packet_id) = 'integer'",
+        (first,),
+    ).fetchone()
+    return int(rows)
 
 
 def read(

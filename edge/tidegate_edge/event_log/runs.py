@@ -17,12 +17,12 @@ UNLIMITED: Final = 2**62
 
 _INSERT_RUNS_MAX: Final = 16
 
-# From run to run until there is enough. SQLite joins them, without the interpreter lock.
+# From run to run until there is enough, their headers aside. SQLite joins them, without the interpreter lock.
 _READ: Final = """
 WITH RECURSIVE taken(last, events, size) AS (
   SELECT :first - 1, 0, 0 UNION ALL
   SELECT last_sequence, taken.events + min(r.events, last_sequence - last),
-    size + length(run) * min(r.events, last_sequence - last) / r.events
+    size + (length(run) - 20) * min(r.events, last_sequence - last) / r.events
   FROM taken, runs_{0} r WHERE last < :last AND taken.events < :events AND size < :size
     AND last_sequence = (SELECT min(last_sequence) FROM runs_{0} WHERE last_sequence > last) AND last_sequence > last
 )

@@ -146,7 +146,8 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
     batch.insert(2, "stream")
     return {
         "streams": "SELECT stream AS name, json_extract(state, '$.next') AS next_sequence,"
-        f" json_extract(state, '$.events') AS events, json_extract(state, '$.kept') AS first_sequence FROM {states}",
+        f" json_extract(state, '$.events') AS events, json_extract(state, '$.kept') AS first_sequence FROM {states}"
+        " ORDER BY name",
         "batches": f"SELECT {', '.join(batch)} FROM {states}, json_each(state, '$.batches')",
         # The LIMIT keeps SQLite from reading a run anew for each of its events.
         "records": f"SELECT stream, first + key AS sequence, substr(run, {start} + 1, {end} - {start}) AS body,"

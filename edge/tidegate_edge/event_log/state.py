@@ -43,7 +43,7 @@ class LogLimits:
     write_bytes_per_day: int = 4_000_000_000
     """The wear budget (`wear`); 0 for none. A consumer card of 32 GB lasts five and a half years with this."""
     commit_interval_ms_max: int = 200
-    """How long a group may gather for the budget's sake: five small commits a second are within the default."""
+    """How long a group may gather for the budget's sake."""
     wal_bytes_max: int = 64 * _MIB
     """The write-ahead log beyond which the writer waits for readers, so that it can begin again at its start."""
 

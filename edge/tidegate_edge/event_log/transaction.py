@@ -204,13 +204,20 @@ class Transaction:
         if states + events + len(state.notes) <= room:
             return
         if states + events > room:
-            for name in state.head:
-                if state.streams[name].head:
+            # A run of one page takes the place of the last one, and no page has to be allocated or freed.
+            fullest = self.stream(max(state.head, key=lambda name: state.streams[name].head.size_bytes))
+            count = fullest.head.fitting(room - len(fullest.name) - _ROW_OVERHEAD_BYTES) if events < 2 * room else 0
+            events += fullest.head[count:].size_bytes - fullest.head.size_bytes if count else 0
+            if states + events <= room and states <= room // 2:
+                self._spill(fullest, count)
+            else:
+                events = 0
+                for name in state.head:
                     self._spill(self.stream(name))
             if states > room // 2:
                 self._copy_states()
                 state.head, states = {}, 0
-            if states + len(state.notes) <= room // 2:
+            if states + events + len(state.notes) <= room and len(state.notes) <= room // 2:
                 return
         self.connection.execute("INSERT INTO notes (crc, data) VALUES (?, ?)", (crc32c(state.notes), state.notes))
         self.spilled_bytes += len(state.notes)
@@ -229,13 +236,15 @@ class Transaction:
         for queue, _, text, crc in self.state.head.values():
             self.connection.execute("UPDATE queues SET state = ?, crc = ? WHERE id = ?", (text, crc, queue))
 
-    def _spill(self, stream: StreamState) -> None:
-        if stream.head:
+    def _spill(self, stream: StreamState, count: int | None = None) -> None:
+        """Move the head's events, or the oldest of them, to the stream's table."""
+        rows, staying = (stream.head, NO_ROWS) if count is None else (stream.head[:count], stream.head[count:])
+        if rows:
             if stream.swept >= stream.stored_last:
                 stream.swept = stream.first_in_head - 1
-            runs.insert(self.connection, stream, stream.head, self.now_ms)
-            self.spilled_bytes += stream.head.size_bytes
-            stream.stored_last, stream.head = stream.next_sequence - 1, NO_ROWS
+            runs.insert(self.connection, stream, rows, self.now_ms)
+            self.spilled_bytes += rows.size_bytes
+            stream.stored_last, stream.head = rows.sequences[-1], staying
 
     def _measure(self) -> None:
         if self._measured_at != self.connection.total_changes:
