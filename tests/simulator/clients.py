@@ -62,12 +62,15 @@ class Clients:
         self._cluster = cluster
         self._chance = chance
         self._is_stopping = False
+        self.may_ask = asyncio.Event()
+        self.may_ask.set()
         self._tasks: list[asyncio.Task[None]] = []
 
     # --- one request
 
     async def ask(self, node: SimulatedNode, api: Api, version: int | None = None, **fields: Any) -> Any:
         """A node's answer; None: none came, and nobody knows what was done."""
+        await self.may_ask.wait()
         version = newest(api) if version is None else version
         frame = encode_request(compose(request_type(api, version), fields), 1, CLIENT)[_LENGTH_BYTES:]
         try:

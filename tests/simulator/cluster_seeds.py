@@ -478,12 +478,13 @@ class _Run:
             await node.start()
 
     async def _is_whole_within(self, within_s: float) -> bool:
+        """The clients pause meanwhile: while they write, the replicas are hardly ever all alike."""
         end_s = self.loop.time() + within_s
-        while self._state_of_cluster() is not None:
-            if self.loop.time() > end_s:
-                return False
+        self.clients.may_ask.clear()
+        while not self._is_whole() and self.loop.time() < end_s:  # noqa: ASYNC110  # nobody tells
             await asyncio.sleep(0.1)
-        return True
+        self.clients.may_ask.set()
+        return self._is_whole()
 
     async def _converge(self) -> None:
         """The faults are over."""
