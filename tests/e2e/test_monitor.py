@@ -40,14 +40,14 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
             terminal.wait_for("All is well")
 
             with _acting(dev, "cut-uplink", "12") as cutting:
-                _matches(terminal, r"dev-edge\b.*offline", "the edge is said to be offline")
-                _matches(terminal, r"about [\d,]+ events? buffered", "what it buffers is estimated, and said to be")
+                _matches(terminal, r"dev-edge has been away since", "the edge is said to be offline")
+                _matches(terminal, r"holds about [\d,]+ events?", "what it buffers is estimated, and said to be")
                 assert cutting.wait(90) == 0
             terminal.wait_for("All is well", 90)
 
             terminal.press("7")
-            screen = _matches(terminal, r"dev-edge +events", "the edge's events are audited")
-            assert re.search(r"every acknowledged event is accounted for", screen, re.IGNORECASE), screen
+            _matches(terminal, r"dev-edge +events", "the edge's events are audited")
+            _matches(terminal, "Every acknowledged event is accounted for", "it is compared")
 
             terminal.press("8")
             terminal.wait_for("None since the monitor looks")

@@ -68,7 +68,8 @@ async def test_the_servers_end_ends_open_tabs_and_their_processes() -> None:
     async with aiohttp.ClientSession() as client:
         async with served() as url:
             tab = await client.ws_connect(url + "ws", headers={"Origin": url.rstrip("/")})
-        message = await asyncio.wait_for(tab.receive(), 20)
+            receiving = asyncio.ensure_future(tab.receive())  # as a browser, which answers the server's goodbye
+        message = await asyncio.wait_for(receiving, 20)
         assert message.type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED, aiohttp.WSMsgType.CLOSING)
         await tab.close()
 

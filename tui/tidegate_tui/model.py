@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
+from tidegate.damage import Damage
 from tidegate.event import Event
 
 
@@ -47,6 +48,8 @@ class Link:
     cluster_id: str = ""
     missing_streams: tuple[str, ...] = ()
     """`tidegate.*` streams that this cluster does not have (any Kafka cluster can be looked at)."""
+    cannot_ask: str = ""
+    """Why edges can't be asked for fresh figures, if they can't."""
 
 
 class Source(StrEnum):
@@ -105,6 +108,15 @@ class EdgeStreamView:
         return max(0, self.stored - self.freed)
 
 
+class Trouble(NamedTuple):
+    """Something in an edge's report that needs a person."""
+
+    kind: str
+    """A word or two, for a table."""
+    text: str
+    health: Health = Health.WARNING
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EdgeView:
     """An edge, from its last report."""
@@ -112,7 +124,12 @@ class EdgeView:
     name: str
     online: bool
     reported_at_ms: int
-    """By the core's clock."""
+    silent: bool = False
+    """Its report is overdue, and it is not known to be offline: so a cut uplink shows first."""
+    quiet: bool = False
+    """It does not know that somebody looks, and reports only what is news."""
+    troubles: tuple[Trouble, ...] = ()
+    """The worst first."""
     offline_since_ms: int | None = None
     started_at_ms: int | None = None
     software: str = ""
@@ -137,6 +154,12 @@ class EdgeView:
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
     log_bytes: int | None = None
+    disk_written_bytes_day: int | None = None
+    disk_write_budget_bytes_day: int | None = None
+    link_sent_bytes_day: int | None = None
+    link_received_bytes_day: int | None = None
+    metered: bool = False
+    certificate_ends_ms: int | None = None
     devices_connected: int = 0
     devices_known: int = 0
     devices: tuple[DeviceView, ...] = ()
@@ -148,6 +171,13 @@ class EdgeView:
     """About how many it holds by now, while nobody hears it: its last backlog, and its last rate since. None: as
     reported."""
     estimated_oldest_event_time_ms: int | None = None
+    estimated_full_ms: int | None = None
+    """About when its disk or its backlog's limit is full, while nobody hears it."""
+
+    @property
+    def state(self) -> str:
+        """`online`, `silent` or `offline`."""
+        return "offline" if not self.online else "silent" if self.silent else "online"
 
     @property
     def held_events(self) -> int:
@@ -272,6 +302,7 @@ class NodeView:
     disk_total_bytes: int | None = None
     answer_ms: float | None = None
     """How long its last answer took."""
+    damage: tuple[Damage, ...] = ()
     health: Health = Health.UNKNOWN
 
 
@@ -313,6 +344,8 @@ class Alert:
     subject: str
     """What it is about: `edge:oslo-3`, `node:2`, `group:dashboards`, `stream:events`."""
     since_ms: int
+    kind: str = ""
+    """Tells the alerts of one subject apart."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -338,6 +371,12 @@ class IntegrityRow:
     lost: int
     """Accounted for by loss records."""
     health: Health
+    compared: bool = True
+    """False while something is open: the edge has not reported, reading is behind, or a gap may yet be filled."""
+    restored: bool = False
+    """The edge numbered new events from an earlier sequence: an older copy of its log was put back."""
+    resent: int = 0
+    """Events of that copy's backlog, which the core had already."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -91,13 +91,22 @@ def clock(time_ms: int | None, now_ms: int | None = None) -> str:
     """`09:14:07` in UTC; with the date where that is not today's (`now_ms`)."""
     if time_ms is None:
         return _UNKNOWN
+    is_today = now_ms is None or time_ms // (1000 * _DAY_S) == now_ms // (1000 * _DAY_S)
+    return utc(time_ms, "%H:%M:%S" if is_today else "%Y-%m-%d %H:%M")
+
+
+def when(time_ms: int, now_ms: int) -> str:
+    """As one would say it: `02:10 UTC` today, `Thursday 02:10 UTC` within six days, else `2026-05-14`."""
+    days = abs(time_ms // (1000 * _DAY_S) - now_ms // (1000 * _DAY_S))
+    return utc(time_ms, "%H:%M UTC" if days == 0 else "%A %H:%M UTC" if days <= 6 else "%Y-%m-%d")
+
+
+def utc(time_ms: int, layout: str) -> str:
+    """A time laid out as by `strftime`; the number itself where no calendar has it."""
     try:
-        moment = datetime.fromtimestamp(time_ms / 1000, UTC)
+        return datetime.fromtimestamp(time_ms / 1000, UTC).strftime(layout)
     except (OverflowError, ValueError, OSError):
         return f"{time_ms} ms"
-    if now_ms is not None and datetime.fromtimestamp(now_ms / 1000, UTC).date() != moment.date():
-        return f"{moment:%Y-%m-%d %H:%M}"
-    return f"{moment:%H:%M:%S}"
 
 
 def percent(part: float | None, whole: float | None) -> str:

@@ -9,14 +9,18 @@ from typing import Any
 import pytest
 
 from tests.tui.feed.worlds import NOW_MS, NOW_S, STREAM, cluster, last_will, presence, report, topic
+from tidegate.damage import Damage
 from tidegate.kafka_admin import DiskUsage, GroupInfo, GroupListing, Place
 from tidegate_tui.feed.alerts import ALERTS_MAX
 from tidegate_tui.feed.integrity import Audited
 from tidegate_tui.feed.world import World
 from tidegate_tui.model import Alert, Health, LinkState
-from tidegate_wire.uplink.event import BRIDGES_STREAM, LOSS_STREAM
+from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
 MINUTE_MS = 60_000
+HOUR_MS = 60 * MINUTE_MS
+DAY_MS = 24 * HOUR_MS
+QUIET = {"watched": False, "interval_ms": 6 * HOUR_MS}
 
 
 @pytest.fixture
@@ -55,13 +59,13 @@ def test_an_edge_offline_is_told_with_about_what_it_buffers(world: World) -> Non
     report(world, presence("oslo-3", time_ms=began_ms, stored=1_250, freed=1_250), began_ms)
     report(world, last_will("oslo-3"), began_ms + 3_000)
     alert = _only(world, began_ms + 3_000 + 4 * MINUTE_MS)
-    assert alert.text == "edge oslo-3 offline 4 min, about 12,150 events buffered, oldest 08:14:00"
+    assert alert.text == "edge oslo-3 has been away since 08:14 UTC, holds about 12,000 events"
     assert (alert.subject, alert.health, alert.since_ms) == ("edge:oslo-3", Health.DOWN, began_ms + 3_000)
 
 
 def test_an_edge_of_which_nothing_is_known_is_offline_without_a_guess(world: World) -> None:
     report(world, last_will("oslo-3"), NOW_MS)
-    assert _only(world, NOW_MS + 2 * MINUTE_MS).text == "edge oslo-3 offline 2 min"
+    assert _only(world, NOW_MS + 2 * MINUTE_MS).text == "edge oslo-3 has been away since 09:18 UTC"
 
 
 @pytest.mark.parametrize(
@@ -71,6 +75,9 @@ def test_an_edge_of_which_nothing_is_known_is_offline_without_a_guess(world: Wor
         ({"disk_free_bytes": 2**30, "disk_total_bytes": 20 * 2**30}, "disk 95 % full, 1.0 GiB free"),
         ({"time_ms": NOW_MS + 12_000}, "its clock is 12 s ahead of the bridge's"),
         ({"time_ms": NOW_MS - 605_000}, "its clock is at least 10 min behind the bridge's"),
+        ({"clock_offset_ms": -HOUR_MS, **QUIET}, "its clock is at least 1 h behind"),
+        ({"certificate_ends_ms": NOW_MS + 20 * DAY_MS}, "its certificate ends 2026-05-24"),
+        ({"disk_written_bytes_day": 9 * 2**30, "disk_write_budget_bytes_day": 2**31}, "wears too fast: 9.0 GiB"),
         ({"backlog_events": 5_000, "oldest_event_time_ms": NOW_MS}, "backlog of 5,000 events does not drain"),
     ],
 )
@@ -198,3 +205,91 @@ def test_more_alerts_than_anybody_reads_are_counted(world: World) -> None:
     alerts = _alerts(world)
     assert len(alerts) == ALERTS_MAX
     assert alerts[-1].text == f"and {500 - ALERTS_MAX + 1} more"
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"address": "site-b:1", "twin_address": "site-a:2"}, "another edge has this id (site-a:2 and site-b:1)"),
+        ({"hears_bridge": False}, "hears no bridge"),
+        ({"certificate_ends_ms": NOW_MS + 3 * DAY_MS}, "its certificate ends Thursday"),
+    ],
+)
+def test_what_stops_an_edge_is_told_before_its_other_troubles(world: World, fields: dict[str, Any], said: str) -> None:
+    report(world, presence("oslo-3", clock_offset_ms=HOUR_MS, **fields), NOW_MS)
+    first, second = _alerts(world)
+    assert said in first.text
+    assert (first.health, second.kind) == (Health.DOWN, "clock")
+
+
+def test_an_edge_that_is_away_is_told_with_how_long_its_disk_lasts(world: World) -> None:
+    room = {
+        "disk_free_bytes": 10**10,
+        "backlog_bytes_max": 3 * 86_400 * 2 * 200,
+        "certificate_ends_ms": NOW_MS + 40 * DAY_MS,
+    }
+    for hours, stored in ((2, 0), (1, 7_200)):  # two a second
+        at_ms = NOW_MS - hours * HOUR_MS
+        report(world, presence("plant-7", time_ms=at_ms, stored=stored, freed=stored, **room, **QUIET), at_ms)
+    report(world, last_will("plant-7"), NOW_MS)
+    assert _only(world, NOW_MS + 20_000_000).text == (
+        "edge plant-7 has been away since 09:18 UTC, holds about 40,000 events, "
+        "its disk lasts until about Thursday 09:18 UTC"
+    )
+    away, certificate = _alerts(world, NOW_MS + 41 * DAY_MS)
+    assert away.text.endswith("its disk may be full by now")
+    assert "its certificate ended" in certificate.text
+
+
+def test_a_quiet_edge_is_silent_only_once_it_was_asked_in_vain(world: World) -> None:
+    report(world, presence("oslo-3", time_ms=NOW_MS - 5 * HOUR_MS, **QUIET), NOW_MS - 5 * HOUR_MS)
+    assert _alerts(world) == ()
+    world.asked_edges("no right", NOW_MS)
+    assert _only(world).text == "figures of edges may be hours old: no right"
+    world.asked_edges("", NOW_MS)
+    assert _alerts(world, NOW_MS + 14_000) == ()
+    assert not world.picture(NOW_MS, NOW_S).integrity[0].compared
+    assert _only(world, NOW_MS + 16_000).kind == "silent"
+
+
+@pytest.mark.parametrize("ahead_ms", [-HOUR_MS, 0, HOUR_MS])
+def test_a_cut_shows_within_ten_seconds_whatever_the_bridges_clock_says(world: World, ahead_ms: int) -> None:
+    payload = presence("oslo-3", time_ms=NOW_MS + ahead_ms, watched=True)
+    world.take_report(EDGES_STREAM, "oslo-3", payload, NOW_MS + ahead_ms, NOW_MS)
+    assert _alerts(world, NOW_MS + 8_000) == ()
+    assert "its uplink is cut" in _only(world, NOW_MS + 9_500).text
+
+
+def test_edges_without_any_bridge_are_one_alert(world: World) -> None:
+    world.take_report(BRIDGES_STREAM, "b", b'{"bridge": "b"}', NOW_MS)
+    for number in range(50):
+        report(world, presence(f"edge-{number}"), NOW_MS)
+    assert [alert.text for alert in _alerts(world, NOW_MS + MINUTE_MS)] == [
+        "no bridge runs: nothing comes from 50 edges until one is started",
+        "bridge b gone for 1 min",
+    ]
+
+
+def test_events_that_linger_on_purpose_are_no_backlog(world: World) -> None:
+    report(world, presence("oslo-3", stored=2_000, linger_ms=5 * MINUTE_MS), NOW_MS)
+    assert _alerts(world) == ()
+
+
+def test_a_removed_edge_stays_removed_until_it_is_online_again(world: World) -> None:
+    report(world, presence("oslo-3"), NOW_MS)
+    world.audited = (Audited(edge="oslo-3", stream=STREAM, read=5),)
+    world.take_report(EDGES_STREAM, "oslo-3", b"", NOW_MS)
+    report(world, last_will("oslo-3"), NOW_MS)
+    picture = world.picture(NOW_MS, NOW_S)
+    assert (picture.edges, picture.integrity, picture.alerts) == ((), (), ())
+    report(world, presence("oslo-3"), NOW_MS)
+    assert len(world.picture(NOW_MS, NOW_S).edges) == 1
+
+
+@pytest.mark.parametrize(("lost", "health"), [(0, Health.WARNING), (10, Health.DOWN)])
+def test_damage_in_the_core_is_told(world: World, lost: int, health: Health) -> None:
+    _describe(world)
+    damage = Damage(2, STREAM, 0, 500, lost, "set-aside")
+    world.nodes.measured(2, DiskUsage(sizes={}, total_bytes=None, free_bytes=None), [damage])
+    alert = _only(world)
+    assert (alert.health, alert.subject, alert.text) == (health, "node:2", f"{damage}; see docs/damage.md")

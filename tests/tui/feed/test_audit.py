@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
 from tests.support.relay import Relay
 from tests.tui.feed.looking import see, watching
@@ -25,6 +27,12 @@ SETTLED_S = 60.0
 """Twice what a gap takes to settle."""
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gaps are judged soon: for tests that look only at what is found in the end."""
+    monkeypatch.setattr("tidegate_tui.feed.integrity.GAP_SETTLES_S", 1.0)
 
 
 @contextmanager
@@ -63,12 +71,18 @@ async def test_an_outage_of_a_stream_spread_by_device_leaves_nothing_missing_dou
                     row for row in picture.integrity if row.gaps or row.doubles or row.out_of_order
                 )
             )
-            fleet = gateway.start_fleet(devices=20, rate_hz=20, seconds=15)
+            fleet = gateway.start_fleet(devices=20, rate_hz=20, seconds=8)
             await see(feed, lambda seen: _has_read(seen, 500))
             relay.cut()
-            picture = await see(feed, lambda seen: any("buffered" in alert.text for alert in seen.alerts))
-            text = next(alert.text for alert in picture.alerts if "buffered" in alert.text)
-            assert re.fullmatch(r"edge edge-1 offline \S+ s, about [\d,]+ events buffered, oldest [\d:]+", text)
+            picture = await see(
+                feed, lambda seen: any("has been away" in alert.text and "holds" in alert.text for alert in seen.alerts)
+            )
+            text = next(
+                alert.text for alert in picture.alerts if "has been away" in alert.text and "holds" in alert.text
+            )
+            assert re.fullmatch(
+                r"edge edge-1 has been away since .+, holds about [\d,]+ events?, its disk lasts .+", text
+            )
             assert picture.hops[1].buffered_events > 0
             await see(feed, lambda seen: seen.hops[1].buffered_events > 500)
             relay.mend()
@@ -78,6 +92,7 @@ async def test_an_outage_of_a_stream_spread_by_device_leaves_nothing_missing_dou
             assert not wrong
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_what_an_edge_dropped_is_explained_by_its_loss_records(tmp_path: Path) -> None:
     with _gateway(tmp_path, "--when-full", "drop_oldest", "--backlog-events-max", "2000") as (gateway, relay):
         async with watching(gateway.address("core"), audit_from=TailFrom.EARLIEST) as feed:
@@ -104,6 +119,7 @@ async def test_what_an_edge_dropped_is_explained_by_its_loss_records(tmp_path: P
             await see(feed, lambda seen: seen.edges[0].lost_events == lost)
 
 
+@pytest.mark.usefixtures("impatient")
 async def test_events_that_are_missing_double_or_out_of_order_are_found_and_told(tmp_path: Path) -> None:
     with Gateway(tmp_path) as gateway:
         gateway.start("core")
@@ -154,3 +170,44 @@ async def test_an_audit_that_retention_overtook_goes_on_where_the_log_begins(tmp
         (finding,) = findings
         assert (finding.read, finding.read_from, finding.read_to) == (50, 151, 200)
         assert (finding.gaps, finding.doubles, finding.out_of_order) == (0, 0, 0)
+
+
+async def test_a_quiet_edge_reports_while_it_is_watched_and_is_missed_when_its_link_goes_dead(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    with Relay(gateway.ports["bridge"]) as relay, gateway:
+        gateway.wiring.uplink_port = relay.port
+        gateway.start("core", "bridge", "edge")
+        async with watching(gateway.address("core")) as feed:
+            picture = await see(
+                feed, lambda seen: any(not edge.quiet and len(edge.history_in) >= 3 for edge in seen.edges)
+            )
+            assert picture.edges[0].link_sent_bytes_day > 0
+            assert picture.edges[0].disk_write_budget_bytes_day > 0
+            relay.swallow(up=True, down=True)
+            await see(feed, lambda seen: any(alert.kind in ("silent", "offline") for alert in seen.alerts))
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_core_that_was_put_back_is_not_called_whole_and_what_it_lacks_is_counted(tmp_path: Path) -> None:
+    with _gateway(tmp_path) as (gateway, _), Device(gateway.ports["edge"], "pump-7") as device:
+
+        def publish(count: int) -> None:
+            device.publish_acknowledged([b"%d" % number for number in range(count)])
+            gateway.wait_drained(60)
+
+        device.connect()
+        publish(60)
+        gateway.stop("core")
+        shutil.copytree(gateway.data_dir("core"), tmp_path / "copy")
+        gateway.start("core")
+        publish(40)
+        async with watching(gateway.address("core")) as feed:
+            await see(feed, lambda seen: _counts(seen) == (100, 100, 100, 0) and _row(seen).health is Health.OK)
+            gateway.stop("core")
+            shutil.rmtree(gateway.data_dir("core"))
+            shutil.move(tmp_path / "copy", gateway.data_dir("core"))
+            gateway.start("core")
+            await see(feed, lambda seen: _counts(seen) == (60, 100, 100, 0) and not _row(seen).compared, SETTLED_S)
+            await asyncio.to_thread(publish, 1)
+            row = _row(await see(feed, lambda seen: _row(seen).gaps + _row(seen).lost > 0))
+            assert (row.gaps + row.lost, row.doubles) == (40, 0)

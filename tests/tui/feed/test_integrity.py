@@ -221,3 +221,32 @@ def test_what_is_found_is_what_was_done_to_the_events(seed: int) -> None:
     assert found.out_of_order == 0
     assert found.gaps + found.lost <= len(missing)
     assert found.gaps + found.lost >= len([number for number in missing if number > floor + 100])
+
+
+def test_nothing_is_compared_while_the_core_has_less_than_the_edge_gave_it() -> None:
+    integrity = Integrity()
+    _read(integrity, range(1, 101))
+    integrity.live(STREAM)
+    assert not _settled(integrity).compared, "the edge has not reported"
+    assert _settled(integrity, stored=100).compared
+    integrity.put_back(STREAM, 0)
+    _read(integrity, range(1, 61))
+    assert not _settled(integrity, stored=100).compared
+    _read(integrity, [101])
+    integrity.settle(next(_clock))
+    assert not integrity.findings()[0].compared, "the gap may yet be explained"
+    assert _wrong(_settled(integrity, stored=101)) == (40, 0, 0)
+
+
+@pytest.mark.parametrize("first_read", [1, 171])
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_of_a_restored_edge_only_the_backups_backlog_came_again(first_read: int, partitions: int) -> None:
+    integrity = Integrity()
+    for numbers, day_ms in ((range(first_read, 201), 1_000), (range(51, 101), 1_000), (range(101, 271), 9_000)):
+        for number in numbers:
+            integrity.read(STREAM, number % partitions, "oslo-1", number, day_ms + number)
+    integrity.live(STREAM)
+    found = _settled(integrity, stored=270)
+    assert (found.restored, found.resent, found.compared, _wrong(found)) == (True, 50, True, (0, 0, 0))
+    integrity.read(STREAM, 270 % partitions, "oslo-1", 270, 9_270)
+    assert _settled(integrity).doubles == 1

@@ -98,7 +98,7 @@ async def test_an_edge_that_dies_is_an_alert_and_its_way_back_ends_it(gateway: G
         gateway.kill("edge")
         picture = await see(feed, lambda seen: not seen.edges[0].online)
         assert picture.edges[0].offline_since_ms is not None
-        await see(feed, lambda seen: any(alert.text.startswith("edge edge-1 offline") for alert in seen.alerts))
+        await see(feed, lambda seen: any(alert.text.startswith("edge edge-1 has been away") for alert in seen.alerts))
         await asyncio.to_thread(gateway.start, "edge")
         await see(feed, lambda seen: seen.edges[0].online and not seen.alerts)
 

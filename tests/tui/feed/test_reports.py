@@ -103,9 +103,9 @@ def test_an_edge_that_died_is_shown_with_its_last_report_and_an_estimate_of_what
     view = _only(book, NOW_MS + 249_000)
     assert (view.online, view.health, view.offline_since_ms) == (False, Health.DOWN, NOW_MS + 9_000)
     assert (view.backlog_events, view.devices_known, view.devices_connected) == (10, 3, 0)
-    events, oldest_ms = book.estimated_backlog("oslo-3", NOW_MS + 245_000)
-    assert events == 10 + 50 * 240
-    assert oldest_ms == NOW_MS + 5_000 - 60_000
+    view = _only(book, NOW_MS + 245_000)
+    assert view.held_events == 10 + 50 * 240
+    assert view.held_since_ms == NOW_MS + 5_000 - 60_000
 
 
 def test_an_edge_that_was_stopped_holds_what_it_said_and_no_more() -> None:
@@ -113,7 +113,7 @@ def test_an_edge_that_was_stopped_holds_what_it_said_and_no_more() -> None:
     for step in range(2):
         _add(book, presence("a", time_ms=NOW_MS + 5_000 * step, stored=1_000 + 500 * step, freed=1_000))
     _add(book, presence("a", time_ms=NOW_MS + 6_000, stored=1_600, freed=1_000, online=False), NOW_MS + 6_000)
-    assert book.estimated_backlog("a", NOW_MS + 3_600_000)[0] == 600
+    assert _only(book, NOW_MS + 3_600_000).held_events == 600
     assert _only(book).online is False
 
 
@@ -182,3 +182,15 @@ def test_a_loss_record_is_read() -> None:
     assert loss is not None
     assert (loss.edge, loss.first_sequence, loss.last_sequence, loss.count) == ("oslo-1", 5, 9, 4)
     assert decode_loss(json.dumps(fields | {"last_sequence": 4}).encode(), 0) is None
+
+
+def test_a_message_that_was_too_large_to_get_a_sequence_is_a_loss() -> None:
+    fields = {"edge": "oslo-1", "stream": STREAM, "first_sequence": 0, "last_sequence": 0, "count": 1}
+    assert decode_loss(json.dumps(fields).encode(), 0).count == 1
+
+
+def test_a_report_from_before_the_monitor_looked_does_not_flatten_the_rate() -> None:
+    book = EdgeBook()
+    for time_ms, stored in ((NOW_MS - 3_600_000, 0), (NOW_MS, 100), (NOW_MS + 5_000, 600)):
+        _add(book, presence("a", time_ms=time_ms, stored=stored, freed=stored))
+    assert _only(book).rate_in_per_s == pytest.approx(100)

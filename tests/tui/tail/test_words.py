@@ -12,6 +12,7 @@ from rich.cells import cell_len
 
 from tests.tui.pictures import NOW_MS, healthy_picture, outage_picture, stream
 from tests.tui.tail.scripted import HOSTILE, event, trace_of
+from tidegate.damage import Damage
 from tidegate.event import Event
 from tidegate_tui import signs
 from tidegate_tui.events.event_text import columns_for, event_lines, header_line, row_line
@@ -92,6 +93,9 @@ LOSS = LossView(
     ("row", "losses", "health", "words"),
     [
         (ROW, (), Health.OK, "Every acknowledged event is accounted for"),
+        (replace(ROW, compared=False, read_to=50), (), Health.UNKNOWN, "Not compared yet: oslo-3/events; the last 40"),
+        (replace(ROW, read=0, read_to=None), (), Health.UNKNOWN, "Not compared yet"),
+        (replace(ROW, restored=True, resent=50), (), Health.WARNING, "50 came again from a backup"),
         (replace(ROW, gaps=3), (), Health.DOWN, "3 acknowledged events are not accounted for: oslo-3/events"),
         (replace(ROW, gaps=1), (), Health.DOWN, "1 acknowledged event is not accounted for"),
         (replace(ROW, buffered=4), (), Health.DOWN, "6 acknowledged events are not accounted for"),
@@ -114,6 +118,13 @@ def test_nothing_is_called_good_on_old_numbers() -> None:
     assert found.health is Health.UNKNOWN
     assert "last heard" in found.text
     assert verdict([replace(ROW, gaps=1)], [], stale=True).health is Health.DOWN
+
+
+def test_damage_that_cost_records_is_the_verdict_and_damage_that_was_put_right_is_not() -> None:
+    found = verdict([ROW], [], stale=False, damage=[Damage(1, "events", 0, 500, 10, "aside")])
+    assert found.health is Health.DOWN
+    assert "offsets 500 to 509" in found.details[0]
+    assert verdict([ROW], [], stale=False, damage=[Damage(1, "events", 0, 500, 0, "aside")]).health is Health.OK
 
 
 def test_without_reports_there_is_no_verdict() -> None:

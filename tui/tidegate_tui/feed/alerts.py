@@ -5,12 +5,10 @@ An alert is about a subject and of a kind; it lasts for as long as each look fin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from tidegate_tui.feed.cluster import DISK_NEARLY_FULL
-from tidegate_tui.feed.edges import NEARLY_FULL, SILENT_AFTER_MS
 from tidegate_tui.model import (
     Alert,
     BridgeView,
@@ -18,46 +16,21 @@ from tidegate_tui.model import (
     GroupView,
     Health,
     IntegrityRow,
-    Link,
     LinkState,
     LossView,
     NodeView,
+    Picture,
     StreamView,
 )
-from tidegate_tui.units import age, clock, count, size, span
+from tidegate_tui.units import age, count, number_of, size, span, when
 
 ALERTS_MAX: Final = 200
 """A person reads the first; the number of the others is said."""
 
-CLOCK_DIFFERENCE_MS: Final = 5_000
-"""Event times further apart than this put events of two edges in the wrong order in any table."""
-
-NOT_DRAINING_EVENTS: Final = 1_000
-"""A backlog below this comes and goes with every batch."""
-
 RECENT_MS: Final = 3_600_000
 """For how long a loss stays an alert."""
 
-BehindEstimate = Callable[[str], tuple[int, int | None]]
-"""For an edge: about how many events it holds by now, and the time of the oldest."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Situation:
-    """All that alerts are about."""
-
-    now_ms: int
-    link: Link
-    edges: Sequence[EdgeView]
-    buffered: BehindEstimate
-    clock_differences: Mapping[str, int]
-    bridges: Sequence[BridgeView]
-    streams: Sequence[StreamView]
-    nodes: Sequence[NodeView]
-    groups: Sequence[GroupView]
-    growing_groups: frozenset[str]
-    integrity: Sequence[IntegrityRow]
-    losses: Sequence[LossView]
+_YEAR_MS: Final = 365 * 86_400_000
 
 
 class _Finding(NamedTuple):
@@ -75,17 +48,33 @@ class AlertBook:
     def __init__(self) -> None:
         self._since: dict[tuple[str, str], int] = {}
 
-    def look(self, situation: Situation) -> tuple[Alert, ...]:
-        """The alerts now: what is down first, then the longest."""
+    def look(self, picture: Picture) -> tuple[Alert, ...]:
+        """The alerts now: what is down first, groups last, else the longest."""
         since: dict[tuple[str, str], int] = {}
         alerts: list[Alert] = []
-        for finding in _findings(situation):
+        for finding in _findings(picture):
             key = (finding.subject, finding.kind)
-            began_ms = self._since.get(key, situation.now_ms) if finding.since_ms is None else finding.since_ms
+            began_ms = self._since.get(key, picture.now_ms) if finding.since_ms is None else finding.since_ms
             since[key] = began_ms
-            alerts.append(Alert(health=finding.health, text=finding.text, subject=finding.subject, since_ms=began_ms))
+            alerts.append(
+                Alert(
+                    health=finding.health,
+                    text=finding.text,
+                    subject=finding.subject,
+                    since_ms=began_ms,
+                    kind=finding.kind,
+                )
+            )
         self._since = since
-        alerts.sort(key=lambda alert: (alert.health is not Health.DOWN, alert.since_ms, alert.subject, alert.text))
+        alerts.sort(
+            key=lambda alert: (
+                alert.health is not Health.DOWN,
+                alert.subject.startswith("group:"),
+                alert.since_ms,
+                alert.subject,
+                alert.text,
+            )
+        )
         if len(alerts) > ALERTS_MAX:
             more = len(alerts) - (ALERTS_MAX - 1)
             alerts[ALERTS_MAX - 1 :] = [
@@ -94,75 +83,51 @@ class AlertBook:
         return tuple(alerts)
 
 
-def _findings(situation: Situation) -> Iterator[_Finding]:
-    yield from _link(situation)
-    if situation.link.state is LinkState.LOST:
-        yield from _integrity(situation.integrity)
-        return  # everything else is what was known before
-    for edge in situation.edges:
-        yield from _edge(edge, situation)
-    yield from _bridges(situation.bridges, situation.now_ms)
-    for stream in situation.streams:
-        yield from _stream(stream)
-    yield from _nodes(situation.nodes)
-    yield from _groups(situation.groups, situation.growing_groups)
-    yield from _integrity(situation.integrity)
-    yield from _losses(situation.losses, situation.now_ms)
-
-
-def _link(situation: Situation) -> Iterator[_Finding]:
-    link = situation.link
+def _findings(picture: Picture) -> Iterator[_Finding]:
+    link, now_ms = picture.link, picture.now_ms
+    yield from _integrity(picture.integrity)
     if link.state is LinkState.LOST:
         text = link.reason or f"the core at {link.core} can't be reached"
         yield _Finding(Health.DOWN, "core", "unreachable", text, link.since_ms)
+        return  # everything else is what was known before
+    if link.cannot_ask and any(edge.quiet for edge in picture.edges):
+        yield _Finding(Health.WARNING, "monitor", "unasked", f"figures of edges may be hours old: {link.cannot_ask}")
+    no_bridge = bool(picture.bridges) and all(bridge.health is Health.DOWN for bridge in picture.bridges)
+    if no_bridge and (unheard := sum(edge.silent for edge in picture.edges)):  # one cause, one line
+        text = f"no bridge runs: nothing comes from {number_of(unheard, 'edges')} until one is started"
+        yield _Finding(Health.DOWN, "bridge:", "none", text)
+    for edge in picture.edges:
+        if not (no_bridge and edge.silent):
+            yield from _edge(edge, now_ms)
+    yield from _bridges(picture.bridges, now_ms)
+    for stream in picture.streams:
+        yield from _stream(stream)
+    yield from _nodes(picture.nodes)
+    yield from _groups(picture.groups)
+    yield from _losses(picture.losses, now_ms)
 
 
-def _edge(edge: EdgeView, situation: Situation) -> Iterator[_Finding]:
-    subject, now_ms = f"edge:{edge.name}", situation.now_ms
+def _edge(edge: EdgeView, now_ms: int) -> Iterator[_Finding]:
+    subject, since_ms = f"edge:{edge.name}", edge.offline_since_ms or edge.reported_at_ms
     if not edge.online:
-        since_ms = edge.offline_since_ms or edge.reported_at_ms
-        yield _Finding(
-            Health.DOWN,
-            subject,
-            "offline",
-            _offline_text(edge, since_ms, situation.buffered(edge.name), now_ms),
-            since_ms,
-        )
-        return
-    if now_ms - edge.reported_at_ms > SILENT_AFTER_MS:
-        text = f"edge {edge.name} says nothing since {age(edge.reported_at_ms, now_ms)}, and is not known to be offline"
-        yield _Finding(Health.WARNING, subject, "silent", text, edge.reported_at_ms)
-        return
-    limit = edge.backlog_bytes_max
-    if limit and edge.backlog_bytes > NEARLY_FULL * limit:
-        share = 100 * edge.backlog_bytes // limit
-        text = f"edge {edge.name}: backlog {share} % full, {size(edge.backlog_bytes)} of {size(limit)}"
-        yield _Finding(Health.WARNING, subject, "nearly full", text)
-    if edge.backlog_events >= NOT_DRAINING_EVENTS and edge.drain_estimate_s is None:
-        oldest = "" if edge.oldest_event_time_ms is None else f", oldest {clock(edge.oldest_event_time_ms, now_ms)}"
-        text = f"edge {edge.name}: backlog of {count(edge.backlog_events)} events does not drain{oldest}"
-        yield _Finding(Health.WARNING, subject, "not draining", text)
-    if edge.disk_total_bytes and edge.disk_free_bytes is not None:
-        used = 1 - edge.disk_free_bytes / edge.disk_total_bytes
-        if used > NEARLY_FULL:
-            text = f"edge {edge.name}: disk {100 * used:.0f} % full, {size(edge.disk_free_bytes)} free"
-            yield _Finding(Health.WARNING, subject, "disk", text)
-    difference_ms = situation.clock_differences.get(edge.name, 0)
-    if abs(difference_ms) > CLOCK_DIFFERENCE_MS:
-        by = span(abs(difference_ms) / 1000)
-        side = f"{by} ahead of" if difference_ms > 0 else f"at least {by} behind"
-        text = f"edge {edge.name}: its clock is {side} the bridge's"
-        yield _Finding(Health.WARNING, subject, "clock", text)
+        text = f"edge {edge.name} has been away since {when(since_ms, now_ms)}{_outlook(edge, now_ms)}"
+        yield _Finding(Health.DOWN, subject, "offline", text, since_ms)
+    elif edge.silent:
+        text = f"edge {edge.name} is silent (its uplink is cut, or it hears no bridge){_outlook(edge, now_ms)}"
+        yield _Finding(Health.WARNING, subject, "silent", text, None if edge.quiet else since_ms)
+    for trouble in edge.troubles:
+        yield _Finding(trouble.health, subject, trouble.kind, f"edge {edge.name}: {trouble.text}")
 
 
-def _offline_text(edge: EdgeView, since_ms: int, buffered: tuple[int, int | None], now_ms: int) -> str:
-    events, oldest_ms = buffered
-    text = f"edge {edge.name} offline {age(since_ms, now_ms)}"
-    if events:
-        text += f", about {count(events)} events buffered"
-        if oldest_ms is not None:
-            text += f", oldest {clock(oldest_ms, now_ms)}"
-    return text
+def _outlook(edge: EdgeView, now_ms: int) -> str:
+    events, full_ms = edge.held_events, edge.estimated_full_ms
+    text = f", holds about {number_of(round(events, 2 - len(str(events))), 'events')}" if events else ""
+    if full_ms is None:
+        return text
+    if full_ms <= now_ms:
+        return f"{text}, its disk may be full by now"
+    until = "for more than a year" if full_ms - now_ms > _YEAR_MS else f"until about {when(full_ms, now_ms)}"
+    return f"{text}, its disk lasts {until}"
 
 
 def _bridges(bridges: Iterable[BridgeView], now_ms: int) -> Iterator[_Finding]:
@@ -198,7 +163,10 @@ def _partitions(numbers: Sequence[int]) -> str:
 def _nodes(nodes: Iterable[NodeView]) -> Iterator[_Finding]:
     for node in nodes:
         subject = f"node:{node.node_id}"
-        if node.health is Health.DOWN:
+        for damage in node.damage:
+            health = Health.DOWN if damage.is_loss else Health.WARNING
+            yield _Finding(health, subject, str(damage), f"{damage}; see docs/damage.md")
+        if node.health is Health.DOWN and not node.reachable:
             address = f" at {node.address}" if node.address else ""
             yield _Finding(Health.DOWN, subject, "unreachable", f"node {node.node_id}{address} can't be reached")
         elif node.disk_total_bytes and node.disk_free_bytes is not None:
@@ -208,7 +176,7 @@ def _nodes(nodes: Iterable[NodeView]) -> Iterator[_Finding]:
                 yield _Finding(Health.WARNING, subject, "disk", text)
 
 
-def _groups(groups: Iterable[GroupView], growing: frozenset[str]) -> Iterator[_Finding]:
+def _groups(groups: Iterable[GroupView]) -> Iterator[_Finding]:
     for group in groups:
         subject, lag = f"group:{group.name}", group.lag_events or 0
         if not lag:
@@ -217,7 +185,7 @@ def _groups(groups: Iterable[GroupView], growing: frozenset[str]) -> Iterator[_F
         if group.state == "Empty":
             text = f"group {group.name} has no members, and is {behind} behind"
             yield _Finding(Health.WARNING, subject, "no members", text)
-        elif group.name in growing:
+        elif group.health is Health.WARNING:
             yield _Finding(Health.WARNING, subject, "growing", f"group {group.name} falls behind: {behind}")
 
 

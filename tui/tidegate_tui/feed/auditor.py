@@ -13,7 +13,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
@@ -23,7 +23,7 @@ from tidegate_tui.feed.cluster import StreamBook
 from tidegate_tui.feed.integrity import Audited, Integrity
 from tidegate_tui.model import TailFrom
 from tidegate_wire.kafka.login import Login
-from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_SEQUENCE
+from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE
 from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
 
 # What the audit reads, and from where: it follows the streams as they come and go.
@@ -94,7 +94,7 @@ BUFFERED_KBYTES_MAX: Final = 8 * 1024
 FETCH_BYTES_MAX: Final = 1024 * 1024
 PARTITION_FETCH_BYTES_MAX: Final = 256 * 1024
 _OFFSETS_TIMEOUT_S: Final = 2.0
-_SEQUENCE_DIGITS_MAX: Final = 19
+_DIGITS_MAX: Final = 19
 
 Found = Callable[[tuple[Audited, ...]], None]
 _Command = Callable[["_Audit"], None]
@@ -166,6 +166,7 @@ class _Audit:
         self._followed: set[Place] = set()
         self._catching_up: dict[str, dict[int, int]] = {}
         self._displaced: set[Place] = set()
+        self._last_read: dict[tuple[str, int], int] = {}
         self._consumer = Consumer(
             {
                 "bootstrap.servers": core,
@@ -174,6 +175,7 @@ class _Audit:
                 "enable.auto.commit": False,
                 "enable.auto.offset.store": False,
                 "auto.offset.reset": "error",
+                "enable.partition.eof": True,
                 "check.crcs": True,
                 "queued.max.messages.kbytes": BUFFERED_KBYTES_MAX,
                 "queued.min.messages": BATCH_EVENTS_MAX,
@@ -237,53 +239,53 @@ class _Audit:
 
     def _look_at(self, messages: list[Message]) -> None:
         """The hot path."""
-        read = self.integrity.read
         for message in messages:
             error = message.error()
             stream, partition = message.topic() or "", message.partition() or 0
             if error is not None:
                 self._on_error(Place(stream, partition), error)
                 continue
-            edge = sequence = None
-            for name, value in message.headers() or ():  # type: ignore[str-unpack] # the stub describes what producers give
-                if name == HEADER_EDGE and edge is None:
-                    edge = value
-                elif name == HEADER_SEQUENCE:
-                    sequence = value
-                    break  # the edge writes its own before those that a device may choose
-            if isinstance(edge, bytes) and isinstance(sequence, bytes):
-                self._read(read, stream, partition, edge, sequence)
+            self._read(stream, partition, message.headers() or ())
+            offset = self._last_read[stream, partition] = message.offset() or 0
             waiting = self._catching_up.get(stream)
-            if waiting is not None and (message.offset() or 0) + 1 >= waiting.get(partition, 2**63):
+            if waiting is not None and offset + 1 >= waiting.get(partition, 2**63):
                 del waiting[partition]
                 self._check_live(stream)
 
-    @staticmethod
-    def _read(
-        read: Callable[[str, int, str, int], None], stream: str, partition: int, edge: bytes, sequence: bytes
-    ) -> None:
-        if len(edge) > EDGE_ID_MAX_LENGTH or len(sequence) > _SEQUENCE_DIGITS_MAX or not sequence.isdigit():
-            return
-        with contextlib.suppress(UnicodeDecodeError):
-            read(stream, partition, edge.decode("ascii"), int(sequence))
+    def _read(self, stream: str, partition: int, headers: Any) -> None:
+        ours = dict(reversed(headers))  # the edge writes its own before those that a device may choose
+        edge, sequence = ours.get(HEADER_EDGE), _number(ours.get(HEADER_SEQUENCE))
+        if edge and sequence and len(edge) <= EDGE_ID_MAX_LENGTH and edge.isascii():
+            self.integrity.read(stream, partition, edge.decode(), sequence, _number(ours.get(HEADER_RECEIVED)))
 
     def _on_error(self, place: Place, error: KafkaError) -> None:
         """Where the next offset is not there any more librdkafka stops; all else it mends, or the next poll does."""
         if error.code() == KafkaError._AUTO_OFFSET_RESET and place in self._followed:
             self._displaced.add(place)
+        elif error.code() == KafkaError._PARTITION_EOF:  # its last offsets may hold no event
+            self._catching_up.get(place.topic, {}).pop(place.partition, None)
+            self._check_live(place.topic)
 
     def _resume_displaced(self) -> None:
-        """Retention overtook us: go on where the log begins, once its leader says where that is."""
+        """Retention overtook us, or the core was put back: go on once the leader says what the log holds."""
         for place in tuple(self._displaced):
             wanted = TopicPartition(*place)
             try:
-                low, _ = self._consumer.get_watermark_offsets(wanted, timeout=_OFFSETS_TIMEOUT_S)
+                low, high = self._consumer.get_watermark_offsets(wanted, timeout=_OFFSETS_TIMEOUT_S)
             except KafkaException:
                 return
             self._displaced.discard(place)
-            self.integrity.skipped(*place)
+            if self._last_read.pop(place, -1) >= low:
+                self.integrity.put_back(*place)
+                low = max(low, high - AUDIT_BACK)
+            else:
+                self.integrity.skipped(*place)
             self._consumer.incremental_unassign([wanted])
             self._consumer.incremental_assign([TopicPartition(place.topic, place.partition, low)])
+
+
+def _number(text: bytes | None) -> int:
+    return int(text) if text and len(text) <= _DIGITS_MAX and text.isdigit() else 0
 
 
 def _pass_over(_error: KafkaError) -> None:

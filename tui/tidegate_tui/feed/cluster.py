@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from tidegate.damage import Damage
 from tidegate.kafka_admin import ClusterInfo, DiskUsage, PartitionInfo, Place, TopicInfo
 from tidegate_tui.feed.rates import CounterRate, RateHistory, WatermarkHistory
 from tidegate_tui.model import Election, Health, NodeView, PartitionView, StreamView
@@ -271,6 +272,7 @@ class _Node:
     answer_ms: float | None = None
     reachable: bool | None = None
     disk: DiskUsage | None = None
+    damage: tuple[Damage, ...] = ()
 
 
 class NodeBook:
@@ -304,9 +306,10 @@ class NodeBook:
         node = self._node(node_id)
         node.answer_ms, node.reachable = answer_ms, answer_ms is not None
 
-    def measured(self, node_id: int, disk: DiskUsage) -> None:
-        """A node's disk."""
-        self._node(node_id).disk = disk
+    def measured(self, node_id: int, disk: DiskUsage, damage: Sequence[Damage] = ()) -> None:
+        """A node's disk, and what is damaged on it."""
+        node = self._node(node_id)
+        node.disk, node.damage = disk, tuple(damage)
 
     def views(self, streams: Iterable[StreamView]) -> tuple[NodeView, ...]:
         """By id."""
@@ -346,6 +349,7 @@ class NodeBook:
             disk_free_bytes=free,
             disk_total_bytes=total,
             answer_ms=node.answer_ms,
+            damage=node.damage,
             health=_node_health(node, behind[node_id], total, free),
         )
 
@@ -353,7 +357,7 @@ class NodeBook:
 def _node_health(node: _Node, behind: int, total: int | None, free: int | None) -> Health:
     if node.reachable is None:
         return Health.UNKNOWN
-    if not node.reachable:
+    if not node.reachable or any(damage.is_loss for damage in node.damage):
         return Health.DOWN
     nearly_full = total is not None and free is not None and 1 - free / total > DISK_NEARLY_FULL
-    return Health.WARNING if behind or nearly_full else Health.OK
+    return Health.WARNING if behind or nearly_full or node.damage else Health.OK

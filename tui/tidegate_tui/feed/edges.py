@@ -2,24 +2,53 @@
 
 Rates are differences between two reports of an edge, by its own clock: the reports may be read all at once. An edge
 that died leaves a last will, which says nothing but that: its last own report is shown beside it.
+
+Edges keep quiet unless somebody looks, so an old report means nothing by itself. An edge is silent when the report that
+it promised is overdue, or when it does not answer the monitor's request for reports.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from tidegate_tui.feed.rates import CounterRate
 from tidegate_tui.feed.reports import EdgeReport
-from tidegate_tui.model import DeviceView, EdgeStreamView, EdgeView, Health
+from tidegate_tui.model import SEVERITY, DeviceView, EdgeStreamView, EdgeView, Health, Trouble
+from tidegate_tui.units import clock, count, size, span, when
 from tidegate_wire.uplink.presence import DevicePresence, Presence
 
 EDGES_MAX: Final = 10_000
 """As many as a bridge holds presences of; whoever comes later is not shown."""
 
-SILENT_AFTER_MS: Final = 30_000
-"""An edge that says it is online reports every 5 seconds: after six of these it is not all right."""
+SILENT_AFTER_MS: Final = 9_000
+"""Of an edge that reports every 5 seconds, so that a cut shows within 10; longer in step for one that reports less."""
+
+ANSWER_MS_MAX: Final = 15_000
+"""From the request for reports to the first: through core, bridge and link, and back."""
+
+CLOCK_DIFFERENCE_MS: Final = 5_000
+"""Event times further apart than this put events of two edges in the wrong order in any table."""
+
+NOT_DRAINING_EVENTS: Final = 1_000
+"""A backlog below this comes and goes with every batch."""
+
+CERTIFICATE_WARNING_MS: Final = 30 * 86_400_000
+CERTIFICATE_URGENT_MS: Final = 7 * 86_400_000
+
+WEAR_TOLERANCE: Final = 1.25
+"""An edge that gathers commits to keep its budget writes just about that much."""
+
+WEAR_KNOWN_AFTER_MS: Final = 3_600_000
+"""What an edge wrote in its first minutes says little of its days."""
+
+EVENT_BYTES_ASSUMED: Final = 200
+"""On an edge's disk, where it reported no backlog to measure it by."""
+
+_USUAL_INTERVAL_MS: Final = 5_000
+_VIEW_AGE_MS_MAX: Final = 600_000
+"""A certificate ends without any news."""
 
 HISTORY_REPORTS: Final = 60
 """Rates of reports that are kept of each edge: five minutes."""
@@ -36,6 +65,7 @@ _OWN_PREFIX: Final = "tidegate."
 @dataclass(slots=True)
 class _Edge:
     newest: EdgeReport
+    heard_ms: int = 0
     own: EdgeReport | None = None
     """The newest that the edge itself wrote."""
     offline_since_ms: int | None = None
@@ -44,28 +74,34 @@ class _Edge:
     devices: dict[str, CounterRate] = field(default_factory=dict)
     history: tuple[float, ...] = ()
     view: EdgeView = field(init=False)
+    viewed_ms: int = 0
 
 
 class EdgeBook:
     """All edges; give it reports, take views."""
 
     def __init__(self) -> None:
+        self.asked_since_ms: int | None = None
+        """Since when edges are asked for reports without a break; None: they are not."""
+        self.removed: dict[str, None] = {}
+        """Taken away for good, the oldest first."""
         self._edges: dict[str, _Edge] = {}
         self._views: tuple[EdgeView, ...] = ()
         self._streams: dict[tuple[str, str], EdgeStreamView] | None = None
         self._changed = False
 
-    def add(self, report: EdgeReport) -> None:
-        """A report that was read; those of an edge come in the order in which they were written."""
+    def add(self, report: EdgeReport, heard_ms: int | None = None) -> None:
+        """A report, in the order of writing. One that was seen to arrive has `heard_ms`: then no clocks must agree."""
         name, online = report.presence.edge, report.presence.online
         edge = self._edges.get(name)
         if edge is None:
-            if len(self._edges) >= EDGES_MAX:
+            if len(self._edges) >= EDGES_MAX or (name in self.removed and not online):
                 return
+            self.removed.pop(name, None)
             edge = self._edges[name] = _Edge(newest=report)
         self._changed = True
         self._streams = None
-        edge.newest = report
+        edge.newest, edge.heard_ms = report, heard_ms or report.written_ms
         if online:
             edge.offline_since_ms = None
         elif edge.offline_since_ms is None:
@@ -75,57 +111,38 @@ class EdgeBook:
         if not online:
             edge.rate_in.still()
             edge.rate_out.still()
-        edge.view = _view(edge, report.written_ms)
+        edge.view, edge.viewed_ms = _view(edge, edge.heard_ms, silent=False), edge.heard_ms
 
     def remove(self, name: str) -> None:
-        """A tombstone: the edge is gone for good."""
-        if self._edges.pop(name, None) is not None:
-            self._changed = True
-            self._streams = None
+        """A tombstone: the edge is gone for good, and its last will does not bring it back."""
+        if len(self.removed) >= EDGES_MAX:
+            del self.removed[next(iter(self.removed))]
+        self.removed[name] = None
+        self._edges.pop(name, None)
+        self._changed = True
+        self._streams = None
 
     def views(self, now_ms: int) -> tuple[EdgeView, ...]:
-        """By name; those of edges without news are the same objects as before."""
+        """By name; those of edges that are heard and have no news are the same objects as before."""
         for edge in self._edges.values():
-            health = _health(edge, now_ms)
-            if health is not edge.view.health:
-                edge.view = replace(edge.view, health=health)
-                self._changed = True
+            before, silent = edge.view, self._is_silent(edge, now_ms)
+            if silent != before.silent or now_ms - edge.viewed_ms > _VIEW_AGE_MS_MAX:
+                edge.view, edge.viewed_ms = _view(edge, now_ms, silent=silent), now_ms
+            if silent or not before.online:
+                edge.view = _estimated(edge, now_ms)
+            self._changed |= edge.view is not before
         if self._changed:
             self._views = tuple(edge.view for _, edge in sorted(self._edges.items()))
             self._changed = False
         return self._views
 
-    def clock_differences(self) -> Mapping[str, int]:
-        """For each edge, how many ms its clock is ahead of the bridge's (negative: behind), as of its last report.
-
-        A bridge that starts finds retained presences, which may be as old as the edge's interval.
-        """
-        found: dict[str, int] = {}
-        for name, edge in self._edges.items():
-            own = edge.own
-            if own is not None and edge.newest.presence.online:
-                difference_ms = own.presence.time_ms - own.written_ms
-                interval_ms = own.presence.interval_ms or SILENT_AFTER_MS
-                found[name] = difference_ms if difference_ms > 0 else min(0, difference_ms + interval_ms)
-        return found
-
-    def estimated_backlog(self, name: str, now_ms: int) -> tuple[int, int | None]:
-        """How many events an edge may hold by now, and the time of the oldest.
-
-        An edge that lost its uplink goes on storing what its devices publish, which nobody hears of: its last backlog,
-        and its last rate since. One that was stopped said so, and stores nothing.
-        """
-        edge = self._edges[name]
-        if edge.own is None:
-            return 0, None
-        own, written_ms = edge.own
-        if edge.newest.presence.online or edge.newest.is_full:
-            return own.backlog_events, own.oldest_event_time_ms
-        per_s = edge.history[-1] if edge.history else 0.0
-        silent_s = max(0.0, (now_ms - written_ms) / 1000)
-        events = own.backlog_events + int(per_s * silent_s)
-        oldest = own.oldest_event_time_ms if own.backlog_events else own.time_ms
-        return events, oldest if events else None
+    def _is_silent(self, edge: _Edge, now_ms: int) -> bool:
+        presence = edge.newest.presence
+        if not presence.online:
+            return False
+        if presence.watched is False and self.asked_since_ms is not None:
+            return now_ms - max(self.asked_since_ms, edge.heard_ms) > ANSWER_MS_MAX
+        return now_ms - edge.heard_ms > SILENT_AFTER_MS * max(1, (presence.interval_ms or 0) / _USUAL_INTERVAL_MS)
 
     def reported_streams(self, name: str) -> tuple[EdgeStreamView, ...]:
         """The streams in an edge's newest report, if it wrote that itself."""
@@ -136,10 +153,7 @@ class EdgeBook:
         """By edge and stream; the same object as before where no edge has reported since."""
         if self._streams is None:
             self._streams = {
-                (name, stream.name): EdgeStreamView(stream=stream.name, stored=stream.stored, freed=stream.freed)
-                for name, edge in self._edges.items()
-                for stream in (() if edge.own is None else edge.own.presence.streams)
-                if not stream.name.startswith(_OWN_PREFIX)
+                (name, stream.stream): stream for name, edge in self._edges.items() for stream in edge.view.streams
             }
         return self._streams
 
@@ -157,7 +171,7 @@ def _take(edge: _Edge, report: EdgeReport) -> None:
     edge.devices = rates
 
 
-def _view(edge: _Edge, now_ms: int) -> EdgeView:
+def _view(edge: _Edge, now_ms: int, *, silent: bool) -> EdgeView:
     newest, own = edge.newest.presence, (edge.own or edge.newest).presence
     streams = tuple(
         EdgeStreamView(stream=stream.name, stored=stream.stored, freed=stream.freed)
@@ -165,15 +179,31 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         if not stream.name.startswith(_OWN_PREFIX)
     )
     stored = sum(stream.stored for stream in streams)
+    troubles = list(_certificate_troubles(own, now_ms))
+    if newest.online and not silent:
+        troubles += [*_uplink_troubles(edge.own or edge.newest), *_disk_troubles(edge, own, now_ms)]
+    elif own.twin_address:  # they throw each other out, so either is offline half of the time
+        troubles.append(_twin(own))
+    troubles.sort(key=lambda trouble: -SEVERITY[trouble.health])
+    health = troubles[0].health if troubles else Health.WARNING if silent else Health.OK
     return EdgeView(
         name=newest.edge,
         online=newest.online,
-        reported_at_ms=edge.newest.written_ms,
+        reported_at_ms=edge.heard_ms,
+        silent=silent,
+        quiet=newest.online and newest.watched is False,
+        troubles=tuple(troubles),
         offline_since_ms=edge.offline_since_ms,
         started_at_ms=own.started_ms,
         software=own.software,
         backlog_events=own.backlog_events,
         backlog_bytes=own.backlog_bytes,
+        disk_written_bytes_day=own.disk_written_bytes_day,
+        disk_write_budget_bytes_day=own.disk_write_budget_bytes_day,
+        link_sent_bytes_day=own.link_sent_bytes_day,
+        link_received_bytes_day=own.link_received_bytes_day,
+        metered=own.metered,
+        certificate_ends_ms=own.certificate_ends_ms,
         backlog_bytes_max=own.backlog_bytes_max,
         oldest_event_time_ms=own.oldest_event_time_ms,
         rate_in_per_s=edge.rate_in.per_s,
@@ -192,7 +222,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         devices_known=own.devices_known,
         devices=tuple([_device(device, edge, newest) for device in own.devices]),
         streams=streams,
-        health=_health(edge, now_ms),
+        health=health if newest.online else Health.DOWN,
     )
 
 
@@ -214,16 +244,95 @@ def _drain_s(backlog: int, rate_in: float, rate_out: float) -> float | None:
     return backlog / (rate_out - rate_in) if rate_out > rate_in else None
 
 
-def _health(edge: _Edge, now_ms: int) -> Health:
-    newest, own = edge.newest, (edge.own or edge.newest).presence
-    if not newest.presence.online:
-        return Health.DOWN
-    if now_ms - newest.written_ms > SILENT_AFTER_MS:
-        return Health.WARNING
-    if own.backlog_bytes_max and own.backlog_bytes > NEARLY_FULL * own.backlog_bytes_max:
-        return Health.WARNING
+def _estimated(edge: _Edge, now_ms: int) -> EdgeView:
+    """The view of an edge that nobody hears, with what it may hold by now and how long it can go on.
+
+    One that lost its uplink goes on storing, at its last rate. One that was stopped said so, and stores nothing.
+    """
+    if edge.own is None or (edge.newest.is_full and not edge.view.online):
+        return edge.view
+    own, written_ms = edge.own
+    # A quiet edge's report may be hours older than the cut, and it would have told of a backlog meanwhile.
+    cut_ms = (edge.offline_since_ms or now_ms) if own.watched is False else written_ms
+    running_s = (own.time_ms - (own.started_ms or own.time_ms)) / 1000
+    per_s = edge.history[-1] or (own.received_events / running_s if running_s > 0 else 0.0)
+    events = own.backlog_events + int(per_s * max(0, now_ms - cut_ms) / 1000)
+    oldest_ms = own.oldest_event_time_ms if own.backlog_events else own.time_ms + cut_ms - written_ms
+    lasts_s = _lasts_s(own, per_s)
+    return replace(
+        edge.view,
+        estimated_backlog_events=events,
+        estimated_oldest_event_time_ms=oldest_ms if events else None,
+        estimated_full_ms=None if lasts_s is None else cut_ms + int(1000 * lasts_s),
+    )
+
+
+def _lasts_s(own: Presence, events_per_s: float) -> float | None:
+    """Until the disk or the backlog's limit is full. Large events show in what the link carried."""
+    rooms = [] if own.disk_free_bytes is None else [own.disk_free_bytes]
+    rooms += [own.backlog_bytes_max - own.backlog_bytes] if own.backlog_bytes_max else []
+    if not rooms or events_per_s <= 0:
+        return None
+    if own.backlog_events >= NOT_DRAINING_EVENTS and own.backlog_bytes:
+        bytes_per_s = events_per_s * own.backlog_bytes / own.backlog_events
+    else:
+        bytes_per_s = max(events_per_s * EVENT_BYTES_ASSUMED, (own.link_sent_bytes_day or 0) / 86_400)
+    return max(0, min(rooms)) / bytes_per_s
+
+
+# What needs a person.
+
+
+def _certificate_troubles(own: Presence, now_ms: int) -> Iterator[Trouble]:
+    ends_ms = own.certificate_ends_ms
+    if ends_ms is not None and ends_ms - now_ms < CERTIFICATE_WARNING_MS:
+        text = f"its certificate {'ends' if ends_ms > now_ms else 'ended'} {when(ends_ms, now_ms)}; renew it"
+        yield Trouble("cert ends", text, Health.DOWN if ends_ms - now_ms < CERTIFICATE_URGENT_MS else Health.WARNING)
+
+
+def _twin(own: Presence) -> Trouble:
+    addresses = " and ".join(sorted(filter(None, (own.address, own.twin_address))))
+    return Trouble("same id", f"another edge has this id ({addresses}); give one of them its own", Health.DOWN)
+
+
+def _uplink_troubles(report: EdgeReport) -> Iterator[Trouble]:
+    own = report.presence
+    if own.twin_address:
+        yield _twin(own)
+    if own.hears_bridge is False:
+        yield Trouble(
+            "no bridge",
+            "it is connected, but hears no bridge; see the broker's rules and the bridge's log",
+            Health.DOWN,
+        )
+    ahead_ms = own.clock_offset_ms
+    if ahead_ms is None:  # an older edge; a bridge that starts finds retained reports, as old as their interval
+        ahead_ms = own.time_ms - report.written_ms if report.is_full else 0
+        ahead_ms = ahead_ms if ahead_ms > 0 else min(0, ahead_ms + (own.interval_ms or SILENT_AFTER_MS))
+    if abs(ahead_ms) > CLOCK_DIFFERENCE_MS:
+        by = span(abs(ahead_ms) / 1000)
+        side = f"{by} ahead of" if ahead_ms > 0 else f"at least {by} behind"
+        yield Trouble("clock", f"its clock is {side} the bridge's")
+
+
+def _disk_troubles(edge: _Edge, own: Presence, now_ms: int) -> Iterator[Trouble]:
+    limit = own.backlog_bytes_max
+    if limit and own.backlog_bytes > NEARLY_FULL * limit:
+        share = 100 * own.backlog_bytes // limit
+        yield Trouble("near full", f"backlog {share} % full, {size(own.backlog_bytes)} of {size(limit)}")
+    oldest_ms = own.oldest_event_time_ms
+    lingers = own.linger_ms and oldest_ms is not None and own.time_ms - oldest_ms <= own.linger_ms + _USUAL_INTERVAL_MS
+    drains = _drain_s(own.backlog_events, edge.rate_in.per_s, edge.rate_out.per_s) is not None
+    if own.backlog_events >= NOT_DRAINING_EVENTS and not drains and not lingers:
+        oldest = "" if oldest_ms is None else f", oldest {clock(oldest_ms, now_ms)}"
+        yield Trouble("backlog", f"backlog of {count(own.backlog_events)} events does not drain{oldest}")
     if own.disk_total_bytes and own.disk_free_bytes is not None:
         used = 1 - own.disk_free_bytes / own.disk_total_bytes
         if used > NEARLY_FULL:
-            return Health.WARNING
-    return Health.OK
+            yield Trouble("disk", f"disk {100 * used:.0f} % full, {size(own.disk_free_bytes)} free")
+    written, budget = own.disk_written_bytes_day, own.disk_write_budget_bytes_day
+    is_known = own.time_ms - (own.started_ms or 0) >= WEAR_KNOWN_AFTER_MS
+    if written and budget and is_known and written > WEAR_TOLERANCE * budget:
+        yield Trouble(
+            "card wear", f"its card wears too fast: {size(written)} written a day, the budget is {size(budget)}"
+        )

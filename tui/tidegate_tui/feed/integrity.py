@@ -10,10 +10,16 @@ and the last number that was read can be judged, and only some time after it was
   go on: there only so many missing numbers count as are more than the edge says it still holds.
 - Where reading began in the middle of partitions, what came before is not known: judged is what lies after the first
   number that was read in each of them.
+
+Until then, and while the edge says that the core has more than was read, a finding is not `compared`.
+
+An edge whose log was put back from a backup may use numbers again. That shows in an old number on an event that was
+received later than all before it; the books of that edge begin anew there.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -21,6 +27,9 @@ from typing import Final
 
 GAP_SETTLES_S: Final = 15.0
 """An edge's loss record is sent with its next batch, and is there within seconds, as are the other partitions."""
+
+READ_BACK_S: Final = 3.0
+"""What an edge says that the core has is read within so long, if it is there."""
 
 RANGES_MAX: Final = 10_000
 """Ranges of numbers that are kept for one edge and stream; beyond it the lowest gap is judged for good. Partitions of
@@ -42,17 +51,22 @@ class Audited:
 
     edge: str
     stream: str
-    read: int
+    read: int = 0
     """Different events."""
-    read_from: int
-    read_to: int
-    gaps: int
+    read_from: int | None = None
+    read_to: int | None = None
+    gaps: int = 0
     """Numbers that are missing, without those that loss records account for."""
-    doubles: int
-    out_of_order: int
+    doubles: int = 0
+    out_of_order: int = 0
     """Events that came after a younger one of their partition, for the first time."""
-    lost: int
+    lost: int = 0
     """Missing numbers that loss records account for."""
+    compared: bool = True
+    """Nothing is open that may yet turn out to be missing."""
+    restored: bool = False
+    resent: int = 0
+    """Events that came again from the backlog of a backup."""
 
 
 class Ranges:
@@ -138,6 +152,18 @@ class _Pair:
     settled_to: int = 0
     mark_to: int = 0
     mark_s: float = 0.0
+    freed: int | None = None
+    """How many numbers the edge said last that the core has, or that are lost."""
+    owed: int | None = None
+    """An earlier `freed`, until reading has come so far."""
+    owed_s: float = -math.inf
+    is_read_back: bool = False
+    received_ms: int = 0
+    """The latest receive time of all that was read."""
+    stepped_back: tuple[int, int, int] = (0, 0, 0)
+    """The highest number, `doubles` and `out_of_order` when the last run of old numbers began."""
+    restored_at_ms: int = 0
+    resent: int = 0
 
 
 class Integrity:
@@ -148,10 +174,17 @@ class Integrity:
         self._live: set[str] = set()
         self._ranges = 0
 
-    def read(self, stream: str, partition: int, edge: str, sequence: int) -> None:
+    def read(self, stream: str, partition: int, edge: str, sequence: int, received_ms: int = 0) -> None:
         """An event that was read; those of a partition come in the order of their offsets."""
         pair = self._pairs.get((edge, stream)) or self._new_pair(edge, stream)
         if pair is None:
+            return
+        if received_ms > pair.received_ms:
+            if sequence <= pair.highest.get(partition, 0):
+                pair = self._pairs[edge, stream] = self._restored(pair, stream)
+            pair.received_ms = received_ms
+        elif received_ms <= pair.restored_at_ms and pair.restored_at_ms and partition in pair.jumped:
+            pair.resent += 1  # this partition has not come to the new events yet
             return
         seen = pair.seen
         highest = pair.highest.get(partition)
@@ -159,11 +192,17 @@ class Integrity:
             seen.lasts[-1] = sequence  # the next one, as nearly always
             pair.highest[partition] = sequence
             pair.read += 1
-            return
+        else:
+            self._read_out_of_turn(pair, stream, partition, sequence)
+
+    def _read_out_of_turn(self, pair: _Pair, stream: str, partition: int, sequence: int) -> None:
+        seen, highest = pair.seen, pair.highest.get(partition)
         if highest is None:
             self._begin(pair, stream, partition, sequence)
         elif sequence > highest:
             pair.highest[partition] = sequence
+        elif seen.lasts and pair.stepped_back[0] != seen.lasts[-1]:
+            pair.stepped_back = seen.lasts[-1], pair.doubles, pair.out_of_order
         if sequence <= pair.judged_to:
             return  # too old to be remembered
         before = len(seen.firsts)
@@ -176,6 +215,29 @@ class Integrity:
         self._ranges += len(seen.firsts) - before
         if len(seen.firsts) > RANGES_MAX or (self._ranges > RANGES_TOTAL_MAX and len(seen.firsts) > 1):
             self._judge_lowest(pair)
+
+    def _restored(self, old: _Pair, stream: str) -> _Pair:
+        """New books with the sums of the old; the run of old numbers that ends those was the backup's backlog."""
+        if not old.seen.lasts:
+            return old
+        highest, doubles, out_of_order = old.stepped_back
+        if highest != old.seen.lasts[-1]:
+            doubles, out_of_order = old.doubles, old.out_of_order
+        old.settled_to = old.seen.lasts[-1]
+        found = _finding("", stream, old, live=stream in self._live)
+        self._ranges -= len(old.seen.firsts)
+        return _Pair(
+            jumped=set(old.highest),
+            losses=old.losses,
+            freed=old.freed,
+            read=old.read,
+            doubles=doubles,
+            out_of_order=out_of_order,
+            judged_gaps=found.gaps,
+            judged_lost=found.lost,
+            restored_at_ms=old.received_ms,
+            resent=old.resent + old.doubles - doubles + old.out_of_order - out_of_order,
+        )
 
     def _begin(self, pair: _Pair, stream: str, partition: int, sequence: int) -> None:
         """The first number of a partition: what the partition had before it was not read, or was not there."""
@@ -216,6 +278,13 @@ class Integrity:
             if name == stream and pair.highest.pop(partition, None) is not None:
                 pair.jumped.add(partition)
 
+    def put_back(self, stream: str, partition: int) -> None:
+        """The partition ends before what was read of it, and is read again: what was read is no proof any more."""
+        for key, pair in self._pairs.items():
+            if key[1] == stream and partition in pair.highest:
+                self._ranges -= len(pair.seen.firsts)
+                self._pairs[key] = _Pair(jumped=set(pair.highest), losses=pair.losses, freed=pair.freed)
+
     def forget(self, stream: str) -> None:
         """The stream was deleted; one of the same name begins anew."""
         self._live.discard(stream)
@@ -232,14 +301,15 @@ class Integrity:
 
     def reported(self, edge: str, stream: str, stored: int, backlog: int) -> None:
         """The edge says which number it gave last, and how many of them are not with the core (or lost) yet."""
-        pair = self._pairs.get((edge, stream))
+        pair = self._pairs.get((edge, stream)) or self._new_pair(edge, stream)
         if pair is not None:
-            pair.stored = stored
+            pair.stored, pair.freed = stored, stored - backlog
             pair.claim_backlog = backlog if pair.claim_backlog is None else min(pair.claim_backlog, backlog)
 
     def settle(self, now_s: float) -> None:
         """Time passes; call it at least every few seconds."""
         for pair in self._pairs.values():
+            _follow_reports(pair, now_s)
             if not pair.seen.lasts or now_s - pair.mark_s < GAP_SETTLES_S:
                 continue
             pair.settled_to, pair.mark_to, pair.mark_s = pair.mark_to, pair.seen.lasts[-1], now_s
@@ -254,6 +324,27 @@ class Integrity:
             for (edge, stream), pair in sorted(self._pairs.items())
             if pair.seen.lasts
         )
+
+
+def _follow_reports(pair: _Pair, now_s: float) -> None:
+    """Whether reading keeps up with what the edge says that the core has; a core that was put back has less."""
+    if pair.freed is None or not pair.seen.lasts:
+        return
+    read_to = pair.seen.lasts[-1]
+    pair.owed = pair.freed if pair.owed is None else min(pair.owed, pair.freed)
+    if read_to + pair.losses.overlap(read_to + 1, pair.owed) >= pair.owed:
+        pair.owed, pair.owed_s = pair.freed, now_s
+    pair.is_read_back = now_s - pair.owed_s < READ_BACK_S
+
+
+def _has_open_gap(pair: _Pair, judged_to: int) -> bool:
+    """Whether numbers are missing that are not judged yet; of a stream that is spread some always are."""
+    if len(pair.highest) > 1 and judged_to:
+        return False
+    beginning = max(pair.floor, judged_to + 1)
+    return any(
+        last >= beginning and pair.losses.overlap(first, last) <= last - first for first, last in pair.seen.gaps()
+    )
 
 
 def _finding(edge: str, stream: str, pair: _Pair, *, live: bool) -> Audited:
@@ -281,4 +372,7 @@ def _finding(edge: str, stream: str, pair: _Pair, *, live: bool) -> Audited:
         doubles=pair.doubles,
         out_of_order=pair.out_of_order,
         lost=lost,
+        compared=live and pair.is_read_back and not _has_open_gap(pair, limit),
+        restored=bool(pair.restored_at_ms),
+        resent=pair.resent,
     )

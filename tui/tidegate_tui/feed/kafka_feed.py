@@ -60,15 +60,8 @@ class KafkaFeed:
         self._auditor = Auditor(core, self._audited, login=login)
         self._scope = AuditScope(self._world.streams, audit_from)
         self._readers = [
-            OwnStreamReader(
-                stream,
-                core,
-                compacted=stream != LOSS_STREAM,
-                end_of=self._end_of,
-                taker=_OwnStream(self, stream),
-                login=login,
-            )
-            for stream in _SOURCES
+            OwnStreamReader(stream, source, self._world, self._take_record, login)
+            for stream, source in _SOURCES.items()
         ]
 
     # --- pictures
@@ -120,10 +113,6 @@ class KafkaFeed:
                 self._judge_freshness(reader)
         self._changed.set()
 
-    def _end_of(self, place: Place) -> int | None:
-        bounds = self._world.streams.bounds(place)
-        return None if bounds is None else bounds[1]
-
     def _judge_freshness(self, reader: OwnStreamReader) -> None:
         """A stream that says nothing is as fresh as the look that saw its end where reading stands."""
         if not self._world.streams.has(reader.stream):
@@ -142,26 +131,18 @@ class KafkaFeed:
             self._world.fresh(Source.AUDIT, wall_ms())
         self._changed.set()
 
-    def begin_stream(self, stream: str) -> None:
-        """One of the gateway's own streams is read from its beginning."""
-        if stream == LOSS_STREAM:
-            self._world.forget_losses()
-
-    def take_record(self, stream: str, event: Event) -> None:
+    def _take_record(self, event: Event, is_new: bool) -> None:
         """A record of one of the gateway's own streams."""
-        world = self._world
-        loss = world.take_report(stream, event.device, event.payload, event.event_time_ms)
+        world, stream = self._world, event.stream
+        loss = world.take_report(
+            stream, event.device, event.payload, event.event_time_ms, wall_ms() if is_new else None
+        )
         if loss is not None:
             self._auditor.lost(loss.edge, loss.stream, loss.first_sequence, loss.last_sequence)
         elif stream == EDGES_STREAM:
             for view in world.edges.reported_streams(event.device):
                 self._auditor.reported(event.device, view.stream, view.stored, view.backlog_events)
         world.fresh(_SOURCES[stream], wall_ms())
-        self._changed.set()
-
-    def stream_failed(self, stream: str, reason: str) -> None:
-        """One of the gateway's own streams can't be read now."""
-        self._world.failed(_SOURCES[stream], reason)
         self._changed.set()
 
     # --- on demand
@@ -210,20 +191,3 @@ class KafkaFeed:
             return f"node {node_id} leads {stream}[{partition}] already"
         led = "nobody" if before is None else f"node {before}"
         return f"node {node_id} leads {stream}[{partition}] now; before, {led} did"
-
-
-class _OwnStream:
-    """Takes the records of one stream to the feed."""
-
-    def __init__(self, feed: KafkaFeed, stream: str) -> None:
-        self._feed = feed
-        self._stream = stream
-
-    def begin(self) -> None:
-        self._feed.begin_stream(self._stream)
-
-    def take(self, event: Event) -> None:
-        self._feed.take_record(self._stream, event)
-
-    def failed(self, reason: str) -> None:
-        self._feed.stream_failed(self._stream, reason)

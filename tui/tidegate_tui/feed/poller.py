@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Final
 
+from kio.schema.produce.v8 import request as produce
+from kio.schema.types import TopicName
+from kio.static.primitive import Records, i16, i32, i32Timedelta
+
+from tidegate.damage import read_damage
 from tidegate.errors import TidegateError
 from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, DiskUsage, KafkaAdmin, Place
+from tidegate.kafka_admin.client import leader_of
 from tidegate.kafka_admin.requests import METADATA_TOPIC
 from tidegate_tui.feed.world import World, own_streams_missing
 from tidegate_tui.model import LinkState, Source
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.records.errors import BatchError
 from tidegate_wire.records.header import BatchHeader
+from tidegate_wire.uplink.watch import WATCH_MS, WATCH_RENEWAL_MS, WATCHES_STREAM, Watch
 
 CLUSTER_INTERVAL_S: Final = 1.0
 GROUPS_INTERVAL_S: Final = 2.0
@@ -34,7 +44,7 @@ def wall_ms() -> int:
 
 
 class Poller:
-    """Four loops; each goes on whatever becomes of the others."""
+    """A loop for each subject; each goes on whatever becomes of the others."""
 
     def __init__(self, admin: KafkaAdmin, world: World, changed: Callable[[], None]) -> None:
         self._admin = admin
@@ -42,6 +52,7 @@ class Poller:
         self._changed = changed
         self._rounds = 0
         self._has_quorum = True
+        self._asked_s = -math.inf
 
     async def run(self) -> None:
         """Ask until cancelled."""
@@ -50,6 +61,7 @@ class Poller:
             tasks.create_task(self._every(CLUSTER_INTERVAL_S, self._probe, when_connected=True))
             tasks.create_task(self._every(GROUPS_INTERVAL_S, self.read_groups, when_connected=True))
             tasks.create_task(self._every(DISKS_INTERVAL_S, self._disks, when_connected=True))
+            tasks.create_task(self._every(CLUSTER_INTERVAL_S, self._ask_edges, when_connected=True))
 
     async def _every(
         self, interval_s: float, ask: Callable[[], Awaitable[None]], *, when_connected: bool = False
@@ -138,6 +150,42 @@ class Poller:
             answer_ms = None
         self._world.nodes.probed(node, answer_ms)
 
+    # --- edges
+
+    async def _ask_edges(self) -> None:
+        """Tell edges, through their bridges, that somebody looks; they fall quiet again when that is not renewed."""
+        age_ms = 1000 * (time.monotonic() - self._asked_s)
+        if age_ms > WATCH_MS:
+            self._world.edges.asked_since_ms = None
+        if age_ms < WATCH_RENEWAL_MS:
+            return
+        try:
+            refusal = await self._write_watch()
+        except TidegateError as error:
+            refusal = str(error)
+        if not refusal:
+            self._asked_s = time.monotonic()
+        self._world.asked_edges(refusal, wall_ms())
+
+    async def _write_watch(self) -> str:
+        """Returns why it was not written, if it was not."""
+        no_right = f"the monitor needs the stream {WATCHES_STREAM}, which bridges create, and Write on it"
+        leader = leader_of(await self._admin.known_cluster(), Place(WATCHES_STREAM, 0))
+        if leader is None:
+            return no_right
+        batch = RecordBatchBuilder()
+        batch.append(wall_ms(), b"monitor", Watch().encode())
+        data = produce.PartitionProduceData(index=i32(0), records=Records(bytes(batch.build())))
+        request = produce.ProduceRequest(
+            acks=i16(1),
+            timeout=i32Timedelta.parse(timedelta(seconds=CLUSTER_INTERVAL_S)),
+            topic_data=(produce.TopicProduceData(name=TopicName(WATCHES_STREAM), partition_data=(data,)),),
+        )
+        code = (await self._admin.call_node(leader, request)).responses[0].partition_responses[0].error_code
+        if code == ErrorCode.topic_authorization_failed:
+            return no_right
+        return f"{WATCHES_STREAM} can't be written: {code.name}" if code else ""
+
     # --- groups
 
     async def read_groups(self) -> None:
@@ -180,7 +228,7 @@ class Poller:
         for node, answer in zip(nodes, answers, strict=True):
             if isinstance(answer, DiskUsage):
                 disks[node] = answer
-                world.nodes.measured(node, answer)
+                world.nodes.measured(node, answer, await read_damage(self._admin, [node]))
             elif isinstance(answer, TidegateError):
                 failure = str(answer)
             else:

@@ -39,7 +39,9 @@ class CounterRate:
         if readings and (value < readings[-1][1] or now_s < readings[-1][0]):
             readings.clear()
         readings.append((now_s, value))
-        while len(readings) > 2 and readings[1][0] <= now_s - self._window_s:
+        # One from long ago, before an edge knew that it is watched, serves only until there are two newer ones.
+        window_s = self._window_s
+        while len(readings) > 2 and (readings[1][0] <= now_s - window_s or readings[0][0] < now_s - 2 * window_s):
             readings.popleft()
         began_s, began = readings[0]
         self.per_s = (value - began) / (now_s - began_s) if now_s > began_s else 0.0

@@ -9,14 +9,15 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from tidegate import Consumer, Event
 from tidegate.errors import TidegateError, UnknownStreamError
 from tidegate.kafka_admin import Place
 from tidegate.kafka_settings import ConsumerLimits, Start
 from tidegate_tui.feed.cluster import StreamBook
-from tidegate_tui.model import TailFrom
+from tidegate_tui.feed.world import World
+from tidegate_tui.model import Source, TailFrom
 from tidegate_wire.kafka.login import Login
 
 # Of a compacted stream that is read from its beginning, the records that still matter.
@@ -72,77 +73,47 @@ LOOK_S: Final = 0.5
 """How often it is looked whether the stream is there by now."""
 
 
-class Taker(Protocol):
-    """Who takes what is read."""
-
-    def begin(self) -> None:
-        """Reading begins at the beginning (again)."""
-
-    def take(self, event: Event) -> None:
-        """A record, in the order in which they were written."""
-
-    def failed(self, reason: str) -> None:
-        """It can't be read now."""
-
-
 class OwnStreamReader:
-    """Of one stream; `end_of` gives where a partition of it ends, if the stream is there."""
+    """Of one stream. `take` gets its records in order, and whether each came while the monitor looked."""
 
     def __init__(
-        self,
-        stream: str,
-        core: str,
-        *,
-        compacted: bool,
-        end_of: Callable[[Place], int | None],
-        taker: Taker,
-        login: Login | None = None,
+        self, stream: str, source: Source, world: World, take: Callable[[Event, bool], None], login: Login | None
     ) -> None:
         self.stream = stream
-        self._core = core
+        self._source = source
+        self._world = world
+        self._take = take
         self._login = login
-        self._compacted = compacted
-        self._end_of = end_of
-        self._taker = taker
         self._consumer: Consumer | None = None
 
     async def run(self) -> None:
         """Read until cancelled."""
         while True:
-            while self._end_of(Place(self.stream, 0)) is None:  # noqa: ASYNC110 # a poll of the cluster finds it
+            while self._world.streams.bounds(Place(self.stream, 0)) is None:  # noqa: ASYNC110 # a poll finds it
                 await asyncio.sleep(LOOK_S)
             try:
                 await self._read()
             except TidegateError as error:
-                self._taker.failed(str(error))
+                self._world.failed(self._source, str(error))
             finally:
                 self._consumer = None
             await asyncio.sleep(RETRY_S)
 
     async def _read(self) -> None:
-        async with Consumer(
-            self.stream, core=self._core, start="earliest", limits=LIMITS, login=self._login
-        ) as consumer:
-            self._taker.begin()
+        async with Consumer(self.stream, core=self._world.link.core, limits=LIMITS, login=self._login) as consumer:
             self._consumer = consumer
-            catch_ups: dict[int, CatchUp] = {}
+            ends = self._world.streams.beginnings(self.stream, latest=True)
+            catch_ups = {partition: CatchUp(end) for partition, end in ends.items()}
+            if self._source is Source.LOSSES:  # not compacted: every record counts, once
+                self._world.forget_losses()
+                catch_ups.clear()
             taken = 0
-            async for events in consumer.batches():
-                for event in events:
-                    for record in self._pass_on(event, catch_ups):
-                        self._taker.take(record)
-                        taken += 1
-                        if taken % TAKEN_AT_ONCE_MAX == 0:
-                            await asyncio.sleep(0)
-
-    def _pass_on(self, event: Event, catch_ups: dict[int, CatchUp]) -> list[Event]:
-        if not self._compacted:
-            return [event]
-        catch_up = catch_ups.get(event.partition)
-        if catch_up is None:
-            end = self._end_of(Place(self.stream, event.partition)) or 0
-            catch_up = catch_ups[event.partition] = CatchUp(end)
-        return catch_up.take(event)
+            async for event in consumer:
+                for record in catch_ups[event.partition].take(event) if event.partition in catch_ups else [event]:
+                    self._take(record, record.offset >= ends.get(record.partition, 0))
+                    taken += 1
+                    if taken % TAKEN_AT_ONCE_MAX == 0:
+                        await asyncio.sleep(0)
 
     def position(self, partition: int) -> int | None:
         """The offset after the last record that was taken; None: nothing was, or it is not being read."""

@@ -61,6 +61,7 @@ def decode_edge(payload: bytes, written_ms: int) -> EdgeReport | None:
     numbers = [presence.time_ms, presence.backlog_events, presence.backlog_bytes, presence.lost_events]
     numbers += [number for stream in presence.streams for number in (stream.stored, stream.freed)]
     numbers += [device.events for device in presence.devices]
+    numbers += [abs(value) for name in Presence.__slots__ if isinstance(value := getattr(presence, name), int)]
     if not is_edge_id(presence.edge) or min(numbers) < 0 or max(numbers) >= _NUMBER_MAX:
         return None
     return EdgeReport(presence, written_ms)
@@ -92,8 +93,8 @@ def decode_loss(payload: bytes, written_ms: int) -> LossView | None:
     """A loss record; None: it is none."""
     fields = _fields(payload)
     edge, stream = _text(fields, "edge"), _text(fields, "stream")
-    first, last = _number(fields, "first_sequence", 0), _number(fields, "last_sequence", 0)
-    if not edge or not stream or not 0 < first <= last:
+    first, last = _number(fields, "first_sequence", -1), _number(fields, "last_sequence", -1)
+    if not edge or not stream or not (0 < first <= last or first == last == 0):  # 0: it never had a sequence
         return None
     return LossView(
         edge=edge,

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate_tui.feed.alerts import AlertBook, Situation
+from tidegate_tui.feed.alerts import AlertBook
 from tidegate_tui.feed.cluster import NodeBook, StreamBook
 from tidegate_tui.feed.edges import EdgeBook
 from tidegate_tui.feed.groups import GroupBook
@@ -46,29 +46,19 @@ class HopBook:
         self._histories = {name: RateHistory() for name in NAMES}
         self._now_s: float | None = None
 
-    def hops(
-        self,
-        *,
-        link: LinkState,
-        edges: Sequence[EdgeView],
-        buffered: int,
-        bridges: Sequence[BridgeView],
-        streams: Sequence[StreamView],
-        nodes: Sequence[NodeView],
-        groups: Sequence[GroupView],
-        now_s: float,
-    ) -> tuple[Hop, ...]:
-        """The hops now; `buffered` is what the edges hold, `now_s` is monotonic.
+    def hops(self, picture: Picture, now_s: float) -> tuple[Hop, ...]:
+        """The hops of a picture that has all else; `now_s` is monotonic.
 
         While the core can't be reached the histories stand still, because nothing is known of that time.
         """
+        link = picture.link.state
         self._now_s = None if link is LinkState.LOST else now_s
         return (
-            self._devices(edges),
-            self._edges(edges, buffered),
-            self._bridges(bridges),
-            self._core(link, streams, nodes, groups),
-            self._groups(groups),
+            self._devices(picture.edges),
+            self._edges(picture.edges),
+            self._bridges(picture.bridges),
+            self._core(link, picture.streams, picture.nodes, picture.groups),
+            self._groups(picture.groups),
         )
 
     def _hop(
@@ -100,17 +90,17 @@ class HopBook:
         health = Health.OK if connected else Health.WARNING
         return self._hop("devices", health, (known, connected), per_s, note=note if known + unheard > connected else "")
 
-    def _edges(self, edges: Sequence[EdgeView], buffered: int) -> Hop:
+    def _edges(self, edges: Sequence[EdgeView]) -> Hop:
         online = sum(edge.online for edge in edges)
-        per_s = sum((edge.rate_out_per_s for edge in edges), 0.0)
-        offline = len(edges) - online
+        per_s = sum((edge.rate_out_per_s for edge in edges if not edge.silent), 0.0)
+        offline, silent = len(edges) - online, sum(edge.silent for edge in edges)
         return self._hop(
             "edges",
             _health([edge.health for edge in edges]),
-            (len(edges), online),
+            (len(edges), online - silent),
             per_s,
-            buffered=buffered,
-            note=f"{offline} offline" if offline else "",
+            buffered=sum(edge.held_events for edge in edges),
+            note=f"{offline} offline" if offline else f"{silent} silent" if silent else "",
         )
 
     def _bridges(self, bridges: Sequence[BridgeView]) -> Hop:
@@ -215,6 +205,13 @@ class World:
         since_ms = link.since_ms if link.state is LinkState.LOST else now_ms
         self.link = replace(link, state=LinkState.LOST, since_ms=since_ms, reason=reason)
 
+    def asked_edges(self, refusal: str, now_ms: int) -> None:
+        """Edges were asked for frequent reports, or could not be."""
+        if not refusal and self.edges.asked_since_ms is None:
+            self.edges.asked_since_ms = now_ms
+        self.link = replace(self.link, cannot_ask=refusal)
+        self._rows_of = None
+
     def fresh(self, source: Source, now_ms: int) -> None:
         """A source was read."""
         self._freshness[source] = replace(self._freshness[source], read_at_ms=now_ms, error="")
@@ -223,7 +220,9 @@ class World:
         """A source could not be read."""
         self._freshness[source] = replace(self._freshness[source], error=error)
 
-    def take_report(self, stream: str, key: str, payload: bytes, written_ms: int) -> LossView | None:
+    def take_report(
+        self, stream: str, key: str, payload: bytes, written_ms: int, heard_ms: int | None = None
+    ) -> LossView | None:
         """A record of one of the gateway's own streams; returns the loss if it is one."""
         if stream == LOSS_STREAM:
             loss = decode_loss(payload, written_ms)
@@ -235,7 +234,7 @@ class World:
             (self.edges if stream == EDGES_STREAM else self.bridges).remove(key)
         elif stream == EDGES_STREAM:
             if (edge := decode_edge(payload, written_ms)) is not None:
-                self.edges.add(edge)
+                self.edges.add(edge, heard_ms)
         elif (bridge := decode_bridge(key, payload, written_ms)) is not None:
             self.bridges.add(bridge)
         return None
@@ -249,100 +248,72 @@ class World:
 
     def picture(self, now_ms: int, now_s: float) -> Picture:
         """Everything at this moment; `now_s` is monotonic."""
-        edges = tuple([self._with_estimate(edge, now_ms) for edge in self.edges.views(now_ms)])
-        bridges = self.bridges.views(now_ms)
-        streams = self.streams.views()
-        nodes = self.nodes.views(streams)
-        groups = self.groups.views(now_ms)
-        losses = self._losses()
-        integrity = self._integrity()
-        buffered = sum(edge.held_events for edge in edges)
-        hops = self._hops.hops(
-            link=self.link.state,
-            edges=edges,
-            buffered=buffered,
-            bridges=bridges,
-            streams=streams,
-            nodes=nodes,
-            groups=groups,
-            now_s=now_s,
-        )
-        alerts = self._alerts.look(
-            Situation(
-                now_ms=now_ms,
-                link=self.link,
-                edges=edges,
-                buffered=lambda name: self.edges.estimated_backlog(name, now_ms),
-                clock_differences=self.edges.clock_differences(),
-                bridges=bridges,
-                streams=streams,
-                nodes=nodes,
-                groups=groups,
-                growing_groups=self.groups.growing,
-                integrity=integrity,
-                losses=losses,
-            )
-        )
-        return Picture(
+        edges, streams = self.edges.views(now_ms), self.streams.views()
+        picture = Picture(
             now_ms=now_ms,
             link=self.link,
             freshness=dict(self._freshness),
-            hops=hops,
-            alerts=alerts,
             edges=edges,
-            bridges=bridges,
+            bridges=self.bridges.views(now_ms),
             streams=streams,
-            groups=groups,
-            nodes=nodes,
+            groups=self.groups.views(now_ms),
+            nodes=self.nodes.views(streams),
             controller=self.nodes.controller,
             elections=self.streams.elections.elections,
-            integrity=integrity,
-            losses=losses,
+            integrity=self._integrity(edges),
+            losses=self._losses(),
         )
-
-    def _with_estimate(self, edge: EdgeView, now_ms: int) -> EdgeView:
-        """Nobody hears an edge that is offline: what it may hold by now is estimated."""
-        if edge.online:
-            return edge
-        events, oldest_ms = self.edges.estimated_backlog(edge.name, now_ms)
-        return replace(edge, estimated_backlog_events=events, estimated_oldest_event_time_ms=oldest_ms)
+        return replace(picture, hops=self._hops.hops(picture, now_s), alerts=self._alerts.look(picture))
 
     def _losses(self) -> tuple[LossView, ...]:
         if not self._losses_view:
             self._losses_view = tuple(self.losses)
         return self._losses_view
 
-    def _integrity(self) -> tuple[IntegrityRow, ...]:
+    def _integrity(self, views: Sequence[EdgeView]) -> tuple[IntegrityRow, ...]:
         """What edges say of their streams, beside what was read back of them."""
         edges = self.edges.stream_views()
         if self._rows_of is not None and self._rows_of[0] is self.audited and self._rows_of[1] is edges:
             return self._rows
-        audited = {(found.edge, found.stream): found for found in self.audited}
+        audited = {(found.edge, found.stream): found for found in self.audited if found.edge not in self.edges.removed}
+        awaited = {view.name for view in views if view.quiet and not self.link.cannot_ask}
         self._rows = tuple(
-            _row(*key, edges.get(key), audited.get(key)) for key in sorted(edges.keys() | audited.keys())
+            _row(*key, edges.get(key), audited.get(key), is_awaited=key[0] in awaited)
+            for key in sorted(edges.keys() | audited.keys())
         )
         self._rows_of = (self.audited, edges)
         return self._rows
 
 
-def _row(edge: str, stream: str, said: EdgeStreamView | None, found: Audited | None) -> IntegrityRow:
-    wrong = found is not None and (found.gaps or found.doubles or found.out_of_order)
-    lost = 0 if found is None else found.lost
-    health = Health.UNKNOWN if found is None else Health.DOWN if wrong else Health.WARNING if lost else Health.OK
+def _row(
+    edge: str, stream: str, said: EdgeStreamView | None, found: Audited | None, *, is_awaited: bool
+) -> IntegrityRow:
+    said = said or EdgeStreamView(stream=stream, stored=0, freed=0)
+    found = found or Audited(edge=edge, stream=stream)
+    compared = found.compared and not is_awaited
+    if found.gaps or found.doubles or found.out_of_order:
+        health = Health.DOWN
+    elif found.lost or found.resent:
+        health = Health.WARNING
+    else:
+        health = Health.OK if compared and found.read else Health.UNKNOWN
     return IntegrityRow(
         edge=edge,
         stream=stream,
-        acknowledged=0 if said is None else said.stored,
-        committed=0 if said is None else said.freed,
-        buffered=0 if said is None else said.backlog_events,
-        read=0 if found is None else found.read,
-        read_from=None if found is None else found.read_from,
-        read_to=None if found is None else found.read_to,
-        gaps=0 if found is None else found.gaps,
-        doubles=0 if found is None else found.doubles,
-        out_of_order=0 if found is None else found.out_of_order,
-        lost=lost,
+        acknowledged=said.stored,
+        committed=said.freed,
+        buffered=said.backlog_events,
+        read=found.read,
+        read_from=found.read_from,
+        read_to=found.read_to,
+        gaps=found.gaps,
+        doubles=found.doubles,
+        out_of_order=found.out_of_order,
+        lost=found.lost,
         health=health,
+        compared=compared,
+        restored=found.restored,
+        resent=found.resent,
     )
 
 

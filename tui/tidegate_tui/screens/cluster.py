@@ -106,6 +106,8 @@ def _style(health: Health) -> str:
 def _node_row(node: NodeView, signs: Signs) -> Row:
     health = node.health if node.reachable else Health.DOWN
     word = "controller" if node.is_controller and node.reachable else "up" if node.reachable else "down"
+    if node.reachable and node.damage:
+        word = "damage"
     part = None
     if node.disk_total_bytes and node.disk_free_bytes is not None:
         part = 1 - node.disk_free_bytes / node.disk_total_bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import ClassVar, Final, NamedTuple
 
 from textual.app import ComposeResult
@@ -23,18 +24,20 @@ from tidegate_wire.uplink.event import EDGES_STREAM
 
 _COLUMNS: Final = (
     Column(name="edge", title="Edge", width=14, grows=3),
-    Column(name="state", title="State", width=10),
+    Column(name="state", title="State", width=11),
     Column(name="backlog_events", title="Backlog", width=9, right=True, descending=True),
     Column(name="oldest_event_ms", title="Oldest", width=10, right=True, descending=True),
     Column(name="drain_s", title="Drains in", width=10, right=True, descending=True),
     Column(name="in_per_s", title="In", width=8, right=True, rank=2, descending=True),
     Column(name="out_per_s", title="Out", width=8, right=True, rank=6, descending=True),
     Column(name="history_peak_per_s", title="Trend", width=12, grows=2, rank=5, descending=True),
-    Column(name="devices", title="Devices", width=9, right=True, rank=4, descending=True),
+    Column(name="devices", title="Devices", width=8, right=True, rank=4, descending=True),
     Column(name="disk_free_bytes", title="Disk", width=9, right=True, rank=1),
     Column(name="log_bytes", title="Log", width=9, right=True, rank=8, descending=True),
     Column(name="lost_events", title="Lost", width=6, right=True, rank=2, descending=True),
     Column(name="reported_ms", title="Heard", width=10, right=True, rank=7, descending=True),
+    Column(name="link_bytes_day", title="Link/day", width=9, right=True, rank=6, descending=True),
+    Column(name="disk_written_bytes_day", title="Card/day", width=9, right=True, rank=6, descending=True),
 )
 _DISK_LOW: Final = 0.1
 """Part of the disk below which its free space is drawn as a warning."""
@@ -49,7 +52,8 @@ class EdgesScreen(TableScreen):
     help_text: ClassVar[str] = (
         "Each edge as it last reported. Backlog: stored on its disk and not yet with the core. Oldest: how long the "
         "oldest of these waits. Drains in: when the backlog is gone at the present rates. Lost: what it had to "
-        "drop, each range written down in a loss record. Disk: what is free."
+        "drop, each range written down in a loss record. Disk: what is free. Link/day: bytes sent and received. "
+        "Card/day: bytes written. State names what needs a person most; silent: its report is overdue."
     )
     noun: ClassVar[str] = "edges"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
@@ -66,8 +70,9 @@ class EdgesScreen(TableScreen):
         signs = self.context.signs
         offline = sum(not edge.online for edge in picture.edges)
         backlog = sum(edge.held_events for edge in picture.edges)
-        health = Health.DOWN if offline else Health.OK
-        online = f"{offline} offline" if offline else "all online"
+        silent = sum(edge.silent for edge in picture.edges)
+        health = Health.DOWN if offline else Health.WARNING if silent else Health.OK
+        online = f"{offline} offline" if offline else f"{silent} silent" if silent else "all online"
         return Content.assemble(
             (f"{signs.healths[health]} {online}", tone_style(health_tone(health))) if picture.edges else "",
             f"  {units.number_of(backlog, 'events')} buffered" if backlog else "",
@@ -94,9 +99,9 @@ def _name(seen: _Seen) -> Cell:
 
 
 def _state(seen: _Seen) -> Cell:
-    word = "online" if seen.edge.online else "offline"
-    health = _health(seen.edge)
-    return Cell(f"{seen.signs.healths[health]} {word}", word, health_tone(health))
+    edge, health = seen.edge, _health(seen.edge)
+    word = edge.troubles[0].kind if edge.troubles and edge.state == "online" else edge.state
+    return Cell(f"{seen.signs.healths[health]} {word}", edge.state, health_tone(health))
 
 
 def _backlog(seen: _Seen) -> Cell:
@@ -120,11 +125,15 @@ def _drain(seen: _Seen) -> Cell:
     edge, signs = seen.edge, seen.signs
     if not edge.held_events:
         return Cell(signs.dot, 0.0, Tone.MUTED)
-    if not edge.online:
+    if edge.state != "online":
         return Cell("waits", None, Tone.MUTED)
     if edge.drain_estimate_s is None:
         # what is on its way is no backlog that must go
-        return Cell(signs.dot, None, Tone.MUTED) if edge.health is Health.OK else Cell("grows", None, Tone.WARNING)
+        return (
+            Cell("grows", None, Tone.WARNING)
+            if _has(edge, "backlog", "near full")
+            else Cell(signs.dot, None, Tone.MUTED)
+        )
     return Cell(units.span(edge.drain_estimate_s), edge.drain_estimate_s)
 
 
@@ -168,11 +177,46 @@ def _heard(seen: _Seen) -> Cell:
     return Cell(units.age(at_ms, seen.now_ms), max(0, seen.now_ms - at_ms), Tone.MUTED)
 
 
+def _link(seen: _Seen) -> Cell:
+    sent, received = seen.edge.link_sent_bytes_day, seen.edge.link_received_bytes_day
+    both = None if sent is None else sent + (received or 0)
+    return Cell(units.size(both), both)
+
+
+def _card(seen: _Seen) -> Cell:
+    written = seen.edge.disk_written_bytes_day
+    return Cell(units.size(written), written, _tone(seen.edge, "card wear"))
+
+
+def _has(edge: EdgeView, *kinds: str) -> bool:
+    return any(trouble.kind in kinds for trouble in edge.troubles)
+
+
+def _tone(edge: EdgeView, kind: str) -> Tone:
+    return Tone.WARNING if _has(edge, kind) else Tone.PLAIN
+
+
 def _health(edge: EdgeView) -> Health:
     return edge.health if edge.online else Health.DOWN
 
 
-_CELLS: Final = (_name, _state, _backlog, _oldest, _drain, _in, _out, _trend, _devices, _disk, _log, _lost, _heard)
+_CELLS: Final = (
+    _name,
+    _state,
+    _backlog,
+    _oldest,
+    _drain,
+    _in,
+    _out,
+    _trend,
+    _devices,
+    _disk,
+    _log,
+    _lost,
+    _heard,
+    _link,
+    _card,
+)
 """One for each of `_COLUMNS`."""
 
 
@@ -227,7 +271,9 @@ class EdgeDetailScreen(DetailScreen):
             title.update(Content(f"Edge {safe_text(self._edge, 60)} is not known (any more)."))
             return
         title.update(self._title(edge, picture.now_ms))
-        self.query_one("#detail-facts", Static).update(facts(self._facts(edge, picture.now_ms)), layout=False)
+        lines = [*self._facts(edge, picture.now_ms), *_upkeep(edge, picture.now_ms)]
+        self.query_one("#detail-top").styles.height = len(lines) + 2  # and the border
+        self.query_one("#detail-facts", Static).update(facts(lines), layout=False)
         self.query_one(HistoryChart).show(edge.history_in)
         self.query_one("#streams", TablePane).set_rows(
             [
@@ -277,12 +323,13 @@ class EdgeDetailScreen(DetailScreen):
         )
 
     def _title(self, edge: EdgeView, now_ms: int) -> Content:
-        health = edge.health if edge.online else Health.DOWN
-        words = "online" if edge.online else f"offline {units.age(edge.offline_since_ms, now_ms)}"
+        health = _health(edge)
+        words = edge.state if edge.online else f"offline {units.age(edge.offline_since_ms, now_ms)}"
         return Content.assemble(
             (f" Edge {safe_text(edge.name, 60)} ", "bold"),
             (f" {self.context.signs.healths[health]} {words}", tone_style(health_tone(health))),
             (f"  heard {units.age(edge.reported_at_ms, now_ms)} ago", "$foreground-muted"),
+            *[(f"\n {safe_text(trouble.text)}", tone_style(health_tone(trouble.health))) for trouble in edge.troubles],
         )
 
     def _facts(self, edge: EdgeView, now_ms: int) -> list[tuple[str, str, Tone]]:
@@ -321,6 +368,19 @@ class EdgeDetailScreen(DetailScreen):
         if table is not None and table.id == "devices-table" and table.selected is not None:
             return device_command(self.context.core, "events", table.selected.key)
         return edge_command(self.context.core, self._edge)
+
+
+def _upkeep(edge: EdgeView, now_ms: int) -> Iterator[tuple[str, str, Tone]]:
+    """Facts that older edges do not report."""
+    written, budget = edge.disk_written_bytes_day, edge.disk_write_budget_bytes_day
+    if written is not None:
+        share = f", {units.percent(written, budget)} of budget" if budget else ""
+        yield "card a day", f"{units.size(written)}{share}", _tone(edge, "card wear")
+    if edge.link_sent_bytes_day is not None:
+        both = f"{units.size(edge.link_sent_bytes_day)} up, {units.size(edge.link_received_bytes_day)} down"
+        yield "link a day", both + (", metered" if edge.metered else ""), Tone.PLAIN
+    if edge.certificate_ends_ms is not None:
+        yield "certificate", f"until {units.when(edge.certificate_ends_ms, now_ms)}", _tone(edge, "cert ends")
 
 
 def _device_state(device: DeviceView, signs: Signs, *, is_heard: bool) -> Cell:

@@ -10,6 +10,7 @@ from textual.app import ComposeResult
 from textual.content import Content
 from textual.widgets import Static
 
+from tidegate.damage import Damage
 from tidegate_tui import units
 from tidegate_tui.events.filter import quoted
 from tidegate_tui.export import Export, losses_command
@@ -40,39 +41,53 @@ class Verdict:
     details: tuple[str, ...] = ()
 
 
-def verdict(rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool) -> Verdict:
+def verdict(
+    rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool, damage: Sequence[Damage] = ()
+) -> Verdict:
     """What the table says as a whole; nothing is called good on old numbers (`stale`)."""
+    if harmful := [str(place) for place in damage if place.is_loss]:
+        text = "Damage in the core has cost records; docs/damage.md says what to do"
+        return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
     if not rows:
         return Verdict(
             health=Health.UNKNOWN,
             text="Nothing to compare yet: no edge has reported what it acknowledged",
             details=("edges report every few seconds, through a bridge, in the stream tidegate.edges",),
         )
-    details = _sums(rows)
-    gaps = sum(row.gaps for row in rows)
-    missing = [row for row in rows if row.gaps or _unaccounted(row)]
-    if missing:
+    health, text = _what_is_wrong(rows) or _what_is_known(rows, losses, stale=stale)
+    return Verdict(health=health, text=text, details=_sums(rows))
+
+
+def _what_is_wrong(rows: Sequence[IntegrityRow]) -> tuple[Health, str] | None:
+    if missing := [row for row in rows if row.gaps or _unaccounted(row)]:
         unaccounted = sum(max(row.gaps, _unaccounted(row)) for row in missing)
-        text = f"{unaccounted:,} acknowledged {_events(unaccounted)} not accounted for: {_names(missing)}"
-        return Verdict(health=Health.DOWN, text=text, details=details)
-    assert gaps == 0
-    wrong = [row for row in rows if row.doubles or row.out_of_order]
-    if wrong:
+        return Health.DOWN, f"{unaccounted:,} acknowledged {_events(unaccounted)} not accounted for: {_names(missing)}"
+    if wrong := [row for row in rows if row.doubles or row.out_of_order]:
         doubles = sum(row.doubles for row in wrong)
         unordered = sum(row.out_of_order for row in wrong)
         parts = [f"{doubles:,} came twice"] if doubles else []
         parts += [f"{unordered:,} out of order"] if unordered else []
-        return Verdict(
-            health=Health.DOWN, text=f"None is missing, but {' and '.join(parts)}: {_names(wrong)}", details=details
-        )
-    lost = max(sum(row.lost for row in rows), sum(loss.count for loss in losses))
-    if lost:
-        text = f"Every acknowledged event is accounted for; {lost:,} of them are written down as lost, with the reason"
-        return Verdict(health=Health.WARNING, text=text, details=details)
+        return Health.DOWN, f"None is missing, but {' and '.join(parts)}: {_names(wrong)}"
+    return None
+
+
+def _what_is_known(rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool) -> tuple[Health, str]:
+    well = "Every acknowledged event is accounted for"
+    has_read = any(row.read for row in rows)
+    if waiting := [row for row in rows if not row.compared or (row.committed and not has_read)]:
+        unread = sum(max(0, row.committed - row.read_to) for row in waiting if row.read_to is not None)
+        why = f"; the last {unread:,} that the core took are not found in it so far" if unread else ""
+        return Health.UNKNOWN, f"Not compared yet: {_names(waiting)}{why}"
+    if lost := max(sum(row.lost for row in rows), sum(loss.count for loss in losses)):
+        return Health.WARNING, f"{well}; {lost:,} of them are written down as lost, with the reason"
+    if resent := sum(row.resent for row in rows):
+        return Health.WARNING, f"{well}; {resent:,} came again from a backup"
     if stale:
-        text = "Every acknowledged event was accounted for when the edges and the streams were last heard"
-        return Verdict(health=Health.UNKNOWN, text=text, details=details)
-    return Verdict(health=Health.OK, text="Every acknowledged event is accounted for", details=details)
+        return (
+            Health.UNKNOWN,
+            "Every acknowledged event was accounted for when the edges and the streams were last heard",
+        )
+    return Health.OK, well
 
 
 def _sums(rows: Sequence[IntegrityRow]) -> tuple[str, ...]:
@@ -84,7 +99,12 @@ def _sums(rows: Sequence[IntegrityRow]) -> tuple[str, ...]:
     held = f"{acknowledged:,} acknowledged: {committed:,} with the core{lost}, {buffered:,} still at edges"
     if not read:
         return (held, "the monitor has read none of them back yet")
-    return (held, f"{read:,} read back by this monitor and compared, sequence by sequence")
+    lines = [held, f"{read:,} read back by this monitor and compared, sequence by sequence"]
+    if unread := [row for row in rows if row.committed and not row.read]:
+        lines.append(f"by the edge's counters alone, with nothing new to read back: {_names(unread)}")
+    if restored := [row for row in rows if row.restored]:
+        lines.append(f"restored from a backup, and compared anew from there: {_names(restored)}")
+    return tuple(lines)
 
 
 def _unaccounted(row: IntegrityRow) -> int:
@@ -228,7 +248,8 @@ class IntegrityScreen(MonitorScreen):
         now_ms = max(picture.now_ms, self.context.now_ms())
         heard = [picture.freshness.get(source, Freshness()) for source in (Source.EDGES, Source.AUDIT)]
         stale = any(freshness.is_stale(now_ms) for freshness in heard)
-        found = verdict(picture.integrity, picture.losses, stale=stale)
+        damage = [place for node in picture.nodes for place in node.damage]
+        found = verdict(picture.integrity, picture.losses, stale=stale, damage=damage)
         sign = self.context.signs.healths[found.health]
         said = Content.assemble(
             (f"{sign} {found.text}", tone_style(health_tone(found.health)) + " bold"),
@@ -251,7 +272,7 @@ def _row(row: IntegrityRow, signs: Signs) -> Row:
             _count(row.buffered, Tone.WARNING),
             _count(row.read),
             _count(row.gaps, Tone.DOWN),
-            _count(row.doubles, Tone.DOWN),
+            _count(row.doubles + row.resent, Tone.DOWN if row.doubles else Tone.WARNING),
             _count(row.out_of_order, Tone.DOWN),
             _count(row.lost, Tone.WARNING),
         ),

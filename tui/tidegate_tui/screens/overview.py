@@ -34,7 +34,13 @@ _SCREEN_OF_STATION: Final = {
     "core": "cluster",
     "groups": "groups",
 }
-_SCREEN_OF_SUBJECT: Final = {"edge": "edges", "stream": "streams", "group": "groups", "node": "cluster"}
+_SCREEN_OF_SUBJECT: Final = {
+    "edge": "edges",
+    "stream": "streams",
+    "group": "groups",
+    "node": "cluster",
+    "bridge": "cluster",
+}
 
 
 class OverviewScreen(MonitorScreen):
@@ -50,8 +56,9 @@ class OverviewScreen(MonitorScreen):
     AUTO_FOCUS = "#alerts-table"
 
     def compose_body(self) -> ComposeResult:
-        """The way, two panels, the alerts."""
+        """What needs a person most, the way, two panels, all alerts."""
         signs = self.context.signs
+        yield Static(id="headline")
         yield WayPicture(signs)
         with Horizontal(id="panels"):
             yield HistoryChart("Events a second into the core", signs, value_s=1.0)
@@ -68,6 +75,7 @@ class OverviewScreen(MonitorScreen):
 
     def show(self, picture: Picture) -> None:
         """Draw it."""
+        self._show_headline(picture)
         self.query_one(WayPicture).show(picture)
         self.query_one(HistoryChart).show(next((hop.history for hop in picture.hops if hop.name == "core"), ()))
         self.query_one(WaitingPanel).show(picture)
@@ -76,14 +84,23 @@ class OverviewScreen(MonitorScreen):
         pane.set_rows([self._row(alert, picture.now_ms) for alert in picture.alerts], self._summary(picture))
         self._show_whole_alert()
 
+    def _show_headline(self, picture: Picture) -> None:
+        line = self.query_one("#headline", Static)
+        line.display = bool(picture.alerts) and picture.link.state is not LinkState.LOST  # which has its banner
+        if line.display:
+            first = picture.alerts[0]
+            text = f"{self.context.signs.healths[first.health]} {safe_text(first.text)}"
+            if text != str(line.content):
+                line.update(Content.styled(text, tone_style(health_tone(first.health)) + " bold"))
+
     def on_live_table_highlighted(self) -> None:
         """The cursor is on another alert."""
         self._show_whole_alert()
 
     def _show_whole_alert(self) -> None:
-        """The selected alert below the table, where it does not fit in its line."""
+        """The selected alert below the table, where it does not fit in its line and is not the headline."""
         alert = self._selected_alert()
-        text = "" if alert is None else safe_text(alert.text)
+        text = "" if alert is None or alert is self.shown.alerts[0] else safe_text(alert.text)
         line = self.query_one("#alert-text", Static)
         line.display = cell_len(text) > self.query_one("#alerts", TablePane).table.width_of("what")
         if line.display:
@@ -92,7 +109,7 @@ class OverviewScreen(MonitorScreen):
     def _row(self, alert: Alert, now_ms: int) -> Row:
         tone = health_tone(alert.health)
         return Row(
-            f"{alert.subject} {alert.since_ms}",
+            f"{alert.subject} {alert.kind} {alert.since_ms}",
             (
                 Cell(self.context.signs.health(alert.health), SEVERITY[alert.health], tone),
                 Cell(safe_text(alert.text), alert.text, Tone.STRONG if alert.health is Health.DOWN else Tone.PLAIN),
@@ -105,6 +122,8 @@ class OverviewScreen(MonitorScreen):
         gaps = sum(row.gaps for row in picture.integrity)
         if not picture.integrity:
             return Content("")
+        if not gaps and not lost and not all(row.compared for row in picture.integrity):
+            return Content.styled("not compared yet", tone_style(Tone.MUTED))
         words = f"{units.number_of(gaps, 'gaps')}, {units.count(lost)} lost"
         return Content.styled(words, tone_style(health_tone(Health.OK if not gaps and not lost else Health.DOWN)))
 
@@ -127,7 +146,9 @@ class OverviewScreen(MonitorScreen):
         row = self.query_one("#alerts", TablePane).table.selected
         if row is None:
             return None
-        return next((alert for alert in self.shown.alerts if f"{alert.subject} {alert.since_ms}" == row.key), None)
+        return next(
+            (alert for alert in self.shown.alerts if f"{alert.subject} {alert.kind} {alert.since_ms}" == row.key), None
+        )
 
     def selection_text(self) -> str | None:
         """The alert in words."""
@@ -151,4 +172,6 @@ def _all_is_well(picture: Picture) -> str:
         return "This cluster has no tidegate.* streams: only the core and groups are seen."
     if not picture.edges:
         return "No edge has reported yet."
+    if any(edge.quiet for edge in picture.edges):
+        return "Nothing is known to be wrong; the edges are being asked."
     return "All is well: every edge is online and nothing is held up."
