@@ -111,7 +111,10 @@ def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp
         assert again["session"] != alive["session"]
         assert again["started_ms"] > alive["started_ms"]
         assert again["received_events"] == sum(device["events"] for device in again["devices"]) == second
-        assert {device["name"][:3] for device in again["devices"]} == {"fan"}
+        assert {(device["name"][:3], device["events"] > 0) for device in again["devices"]} == {
+            ("fan", True),
+            ("pum", False),
+        }
 
         gateway.stop("edge")
         wait_until(lambda: not last(gateway, EDGES_STREAM, "edge-1")["online"], 20, "its goodbye is written")
