@@ -200,11 +200,14 @@ class Committer:
         self._is_checkpoint_due = reaches(self._path, self._pinned_bytes + CHECKPOINT_BYTES, self.state.page_bytes)
 
     def _wants_vacuum(self, *, is_idle: bool) -> bool:
-        """Giving back moves pages in use to the front, and appends wait for it: so only once most of the file is free,
+        """Giving back moves pages in use to the front, and appends wait for it: so only at the end of a drain,
         and while the log is busy only along with a checkpoint.
         """
         excess_bytes = self.state.free_bytes - VACUUM_SLACK_BYTES
-        return (is_idle or self._is_checkpoint_due) and excess_bytes >= max(VACUUM_BYTES, self.state.used_bytes)
+        if excess_bytes < VACUUM_BYTES:
+            return False
+        uncut_bytes = self.state.used_bytes if any(stream.uncut for stream in self.state.streams.values()) else 0
+        return (is_idle or self._is_checkpoint_due) and excess_bytes >= 50 * uncut_bytes
 
     def _vacuum(self, pages: int) -> None:
         # It gives a row without columns for each page, at which `execute` would stop after the first.
