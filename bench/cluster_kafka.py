@@ -24,8 +24,10 @@ def run(directory: Path) -> list[Measurement]:
     ports = dict(enumerate(free_ports(NODES), 1))
     kafkas = [_kafka(directory / f"kafka-{node}", node, ports) for node in ports]
     with ExitStack() as stack:
+        for kafka in kafkas:
+            stack.push(kafka)  # also one that never gets ready
         with ThreadPoolExecutor(NODES) as starting:  # none is ready without another
-            list(starting.map(stack.enter_context, kafkas))
+            list(starting.map(ApacheKafka.__enter__, kafkas))
         return rows + measure("Kafka", ",".join(str(kafka.address) for kafka in kafkas), NODES)
 
 
