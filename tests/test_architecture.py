@@ -77,10 +77,10 @@ SANS_IO = (
     "sdk/tidegate/kafka_admin/assignments.py",
     "sdk/tidegate/kafka_admin/requests.py",
     "sdk/tidegate/kafka_admin/values.py",
-    "sdk/tidegate/dev/control.py",
-    "sdk/tidegate/dev/restarts.py",
-    "sdk/tidegate/dev/sequence_check.py",
-    "sdk/tidegate/dev/state.py",
+    "cli/tidegate_cli/dev/control.py",
+    "cli/tidegate_cli/dev/restarts.py",
+    "cli/tidegate_cli/dev/sequence_check.py",
+    "cli/tidegate_cli/dev/state.py",
 )
 """Protocol code: clock, randomness and bytes are given in."""
 

@@ -30,7 +30,7 @@ def main() -> None:
         stack.callback(dev.wait, 60)
         stack.callback(dev.terminate)
         core = _core(here)
-        member = [sys.executable, "-m", "tidegate.demo.group_member", core, "dashboards", "events"]
+        member = [sys.executable, "-m", "tidegate_cli.demo.group_member", core, "dashboards", "events"]
         reader = subprocess.Popen([*member, str(Path(directory) / "read.txt")])
         stack.callback(reader.wait, 30)
         stack.callback(reader.terminate)

@@ -1,4 +1,4 @@
-"""What downstream services import, and the `tidegate` command.
+"""What downstream services import.
 
 `from tidegate import Consumer, Event`; errors are in `tidegate.errors`.
 """

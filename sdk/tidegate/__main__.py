@@ -1,5 +1,5 @@
 """`python -m tidegate` is the `tidegate` command."""
 
-from tidegate.cli import main
+from tidegate_cli.commands import main
 
 main()

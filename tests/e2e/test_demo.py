@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import wait_until
-from tidegate.demo.counts import GroupCounts
-from tidegate.demo.proof import Proof
-from tidegate.local.relay import Relay
+from tidegate_cli.demo.counts import GroupCounts
+from tidegate_cli.demo.proof import Proof
+from tidegate_cli.local.relay import Relay
 from tidegate_wire.address import Address
 
 SHORT = ["--seconds", "6", "--devices", "10", "--outage", "2"]

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.processes import Process, wait_until
-from tidegate.local import topology
+from tidegate_cli.local import topology
 
 ROOT = Path(__file__).parents[2]
 WAYS = re.findall(r"^(pip .*?) +# (.*)$", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE)

@@ -13,12 +13,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.cli.commands.tidegate import tidegate
 from tests.observability.scrape import get
-from tests.sdk.cli.tidegate import tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, wait_until
-from tidegate.sites import SiteOffice, enrol
+from tidegate_cli.sites import SiteOffice, enrol
 from tidegate_wire.address import Address
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.sites.signing import Signer, pem, read_key

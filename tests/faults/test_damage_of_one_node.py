@@ -11,8 +11,8 @@ from urllib.request import urlopen
 import pytest
 from confluent_kafka import Producer
 
-from tests.sdk.cli.test_verify import write_ledger
-from tests.sdk.cli.tidegate import tidegate
+from tests.cli.commands.test_verify import write_ledger
+from tests.cli.commands.tidegate import tidegate
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart

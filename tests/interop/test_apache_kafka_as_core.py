@@ -18,7 +18,7 @@ from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tests.tui.feed.looking import see, watching
-from tidegate.doctor.core import measure_core
+from tidegate_cli.doctor.core import measure_core
 from tidegate_tui.model import Picture
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it

@@ -12,9 +12,9 @@ import pytest
 from kio.schema.alter_client_quotas.v0.request import AlterClientQuotasRequest
 from structlog.testing import capture_logs
 
+from tests.cli.commands.tidegate import tidegate
 from tests.core.server.harness import batch_of, running_core
 from tests.core.server.test_logins import OFFICE, admin_at, cluster_at, listener
-from tests.sdk.cli.tidegate import tidegate
 from tests.support.apache_kafka import BRIEF, DOWNLOAD_TIMEOUT_S, ApacheKafka, KafkaTools
 from tests.support.certificates import Authority
 from tests.support.gateway import Gateway, Wiring

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tidegate.pki import issue, make_authority
+from tidegate_cli.pki import issue, make_authority
 from tidegate_wire.tls import TlsIdentity
 
 LOOPBACK = ("127.0.0.1", "localhost")

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from tests.support.ports import free_port
-from tidegate.local import processes
+from tidegate_cli.local import processes
 
 READY_TIMEOUT_S = processes.READY_TIMEOUT_S
 

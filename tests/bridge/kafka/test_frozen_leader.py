@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
+from tests.cli.commands.tidegate import tidegate
 from tests.core.server.harness import batch_of
-from tests.sdk.cli.tidegate import tidegate
 from tests.support.cluster import Cluster
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient

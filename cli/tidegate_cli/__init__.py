@@ -1,0 +1,1 @@
+"""The `tidegate` command: `commands` has what people type, the rest what that does."""

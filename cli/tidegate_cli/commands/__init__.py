@@ -1,0 +1,141 @@
+"""The `tidegate` command. Data goes to stdout, talk to stderr; `failures` lists the exit codes."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import sys
+from collections.abc import Container, Mapping, Sequence
+from typing import Annotated, Final
+
+import typer
+
+from tidegate_cli.commands import completion, parts
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage
+
+HELP = """\b
+Examples:
+  tidegate dev
+  tidegate demo
+  tidegate core --node-id 1 --listen 127.0.0.1:9092 --data-dir ./core
+  tidegate bridge --listen 127.0.0.1:1884 --core 127.0.0.1:9092
+  tidegate edge --id plant-7 --listen 127.0.0.1:1883 --uplink mqtt://127.0.0.1:1884 --data-dir ./edge
+  tidegate tail events --core 127.0.0.1:9092
+  tidegate tui --core 127.0.0.1:9092
+
+Tidegate takes sensor events in over MQTT and lets them run to a cluster of logs that speaks the Kafka protocol:
+every event once, in order per device, none lost.
+
+Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
+"""
+
+COMMANDS: Final = {
+    "tail": ("tail.tail", "Print the events of a stream as they come."),
+    "tui": ("tui.tui", "Watch events on their way."),
+    "verify": ("verify.verify", "Compare what was acknowledged with what the core has."),
+    "demo": ("demo.demo", "Run the whole path with an outage, and prove it."),
+    "passwd": ("passwd.passwd", "Set the password of a device's account."),
+    "doctor": ("doctor.doctor", "Look for what would go wrong here."),
+    "init": ("config.init", "Write a commented configuration file."),
+    "completion": ("completion.completion", "Print the script for completion in your shell."),
+    "dev": ("dev.make_app", "Run a whole Tidegate on this machine."),
+    "cluster": ("cluster.make_cluster_app", "See how the core is, and restart it."),
+    "node": ("cluster.make_node_app", "Add a core node, or empty one."),
+    "quorum": ("quorum.make_app", "Choose which core nodes vote."),
+    "user": ("access.make_user_app", "Choose who can log in to the core."),
+    "acl": ("access.make_acl_app", "Choose who may do what on the core."),
+    "monitoring": ("machine.monitoring", "Write alert rules and the dashboard."),
+    "site": ("site.make_app", "Let sites join, and shut them out."),
+    "pki": ("pki.make_app", "Make certificates for TLS."),
+}
+"""Each command's `module.function` in this package, and its summary. A function `make_...` returns a group of commands;
+any other is the command, and its help is the module's `FUNCTION_HELP`, or else its `HELP`."""
+
+_SERVICE: Final = {
+    "install": ("machine.install", "Make it a service of this machine."),
+    "uninstall": ("machine.uninstall", "Remove the service, and keep the data."),
+}
+PART_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
+    "core": _SERVICE,
+    "bridge": _SERVICE,
+    "edge": {
+        "join": ("machine.join", "Become a site, with a token."),
+        **_SERVICE,
+        "import": ("machine.convert", "Turn a mosquitto.conf into settings."),
+        "backup": ("machine.backup", "Copy the event log into a file."),
+        "restore": ("machine.restore", "Put a backup back."),
+    },
+}
+"""As `COMMANDS`, for those that follow the name of a part."""
+
+
+def main() -> None:
+    """Run the command with the process's arguments; ends the process."""
+    gc.disable()  # loading makes no garbage
+    try:
+        command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))
+    finally:
+        gc.enable()
+    try:
+        code = command.main(prog_name="tidegate", standalone_mode=False)
+    except USAGE_ERROR as error:
+        code = report_usage(error)
+    except typer.Abort:  # a question was answered with Ctrl-C
+        code = EXIT_INTERRUPTED
+    sys.exit(code if isinstance(code, int) else 0)
+
+
+def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> typer.Typer:
+    """The command. Where the words `called` name one of its commands it has that alone, so that no other is imported.
+
+    A part is imported only if it is called, or among the words that a shell wants `completed`.
+    """
+    app = parts.command_group(HELP)
+    app.callback()(_tidegate)
+    first, second = [*called, "", ""][:2]
+    wants_all = first not in {*COMMANDS, *(part.name for part in parts.PARTS)}
+    for part in parts.PARTS:
+        if wants_all or part.name == first:
+            group = parts.command_group()
+            if wants_all or "--help" in called or second[:1].isalpha():
+                _add(group, PART_COMMANDS.get(part.name, {}), part.name)
+            parts.add_runner(app, part, group, at_once=part.name in completed or not wants_all)
+    _add(app, {name: row for name, row in COMMANDS.items() if wants_all or name == first})
+    if wants_all:
+        from tidegate_cli.commands import config  # noqa: PLC0415 # as those of the table
+
+        explain = config.make_app(completed=completed)
+        app.add_typer(explain, name="config", short_help="See each setting, and why it is so.")
+    return app
+
+
+def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], part: str = "") -> None:
+    for name, (where, summary) in commands.items():
+        module_name, _, function_name = where.rpartition(".")
+        module = importlib.import_module(f"{__name__}.{module_name}")
+        function = getattr(module, function_name)
+        if function_name.startswith("make_"):
+            app.add_typer(function(), name=name, short_help=summary)
+        else:
+            words = getattr(module, f"{function_name.upper()}_HELP", None) or module.HELP
+            app.command(name, help=words.replace("{part}", part), short_help=summary)(function)
+
+
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        from importlib import metadata  # noqa: PLC0415 # it takes as long to load as all the rest
+
+        typer.echo(f"tidegate {metadata.version('tidegate')}")
+        raise typer.Exit
+
+
+def _tidegate(
+    *,
+    version: Annotated[  # its callback acts on it
+        bool, typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True)
+    ] = False,
+) -> None:
+    pass
+
+
+__all__ = ["main", "make_app"]

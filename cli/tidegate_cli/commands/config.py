@@ -1,0 +1,158 @@
+"""The commands about settings."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Container
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tidegate_cli.commands.failures import failures_reported, say
+from tidegate_cli.commands.parts import PARTS, Part, PartName, add_part_command, command_group, part_named
+from tidegate_cli.commands.terminal import styled
+from tidegate_cli.commands.text import printable
+from tidegate_wire.address import hide_password
+from tidegate_wire.errors import ConfigError
+
+# `tidegate config explain`: each setting of a part, its value, and where the value comes from.
+
+
+if TYPE_CHECKING:
+    from tidegate_cli.commands.part_command import PartCall
+    from tidegate_cli.configuration.facts import SettingFacts
+
+HELP = """\b
+Examples:
+  tidegate config explain edge --config edge.toml
+  tidegate config explain core --json
+
+See what the parts would run with, without running them.
+"""
+
+EXPLAIN_HELP = """\b
+Examples:
+  tidegate config explain edge --config edge.toml
+  tidegate config explain bridge --core 127.0.0.1:9092 --listen 127.0.0.1:1884
+  tidegate config explain core --json
+
+Print each setting of a part: its value, where that comes from (option, environment variable, line of the file, or
+default), what it means, and what else it may be. Give the options with which you would run the part.
+"""
+
+
+def make_app(*, completed: Container[str] = ()) -> typer.Typer:
+    """`tidegate config` and what belongs to it; `completed` are words that a shell wants completed."""
+    app, explain = command_group(HELP), command_group(EXPLAIN_HELP)
+    for part in PARTS:
+        add_part_command(
+            explain,
+            part,
+            f"Print each setting of `tidegate {part.name}`, and where it comes from.",
+            _explainer,
+            prefix="tidegate config explain",
+            completed=completed,
+        )
+    app.add_typer(explain, name="explain", short_help="Print each setting of a part, and where it comes from.")
+    return app
+
+
+def _explainer(part: Part) -> Callable[..., None]:
+    from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+
+    words = (
+        f"\b\nExamples:\n  tidegate config explain {part.name} --config {part.name}.toml\n"
+        f"  tidegate config explain {part.name} --json\n\n"
+        f"Print each setting of `tidegate {part.name}`: its value, where that comes from, what it means, and what else"
+        " it may be. Exit code 2 if something is wrong with them."
+    )
+    as_json = typer.Option("--json", help="Print one JSON object.")
+    own = {"--json": part_command.keyword("print_json", Annotated[bool, as_json], False)}
+    return part_command.make_function(part, _explain, help_text=words, own=own, prints_data=True)
+
+
+def _explain(call: PartCall, *, print_json: bool) -> None:
+    from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # pydantic: `--help` does not need it
+
+    gathered = call.gather()
+    facts = setting_facts(call.model, gathered, part=call.part.name)
+    if print_json:
+        answer = {
+            "part": call.part.name,
+            "file": None if call.file is None else str(call.file),
+            "settings": [one.as_dict() for one in facts],
+            "mistakes": list(gathered.mistakes),
+        }
+        typer.echo(hide_password(json.dumps(answer, ensure_ascii=False)))
+    else:
+        typer.echo("\n\n".join(_text(one) for one in facts))
+    if gathered.mistakes:
+        raise ConfigError("\n".join(gathered.mistakes))
+
+
+def _text(fact: SettingFacts) -> str:
+    value = "(missing)" if fact.missing else "(unset)" if fact.value is None else hide_password(json.dumps(fact.value))
+    color = {"default": None}.get(fact.origin, "cyan")
+    lines = [
+        styled(f"{fact.name} = {printable(value)}", sys.stdout, bold=True)
+        + ("" if fact.value is None or not fact.unit else f"  {fact.unit}"),
+        "    from " + styled(printable(fact.source), sys.stdout, color=color),
+        f"    {fact.description}",
+        f"    may be {fact.allowed}; " + ("only in a --config file" if fact.only_in_file else fact.ways),
+    ]
+    return "\n".join(lines)
+
+
+# `tidegate init`: a commented configuration file to begin with.
+
+
+INIT_HELP = """\b
+Examples:
+  tidegate init edge
+  tidegate init core --output /etc/tidegate/core.toml
+  tidegate init bridge --output - | less
+
+Write a TOML file with every setting of a part: what it means, what it may be, its default commented out. What has to be
+given stands there with an example; look through that, then run the part with --config.
+"""
+
+
+def init(
+    *,
+    part: Annotated[PartName, typer.Argument(help="Whose settings.", show_default=False)],
+    output: Annotated[
+        str | None,
+        typer.Option(help="Where to; - is stdout.  [default: PART.toml]", metavar="FILE", show_default=False),
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite a file that is there.")] = False,
+    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
+) -> None:
+    """Write a commented configuration file."""
+    with failures_reported(debug=debug, prints_data=True):
+        from tidegate_cli.commands.part_command import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
+        from tidegate_cli.configuration.facts import config_template  # noqa: PLC0415 # as above
+
+        text = config_template(settings_model(part_named(part)), part=part.value)
+        if output == "-":
+            sys.stdout.write(text)
+            sys.stdout.flush()
+            return
+        path = Path(output or f"{part.value}.toml")
+        _write(path, text, force=force)
+        say(f"{path} written; look through it, then: tidegate {part.value} --config {path}")
+
+
+def _write(path: Path, text: str, *, force: bool) -> None:
+    try:
+        if not path.parent.exists():
+            path.parent.mkdir(parents=True)
+        with path.open("w" if force else "x", encoding="utf-8") as file:
+            file.write(text)
+    except FileExistsError as error:
+        raise ConfigError(
+            f"--output: {path} is there already", hint="write elsewhere with --output FILE, or over it with --force"
+        ) from error
+    except OSError as error:
+        raise ConfigError(f"--output: {path}: can't be written: {error.strerror}") from error

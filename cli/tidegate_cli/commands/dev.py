@@ -1,0 +1,234 @@
+"""`tidegate dev`: a whole Tidegate on a developer's machine, and what can be done to it from another terminal."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from tidegate_cli.commands.extras import extra_required
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, failures_reported, say
+from tidegate_cli.commands.running import run_until_stopped
+from tidegate_wire.errors import ConfigError
+
+HELP = """\b
+Examples:
+  tidegate dev
+  tidegate dev --tui
+  tidegate dev --devices 100 --rate 5 --data-dir ./data
+  tidegate dev kill-leader
+  tidegate dev cut-uplink 10
+  tidegate dev status --json
+  tidegate dev stop
+
+Run a whole Tidegate on this machine: three core nodes, a bridge, an edge and simulated devices. It prints where
+everything is and what to type; Ctrl+C ends it, and the next start goes on with the same data on the same ports. The
+other commands act on the one that runs, from another terminal.
+
+\b
+Default data directory: $XDG_STATE_HOME/tidegate/dev, usually ~/.local/state/tidegate/dev.
+"""
+
+KILL_LEADER_HELP = """\b
+Examples:
+  tidegate dev kill-leader
+  tidegate dev kill-leader events
+
+Kill (kill -9) the core node that leads most partitions of a stream, and watch: who leads instead and how soon, what
+devices get acknowledged and a consumer reads meanwhile, when the node is back and in step. Exit code 5 if an
+acknowledged event is lost, doubled or out of order, or nobody takes over.
+"""
+
+CUT_UPLINK_HELP = """\b
+Examples:
+  tidegate dev cut-uplink
+  tidegate dev cut-uplink 30
+
+Cut the cable between edge and bridge, and watch: the edge goes on acknowledging, its disk fills, and drains once the
+cable is mended. Exit code 5 if an acknowledged event is lost, doubled or out of order.
+"""
+
+STATUS_HELP = """\b
+Examples:
+  tidegate dev status
+  tidegate dev status --json | jq -r .kafka
+
+Say where everything is, and how each process does. Exit code 3 if nothing runs.
+"""
+
+STOP_HELP = """\b
+Examples:
+  tidegate dev stop
+
+End the `tidegate dev` that runs, and keep its data. All is well if none runs.
+"""
+
+DataDirOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--data-dir", help="Where the data is.", envvar="TIDEGATE_DEV_DATA_DIR", show_default=False, show_envvar=True
+    ),
+]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
+DebugOption = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
+
+
+def make_app() -> typer.Typer:
+    """`tidegate dev` and what belongs to it."""
+    app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+    app.callback(invoke_without_command=True, help=HELP)(dev)
+    app.command("kill-leader", help=KILL_LEADER_HELP, short_help="Kill the node that leads, and watch.")(kill_leader)
+    app.command("cut-uplink", help=CUT_UPLINK_HELP, short_help="Cut the edge off, and watch.")(cut_uplink)
+    app.command("status", help=STATUS_HELP, short_help="Where everything is, and how it does.")(status)
+    app.command("stop", help=STOP_HELP, short_help="End it, and keep its data.")(stop)
+    return app
+
+
+def dev(
+    *,
+    context: typer.Context,
+    data_dir: DataDirOption = None,
+    devices: Annotated[int, typer.Option(min=1, max=20_000, help="How many devices are simulated.")] = 20,
+    rate: Annotated[float, typer.Option(min=0.01, max=1000, help="Events a second of each device.")] = 2.0,
+    no_devices: Annotated[bool, typer.Option("--no-devices", help="Simulate none: publish yourself.")] = False,
+    monitor: Annotated[bool, typer.Option("--tui", help="Open the monitor; all ends when you leave it.")] = False,
+    kafka_ports: Annotated[
+        str | None,
+        typer.Option(
+            help="Ports of the three core nodes.  [default: 19092,19093,19094]",
+            metavar="PORT,PORT,PORT",
+            envvar="TIDEGATE_DEV_KAFKA_PORTS",
+            show_default=False,
+            show_envvar=True,
+        ),
+    ] = None,
+    mqtt_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_535,
+            help="Port of the edge, for devices.  [default: 11883]",
+            envvar="TIDEGATE_DEV_MQTT_PORT",
+            show_default=False,
+            show_envvar=True,
+        ),
+    ] = None,
+    uplink_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_535,
+            help="Port of the bridge, for edges.  [default: 11884]",
+            envvar="TIDEGATE_DEV_UPLINK_PORT",
+            show_default=False,
+            show_envvar=True,
+        ),
+    ] = None,
+    reset: Annotated[bool, typer.Option("--reset", help="Delete the data first; asks, but for --yes.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print where everything is as one JSON object.")] = False,
+    debug: DebugOption = False,
+) -> None:
+    """Run a whole Tidegate on this machine."""
+    if context.invoked_subcommand is not None:
+        return
+    with failures_reported(debug=debug, prints_data=True):
+        with extra_required("dev", "all"):
+            # Here, because `tidegate --help` must load neither a Kafka client nor what draws on terminals.
+            from tidegate_cli.dev import environment  # noqa: PLC0415
+        from tidegate_cli.dev.options import DevOptions, PortWishes  # noqa: PLC0415
+
+        options = DevOptions(
+            data_dir=_data_dir(context, data_dir),
+            devices=0 if no_devices else devices,
+            rate_hz=rate,
+            ports=PortWishes(kafka=_kafka_ports(kafka_ports), mqtt=mqtt_port, uplink=uplink_port),
+            reset=reset,
+            json_output=as_json,
+            monitor=monitor,
+        )
+        if reset and not yes:
+            _confirm_reset(options.data_dir)
+        run_until_stopped(environment.run(options))
+
+
+def kill_leader(
+    *,
+    context: typer.Context,
+    stream: Annotated[str, typer.Argument(help="Whose leader.")] = "events",
+    data_dir: DataDirOption = None,
+    debug: DebugOption = False,
+) -> None:
+    """Kill the node that leads, and watch."""
+    with failures_reported(debug=debug, prints_data=True):
+        with extra_required("dev", "all"):
+            from tidegate_cli.dev import kill_leader as show  # noqa: PLC0415 # as above
+        _end(run_until_stopped(show.run(_data_dir(context, data_dir), stream)))
+
+
+def cut_uplink(
+    *,
+    context: typer.Context,
+    seconds: Annotated[float, typer.Argument(min=1, max=3600, help="For how long.")] = 10.0,
+    data_dir: DataDirOption = None,
+    debug: DebugOption = False,
+) -> None:
+    """Cut the edge off, and watch."""
+    with failures_reported(debug=debug, prints_data=True):
+        with extra_required("dev", "all"):
+            from tidegate_cli.dev import cut_uplink as show  # noqa: PLC0415 # as above
+        _end(run_until_stopped(show.run(_data_dir(context, data_dir), seconds)))
+
+
+def status(
+    *, context: typer.Context, data_dir: DataDirOption = None, as_json: JsonOption = False, debug: DebugOption = False
+) -> None:
+    """Where everything is, and how it does."""
+    with failures_reported(debug=debug, prints_data=True):
+        from tidegate_cli.dev import remote  # noqa: PLC0415 # as above
+
+        fields = asyncio.run(remote.status(_data_dir(context, data_dir)))
+        typer.echo(remote.status_json(fields) if as_json else remote.status_text(fields))
+
+
+def stop(*, context: typer.Context, data_dir: DataDirOption = None, debug: DebugOption = False) -> None:
+    """End it, and keep its data."""
+    with failures_reported(debug=debug, prints_data=True):
+        from tidegate_cli.dev import remote  # noqa: PLC0415 # as above
+
+        path = _data_dir(context, data_dir)
+        stopped = asyncio.run(remote.stop(path))
+        say(f"stopped; the data stays in {path}" if stopped else f"no tidegate dev runs on {path}")
+
+
+def _data_dir(context: typer.Context, given: Path | None) -> Path:
+    """`tidegate dev --data-dir D status` is as good as `tidegate dev status --data-dir D`."""
+    from tidegate_cli.dev.options import default_data_dir  # noqa: PLC0415 # as above
+
+    before: Any = None if context.parent is None else context.parent.params.get("data_dir")
+    return (given or before or default_data_dir()).absolute()
+
+
+def _kafka_ports(text: str | None) -> tuple[int, ...]:
+    if not text:
+        return ()
+    parts = text.split(",")
+    if len(parts) != 3 or not all(part.strip().isdecimal() and 0 < int(part) <= 65_535 for part in parts):
+        raise ConfigError(f"--kafka-ports: {text!r} is not three ports, as in 19092,19093,19094")
+    return tuple(int(part) for part in parts)
+
+
+def _confirm_reset(data_dir: Path) -> None:
+    if not data_dir.exists():
+        return
+    if not sys.stdin.isatty():
+        raise ConfigError(f"--reset deletes {data_dir}, and nobody is there to be asked", hint="say so with --yes")
+    if not typer.confirm(f"Delete all data in {data_dir}?", err=True):
+        raise ConfigError("nothing was deleted, and nothing started")
+
+
+def _end(exit_code: int | None) -> None:
+    raise typer.Exit(EXIT_INTERRUPTED if exit_code is None else exit_code)

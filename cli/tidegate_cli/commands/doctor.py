@@ -1,0 +1,180 @@
+"""`tidegate doctor`: what would go wrong here, and what to do about it."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from tidegate_cli.commands.failures import failures_reported, say
+from tidegate_cli.commands.parts import PartName, part_named
+from tidegate_cli.commands.terminal import is_live, styled
+from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.tls_options import LoginOptions, with_login
+from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate_cli.doctor.findings import Finding
+
+HELP = """\b
+Examples:
+  tidegate doctor
+  tidegate doctor edge --config edge.toml
+  tidegate doctor edge --data-dir /var/lib/tidegate/edge --uplink mqtt://127.0.0.1:1884
+  tidegate doctor --core 127.0.0.1:9092 --json
+
+Look for what would go wrong here, and say what to do: versions, settings, the data directory and whether its disk
+writes what it says it wrote, the clock, ports, limits, and whether a real MQTT CONNECT and real Kafka requests are
+answered. With a part, its settings say what to look at; without one, the options do.
+
+\b
+Exit code, that of the first check that failed:
+  0  all is well, or only warnings
+  2  settings or versions are wrong
+  3  something that is needed does not answer
+  4  the other side refuses, or this machine does (a port that is taken, a disk that is full)
+"""
+
+_COLORS: Final = {"ok": "green", "warning": "yellow", "failed": "red", "skipped": "blue"}
+
+
+@with_login
+def doctor(
+    *,
+    context: typer.Context,
+    part: Annotated[PartName | None, typer.Argument(help="The part that would run here.", show_default=False)] = None,
+    config: Annotated[Path | None, typer.Option(help="The part's TOML file.", show_default=False)] = None,
+    core: Annotated[
+        str | None,
+        typer.Option(help="Addresses of the core, HOST:PORT[,...].", metavar="HOST:PORT", show_default=False),
+    ] = None,
+    uplink: Annotated[
+        str | None, typer.Option(help="A bridge or broker.", metavar="mqtt://HOST:PORT", show_default=False)
+    ] = None,
+    listen: Annotated[
+        str | None, typer.Option(help="Where to listen.", metavar="HOST:PORT", show_default=False)
+    ] = None,
+    data_dir: Annotated[Path | None, typer.Option(help="Where data would be.", show_default=False)] = None,
+    login: LoginOptions,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
+) -> None:
+    """Look for what would go wrong here, and say what to do."""
+    with failures_reported(debug=debug, prints_data=True):
+        if part is not None:  # TIDEGATE_TLS_* and the like say who the operator is; a part does not read them
+            sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
+            login = LoginOptions({name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"})
+        given = {
+            "core": core,
+            "uplink": uplink,
+            "listen": listen,
+            "data_dir": None if data_dir is None else str(data_dir),
+            **login.settings,
+        }
+        options = {name: value for name, value in given.items() if value is not None}
+        raise typer.Exit(examine(part, config, options, as_json=as_json))
+
+
+def examine(
+    part: PartName | None,
+    config: Path | None,
+    options: dict[str, str],
+    *,
+    as_json: bool = False,
+    asks_running: bool = True,
+) -> int:
+    """Run the checks, print what they find, and return the exit code.
+
+    Raises:
+        ConfigError: the options do not fit together.
+    """
+    from tidegate_cli.doctor.checks import checks, make_plan  # noqa: PLC0415 # `--help` must not load the checks
+    from tidegate_cli.doctor.findings import Verdict  # noqa: PLC0415 # as above
+
+    about_settings, settings = _settings(part, config, options)
+    findings = list(about_settings)
+    for finding in about_settings:
+        _show(finding, as_json=as_json)
+    for check in checks(make_plan(None if part is None else part.value, settings, config), asks_running=asks_running):
+        with _doing(check.doing):
+            found = check.run()
+        for finding in found:
+            _show(finding, as_json=as_json)
+        findings += found
+    counts = Counter(finding.verdict for finding in findings)
+    exit_code = next((finding.exit_code for finding in findings if finding.verdict is Verdict.FAILED), 0)
+    if as_json:
+        answer = {"exit_code": exit_code, "findings": [finding.as_dict() for finding in findings]}
+        typer.echo(json.dumps(answer, ensure_ascii=False))
+    say(f"{len(findings)} checks: " + ", ".join(f"{counts[kind]} {kind.value}" for kind in Verdict if counts[kind]))
+    return exit_code
+
+
+def _settings(
+    part: PartName | None, config: Path | None, options: dict[str, str]
+) -> tuple[Sequence[Finding], dict[str, Any]]:
+    """What there is to say about the settings, and the settings, as plain values."""
+    if part is None:
+        if config is not None:
+            raise ConfigError("--config: whose settings are these?", hint=f"tidegate doctor edge --config {config}")
+        if 0 < sum(name.startswith("tls_") for name in options) < 3:
+            raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
+        return [], dict(options)
+    from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+    from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # as above
+    from tidegate_cli.configuration.loading import gather_settings  # noqa: PLC0415 # as above
+    from tidegate_cli.doctor.findings import EXIT_SETTINGS, failed, ok, skipped  # noqa: PLC0415 # as above
+
+    chosen = part_named(part)
+    file = config or part_command.config_file_from_environment(chosen)
+    try:
+        model = part_command.settings_model(chosen)
+        mine = {name: value for name, value in options.items() if name in model.model_fields}
+        gathered = gather_settings(model, part=chosen.name, flags=mine, environment=os.environ, file=file)
+    except ConfigError as error:
+        return [failed("settings", str(error), error.hint, EXIT_SETTINGS)], dict(options)
+    values = {fact.name: fact.value for fact in setting_facts(model, gathered, part=chosen.name)} | {
+        name: value for name, value in options.items() if name not in mine
+    }
+    how = f"tidegate config explain {chosen.name}" + (f" --config {file}" if file else "")
+    if not gathered.mistakes:
+        where = f"{file}" if file else "options, environment and defaults"
+        return [ok("settings", f"{where}: {len(model.model_fields)} settings, all well")], values
+    missing_alone = all(" is missing: " in mistake for mistake in gathered.mistakes)
+    if file is None and missing_alone:
+        names = ", ".join(mistake.split()[1] for mistake in gathered.mistakes)
+        return [skipped("settings", f"no --config file, and no {names}", f"tidegate init {chosen.name}")], values
+    return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in gathered.mistakes], values
+
+
+def _show(finding: Finding, *, as_json: bool) -> None:
+    if as_json:
+        return
+    verdict = styled(f"{finding.verdict.value:<8}", sys.stdout, color=_COLORS[finding.verdict.value], bold=True)
+    typer.echo(f"{verdict} {printable(finding.check)}: {printable(finding.found)}")
+    if finding.remedy:
+        typer.echo(f"         -> {printable(finding.remedy)}")
+
+
+@contextmanager
+def _doing(what: str) -> Iterator[None]:
+    """Say what is waited for, on a terminal, and take it back."""
+    if not is_live(sys.stderr):
+        yield
+        return
+    width = len(what) + 4
+    write: Callable[[str], Any] = sys.stderr.write
+    write(f"{printable(what)} ...")
+    sys.stderr.flush()
+    try:
+        yield
+    finally:
+        write("\r" + " " * width + "\r")
+        sys.stderr.flush()

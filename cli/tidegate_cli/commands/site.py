@@ -1,0 +1,170 @@
+"""`tidegate site`: sites and their devices come and go, where the authority is kept."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tidegate_cli.commands.extras import extra_required
+from tidegate_cli.commands.failures import Debug, failures_reported, say
+from tidegate_cli.commands.parts import command_group
+
+if TYPE_CHECKING:
+    from tidegate_cli.sites import SiteOffice
+
+HELP = """\b
+Examples:
+  tidegate site init --join bridge.example:8884 --uplink mqtts://bridge.example:8883
+  tidegate site add plant-7
+  tidegate site revoke plant-7
+
+Let sites join with a token, give their devices certificates, and shut them out again. Typed where the authority is.
+"""
+
+INIT_HELP = """\b
+Examples:
+  tidegate site init --join bridge.example:8884 --uplink mqtts://bridge.example:8883
+
+Make site-authority.pem, with which bridges sign the certificates of sites, and note where sites reach the bridges.
+Called again, it only notes the new addresses.
+"""
+
+ADD_HELP = """\b
+Examples:
+  tidegate site add plant-7
+  tidegate site add plant-7 --host 10.0.1.7 --hours 72
+
+Print the line with which one machine joins as this site. Whoever has the line can use it, once.
+"""
+
+REVOKE_HELP = """\b
+Examples:
+  tidegate site revoke plant-7
+  tidegate site revoke plant-7/boiler
+  tidegate site revoke dashboards
+
+Void every certificate and token that was made until now for a site, a site's device, or a name of `tidegate pki issue`.
+Its connections end within seconds. What is made for the name afterwards is valid.
+"""
+
+REMOVE_HELP = """\b
+Examples:
+  tidegate site remove plant-7
+
+Revoke a site, and take it out of the monitor and the alerts. Its events stay in their streams; what it has not sent yet
+stays on its disk.
+"""
+
+LIST_HELP = """\b
+Examples:
+  tidegate site list --json
+
+Print who was added, has joined, is revoked or removed.
+"""
+
+DEVICES_HELP = """\b
+Examples:
+  tidegate site devices devices.csv
+
+Make a certificate and a key for each row of a CSV file with the columns `site` and `device`, unless it has one. They
+open that site's edge, and nothing else.
+"""
+
+Name = Annotated[str, typer.Argument(help="The site: its edge's id.", show_default=False)]
+Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="Where the authority is.")]
+Force = Annotated[bool, typer.Option("--force", help="Also a name that this directory does not know.")]
+_PKI = Path("pki")
+
+
+def make_app() -> typer.Typer:
+    """The command with its subcommands."""
+    app = command_group(HELP)
+    app.command("init", help=INIT_HELP, short_help="Prepare an authority for sites.")(_init)
+    app.command("add", help=ADD_HELP, short_help="Print the line with which a site joins.")(_add)
+    app.command("devices", help=DEVICES_HELP, short_help="Make certificates for a list of devices.")(_devices)
+    app.command("list", help=LIST_HELP, short_help="Print the sites.")(_list)
+    app.command("revoke", help=REVOKE_HELP, short_help="Shut out a site, a device or a client.")(_revoke)
+    app.command("remove", help=REMOVE_HELP, short_help="Take a site away for good.")(_remove)
+    return app
+
+
+@contextmanager
+def _office(directory: Path, *, debug: bool) -> Iterator[SiteOffice]:
+    with failures_reported(debug=debug, prints_data=True), extra_required("site", "pki"):
+        from tidegate_cli.sites import SiteOffice  # noqa: PLC0415 # `tidegate --help` must not load cryptography
+
+        yield SiteOffice(directory)
+
+
+def _init(
+    *,
+    join: Annotated[str, typer.Option(metavar="HOST:PORT", help="The bridges' join_listen, as sites reach it.")],
+    uplink: Annotated[str, typer.Option(metavar="mqtts://HOST:PORT", help="The uplink of the sites.")],
+    directory: Directory = _PKI,
+    debug: Debug = False,
+) -> None:
+    with _office(directory, debug=debug) as office:
+        say(f"{office.open(join=join, uplink=uplink)} goes to every bridge, as its site_authority, and nowhere else")
+
+
+def _add(
+    name: Name,
+    *,
+    host: Annotated[
+        list[str] | None, typer.Option(help="A name or address under which devices reach it in TLS; may be repeated.")
+    ] = None,
+    hours: Annotated[float, typer.Option(min=0, max=24 * 365, help="For how long the line can be used.")] = 24,
+    directory: Directory = _PKI,
+    debug: Debug = False,
+) -> None:
+    with _office(directory, debug=debug) as office:
+        typer.echo(f"sudo tidegate edge join {office.token(name, hosts=host or (), hours=hours)}")
+
+
+def _devices(
+    file: Annotated[Path, typer.Argument(help="The list.", show_default=False)],
+    *,
+    days: Annotated[int, typer.Option(min=1, max=36_500, help="For how long they are valid.")] = 3_650,
+    renew: Annotated[bool, typer.Option("--renew", help="Also for devices that have one.")] = False,
+    directory: Directory = _PKI,
+    debug: Debug = False,
+) -> None:
+    with _office(directory, debug=debug) as office:
+        issued = office.issue_devices(file, days=days, renew=renew)
+        typer.echo("\n".join(map(str, issued)))
+        say(f"{sum(issued.values())} of {len(issued)} are new; each has its .key beside it")
+
+
+def _list(
+    *,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    directory: Directory = _PKI,
+    debug: Debug = False,
+) -> None:
+    with _office(directory, debug=debug) as office:
+        states = office.states()
+        for line in [json.dumps(states)] if as_json else (f"{state:<8} {name}" for name, state in states.items()):
+            typer.echo(line)
+
+
+def _revoke(
+    name: Annotated[str, typer.Argument(help="SITE, SITE/DEVICE, or another certificate's name.", show_default=False)],
+    *,
+    force: Force = False,
+    directory: Directory = _PKI,
+    debug: Debug = False,
+) -> None:
+    with _office(directory, debug=debug) as office:
+        office.revoke(name, remove=False, force=force)
+        say(f"{name} is revoked")
+
+
+def _remove(name: Name, *, force: Force = False, directory: Directory = _PKI, debug: Debug = False) -> None:
+    with _office(directory, debug=debug) as office:
+        office.revoke(name, remove=True, force=force)
+        say(f"{name} is revoked and removed; its events stay")

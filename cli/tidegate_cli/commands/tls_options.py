@@ -1,0 +1,183 @@
+"""How a command gets into the core: the options for its address, TLS and a login, and a client made of them."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+
+import typer
+
+from tidegate_cli.commands.failures import failures_reported
+from tidegate_cli.commands.running import run_until_stopped
+from tidegate_wire.address import Address, AddressError
+from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate.kafka_admin import KafkaAdmin
+    from tidegate_wire.kafka.login import Login
+    from tidegate_wire.tls import TlsIdentity
+
+DEFAULT_TIMEOUT_S: Final = 30.0
+
+T = TypeVar("T")
+
+Core = Annotated[
+    str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT", show_default=False)
+]
+Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
+Certificate = Annotated[
+    Path | None,
+    typer.Option(
+        "--tls-certificate",
+        help="Your certificate (PEM); with it the core is spoken to in TLS.",
+        envvar="TIDEGATE_TLS_CERTIFICATE",
+        show_default=False,
+    ),
+]
+Key = Annotated[
+    Path | None,
+    typer.Option("--tls-key", help="The certificate's key (PEM).", envvar="TIDEGATE_TLS_KEY", show_default=False),
+]
+Authorities = Annotated[
+    Path | None,
+    typer.Option(
+        "--tls-authorities",
+        help="The authorities (PEM) whose certificates you believe.",
+        envvar="TIDEGATE_TLS_AUTHORITIES",
+        show_default=False,
+    ),
+]
+
+
+def tls_identity(certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
+    """Who the command is in TLS; None without the options.
+
+    Raises:
+        ConfigError: some of them are missing, or a file can't be used.
+    """
+    from tidegate_wire.tls import TlsIdentity  # noqa: PLC0415 # `tidegate --help` needs no TLS
+
+    identity = TlsIdentity.of(certificate, key, authorities)
+    if identity is not None:
+        identity.client_context()
+    return identity
+
+
+def _core_from_properties(context: typer.Context, path: str | None) -> str | None:
+    """The file's `bootstrap.servers` stands in for --core."""
+    if path is not None and not context.resilient_parsing:
+        from tidegate_wire.kafka.login import bootstrap_servers  # noqa: PLC0415 # as above
+
+        with failures_reported(debug=False):
+            if servers := bootstrap_servers(Path(path)):
+                context.default_map = {"core": ",".join(servers)}
+    return path
+
+
+def _option(name: str, metavar: str, words: str, **more: Any) -> tuple[str, Any]:
+    option = typer.Option(help=words, metavar=metavar, envvar=f"TIDEGATE_{name.upper()}", show_default=False, **more)
+    return name, Annotated[str | None, option]
+
+
+_OPTIONS: Final = (
+    ("tls_certificate", Certificate),
+    ("tls_key", Key),
+    ("tls_authorities", Authorities),
+    _option(
+        "client_properties",
+        "PATH",
+        "A Kafka client's properties file, with the login and the addresses.",
+        callback=_core_from_properties,
+        is_eager=True,
+    ),
+    _option("security_protocol", "NAME", "PLAINTEXT, SSL, SASL_PLAINTEXT, or (with a user's name) SASL_SSL."),
+    _option("sasl_mechanism", "NAME", "PLAIN, SCRAM-SHA-256, OAUTHBEARER, or (by default) SCRAM-SHA-512."),
+    _option("sasl_username", "NAME", "Who logs in; for OAUTHBEARER the client id."),
+    _option("sasl_password_file", "PATH", "Holds the password or client secret; else TIDEGATE_SASL_PASSWORD does."),
+    _option("oauth_token_url", "URL", "Where tokens for OAUTHBEARER are given."),
+    _option("oauth_scope", "TEXT", "The scope that tokens are asked for."),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LoginOptions:
+    """What a command was told of TLS and the login."""
+
+    given: Mapping[str, str]
+    """By name; none is a secret."""
+
+    def resolve(self) -> Login:
+        """The login.
+
+        Raises:
+            ConfigError: the options do not fit together, or a file can't be used.
+        """
+        from tidegate_wire.kafka.login import Login  # noqa: PLC0415 # as above
+
+        settings = self.settings
+        files = (Path(settings[name]) if name in settings else None for name, _ in _OPTIONS[:3])
+        return Login.from_settings(settings, tls_identity(*files))
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """As a bridge would have them: with a login, --tls-authorities is about the core, and needs no certificate."""
+        settings = dict(self.given)
+        if "tls_authorities" in settings and not all(name.startswith("tls_") for name in settings):
+            if not settings.keys() & {"tls_certificate", "tls_key"}:
+                settings["core_authorities"] = settings.pop("tls_authorities")
+            elif "client_properties" not in settings:  # else the three are the shell's own, and the file another's
+                settings["core_authorities"] = settings["tls_authorities"]
+        return settings
+
+    def words(self) -> list[str]:
+        """As they are given to another command."""
+        return [word for name, value in self.given.items() for word in (f"--{name.replace('_', '-')}", value)]
+
+
+def with_login(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command all these options in the place of its keyword parameter `login: LoginOptions`."""
+
+    @functools.wraps(command)
+    def run(**arguments: Any) -> None:
+        given = {name: str(value) for name, _ in _OPTIONS if (value := arguments.pop(name, None)) is not None}
+        command(**arguments, login=LoginOptions(given))
+
+    parameters: list[inspect.Parameter] = []
+    for one in inspect.signature(command, eval_str=True).parameters.values():
+        if one.name == "login":
+            parameters += [one.replace(name=name, annotation=kind, default=None) for name, kind in _OPTIONS]
+        else:
+            parameters.append(one)
+    vars(run)["__signature__"] = inspect.Signature(parameters)
+    run.__annotations__ = {one.name: one.annotation for one in parameters}
+    return run
+
+
+def ask_core(
+    core: str, login: LoginOptions, ask: Callable[[KafkaAdmin], Awaitable[T]], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> T:
+    """What `ask` finds out, or does, with a client of the core; needs the extra `admin`.
+
+    Raises:
+        ConfigError: the options are wrong.
+        KeyboardInterrupt: a signal came first.
+    """
+    from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as above
+
+    try:
+        Address.parse_list(core)
+    except AddressError as error:
+        raise ConfigError(f"--core: {error}") from error
+
+    async def run() -> list[T]:
+        async with KafkaAdmin(core, request_timeout_ms=round(timeout_s * 1000), login=login.resolve()) as admin:
+            return [await ask(admin)]
+
+    answers = run_until_stopped(run())
+    if not answers:
+        raise KeyboardInterrupt
+    return answers[0]

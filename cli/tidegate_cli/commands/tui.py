@@ -1,0 +1,214 @@
+"""`tidegate tui`: the monitor, in this terminal, in a browser, or as a picture."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import sys
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from tidegate_cli.commands.extras import extra_required
+from tidegate_cli.commands.failures import failures_reported, say
+from tidegate_cli.commands.running import run_until_stopped
+from tidegate_cli.commands.tls_options import LoginOptions, with_login
+from tidegate_wire.address import Address, AddressError
+from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate_tui.app import MonitorApp
+
+HELP = """\b
+Examples:
+  tidegate tui --core 127.0.0.1:9092
+  tidegate tui --core 10.0.0.5:9092 --screen edges --theme high-contrast
+  tidegate tui --core 127.0.0.1:9092 --screen integrity --audit-from earliest
+  tidegate tui --core 127.0.0.1:9092 --web 8000
+  tidegate tui --core 127.0.0.1:9092 --screenshot monitor.svg
+
+Watch events on their way: devices, edges, bridges, core, groups; where they wait, and that none is lost. Works with
+any Kafka cluster. Press ? for the keys of a screen. It only looks, unless --write is given.
+"""
+_LOOPBACK: Final = "127.0.0.1"
+_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster"
+
+
+class AuditFrom(StrEnum):
+    """Where the audit of integrity begins."""
+
+    EARLIEST = "earliest"
+    LATEST = "latest"
+
+
+@with_login
+def tui(
+    *,
+    core: Annotated[str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT")],
+    write: Annotated[
+        bool, typer.Option("--write", help="Allow changes (reset offsets, move leaders), each after its name is typed.")
+    ] = False,
+    ascii_only: Annotated[bool, typer.Option("--ascii", help="Draw with ASCII alone.")] = False,
+    theme: Annotated[
+        str, typer.Option(help="tide, ebb (light), colour-blind, high-contrast, or one of Textual's.", metavar="NAME")
+    ] = "tide",
+    screen: Annotated[str, typer.Option(help=f"The screen to begin with: {_SCREENS}.", metavar="NAME")] = "overview",
+    audit_from: Annotated[
+        AuditFrom,
+        typer.Option(help="Where the audit of integrity begins: with all that is there, or with what comes now."),
+    ] = AuditFrom.LATEST,
+    web: Annotated[
+        str | None,
+        typer.Option(help="Serve it to browsers instead; without HOST on 127.0.0.1.", metavar="[HOST:]PORT"),
+    ] = None,
+    screenshot: Annotated[
+        Path | None, typer.Option(help="Write a picture of it instead, after --seconds.", metavar="FILE.svg")
+    ] = None,
+    seconds: Annotated[float, typer.Option(min=0.5, help="How long to watch before --screenshot.")] = 15.0,
+    login: LoginOptions,
+    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
+) -> None:
+    """Watch events on their way."""
+    with failures_reported(debug=debug):
+        _check_core(core)
+        if web is not None and screenshot is not None:
+            raise ConfigError("--web and --screenshot exclude each other", hint="leave one of them out")
+        with extra_required("tui", "tui"):
+            import tidegate_tui.app  # noqa: F401, PLC0415 # what is missing is said here, in one line
+        wanted = _Wanted(
+            core=core,
+            write=write,
+            ascii_only=ascii_only or not _knows_unicode(),
+            theme=theme,
+            screen=screen,
+            audit_from=audit_from,
+            login=login,
+        )
+        app = _make_app(wanted)  # what is wrong with the options is said before anything is served
+        if web is not None:
+            run_until_stopped(_serve(_web_address(web), wanted.command()))
+            return
+        if screenshot is not None:
+            _check_picture(screenshot)
+            run_until_stopped(_picture(app, screenshot, seconds))
+            return
+        if not _has_screen():
+            raise ConfigError(
+                "the monitor draws on a terminal, and this is none",
+                hint="serve it to a browser with --web 8000, or write a picture with --screenshot monitor.svg",
+            )
+        run_until_stopped(_run(app))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Wanted:
+    """The monitor that the options ask for."""
+
+    core: str
+    write: bool
+    ascii_only: bool
+    theme: str
+    screen: str
+    audit_from: AuditFrom
+    login: LoginOptions
+
+    def command(self) -> str:
+        """The command that runs it in a terminal."""
+        words = [sys.executable, "-m", "tidegate", "tui", "--core", self.core, "--theme", self.theme]
+        words += ["--screen", self.screen, "--audit-from", self.audit_from.value]
+        words += ["--write"] if self.write else []
+        words += ["--ascii"] if self.ascii_only else []
+        words += self.login.words()
+        return shlex.join(words)
+
+
+def _knows_unicode() -> bool:
+    """Whether the terminal's encoding, by the locale, has more than its own country's letters."""
+    return (sys.stdout.encoding or "utf-8").lower().replace("-", "").startswith("utf")
+
+
+def _check_core(core: str) -> None:
+    try:
+        Address.parse_list(core)
+    except AddressError as error:
+        raise ConfigError(f"--core: {error}") from error
+
+
+def _make_app(wanted: _Wanted) -> MonitorApp:
+    from tidegate_tui.app import MonitorApp  # noqa: PLC0415 # `tidegate --help` must not load Textual
+    from tidegate_tui.feed import KafkaFeed  # noqa: PLC0415 # as above
+    from tidegate_tui.model import TailFrom  # noqa: PLC0415 # as above
+    from tidegate_tui.screens import PLACES  # noqa: PLC0415 # as above
+
+    _silence_logs()
+    names = [place.name for place in PLACES]
+    if wanted.screen not in names:
+        raise ConfigError(f"--screen: there is no {wanted.screen!r}", hint=f"the screens are {', '.join(names)}")
+    feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), login=wanted.login.resolve())
+    app = MonitorApp(feed, core=wanted.core, write=wanted.write, ascii_only=wanted.ascii_only, first=wanted.screen)
+    if wanted.theme not in app.available_themes:
+        own = "tide, ebb, colour-blind, high-contrast"
+        others = ", ".join(sorted(set(app.available_themes) - set(own.split(", "))))
+        raise ConfigError(f"--theme: there is no {wanted.theme!r}", hint=f"there are {own}, and {others}")
+    app.theme = wanted.theme
+    return app
+
+
+def _silence_logs() -> None:
+    """The screen is the monitor's; what goes wrong in the feed is a state that is shown there."""
+    import structlog  # noqa: PLC0415 # it costs a tenth of a second
+
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+
+
+def _has_screen() -> bool:
+    """A terminal, or textual-serve, which tells its driver through the environment."""
+    return "TEXTUAL_DRIVER" in os.environ or (sys.stdin.isatty() and sys.stderr.isatty())
+
+
+async def _run(app: MonitorApp) -> None:
+    """Run it; a signal ends it as `q` does, so that the terminal is left as it was found."""
+    running = asyncio.ensure_future(app.run_async())
+    try:
+        await asyncio.shield(running)
+    except asyncio.CancelledError:
+        app.exit()
+        await running
+        raise
+
+
+def _check_picture(file: Path) -> None:
+    if file.suffix != ".svg":
+        raise ConfigError(f"--screenshot: {file} does not end in .svg", hint="it writes SVG, which browsers show")
+
+
+async def _picture(app: MonitorApp, file: Path, seconds: float) -> None:
+    from tidegate_tui.screenshot import write_screenshot  # noqa: PLC0415 # as above
+
+    await write_screenshot(app, file, seconds=seconds)
+    say(f"{file} written")
+
+
+def _web_address(text: str) -> Address:
+    """`8000`, `:8000`, `127.0.0.1:8000`; loopback unless a host is named."""
+    port = text.removeprefix(":")
+    try:
+        return Address.parse(f"{_LOOPBACK}:{port}" if port.isdigit() else text)
+    except AddressError as error:
+        raise ConfigError(f"--web: {error}", hint="for example --web 8000, or --web 127.0.0.1:8000") from error
+
+
+async def _serve(listen: Address, command: str) -> None:
+    with extra_required("tui --web", "web"):
+        from tidegate_tui.web import WebSettings, serve  # noqa: PLC0415 # an extra of its own
+
+    def ready(url: str) -> None:
+        say(f"the monitor is at {url} (Ctrl-C ends it)")
+        if listen.host not in (_LOOPBACK, "localhost", "::1"):
+            say("warning: whoever reaches this address sees the cluster; there is no password")
+
+    await serve(WebSettings(listen=listen, command=command, title="Tidegate"), ready)

@@ -1,0 +1,247 @@
+"""Everything there is to say about each setting of a part: what it means, what it is, and why."""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from enum import Enum
+from pathlib import Path
+from typing import Any, Final
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from tidegate_cli.configuration.loading import GatheredSettings, Origin, Provenance, flag_for, variable_for
+from tidegate_cli.configuration.shapes import SettingKind, shape_of, unit_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SettingFacts:
+    """One setting, in what JSON and people can read."""
+
+    name: str
+    value: Any
+    """As it is used; as it was given where something is wrong. None: unset."""
+    default: Any
+    missing: bool
+    """It has to be given, and was not."""
+    origin: str
+    """flag, environment, file or default."""
+    source: str
+    """In words: the flag, the variable, the file with its line."""
+    description: str
+    unit: str
+    allowed: str
+    option: str | None
+    """None: only a file can hold it."""
+    variable: str | None
+
+    @property
+    def only_in_file(self) -> bool:
+        """Whether neither an option nor a variable can hold it."""
+        return self.option is None
+
+    @property
+    def ways(self) -> str:
+        """The option and the variable."""
+        return f"{self.option}, {self.variable}"
+
+    def as_dict(self) -> dict[str, Any]:
+        """For JSON."""
+        return asdict(self)
+
+
+def setting_facts(
+    model: type[BaseModel], gathered: GatheredSettings[BaseModel] | None, *, part: str
+) -> list[SettingFacts]:
+    """The facts of each setting, in the model's order; without `gathered`, of the defaults."""
+    return [_facts(name, field, gathered, part) for name, field in model.model_fields.items()]
+
+
+def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | None, part: str) -> SettingFacts:
+    default = None if field.is_required() else plain(field.get_default(call_default_factory=True))
+    provenance = Provenance(Origin.DEFAULT, "") if gathered is None else gathered.provenance[name]
+    missing = field.is_required() and provenance.origin is Origin.DEFAULT
+    missing &= gathered is None or gathered.settings is None  # one setting may stand in for another
+    value = default
+    if gathered is not None and gathered.settings is not None:
+        value = plain(getattr(gathered.settings, name))
+    elif gathered is not None:
+        value = plain(gathered.values.get(name, default))
+    shape = shape_of(field)
+    in_file_only = shape.kind is SettingKind.TABLES
+    return SettingFacts(
+        name=name,
+        value=value,
+        default=default,
+        missing=missing,
+        origin=provenance.origin.value,
+        source="nowhere: it has to be given" if missing else _source(provenance),
+        description=" ".join((field.description or "").split()).rstrip(".") + ".",
+        unit=unit_of(name),
+        allowed=shape.allowed,
+        option=None if in_file_only else flag_for(name),
+        variable=None if in_file_only else variable_for(part, name),
+    )
+
+
+def _source(provenance: Provenance) -> str:
+    words = {
+        Origin.FLAG: f"option {provenance.name}",
+        Origin.ENVIRONMENT: f"environment variable {provenance.name}",
+        Origin.FILE: f"file {provenance.name}",
+        Origin.DEFAULT: "its default",
+    }
+    return words[provenance.origin]
+
+
+def plain(value: Any) -> Any:
+    """The value as JSON and TOML have it."""
+    if isinstance(value, BaseModel):
+        return {name: plain(getattr(value, name)) for name in type(value).model_fields}
+    if isinstance(value, Mapping):
+        return {str(key): plain(item) for key, item in value.items()}
+    if isinstance(value, Enum):
+        return value.value
+    if isinstance(value, Path):
+        return str(value)
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
+        return [plain(item) for item in value]
+    return value
+
+
+# A part's settings as a TOML file to begin with: what has to be given with an example, all else commented out.
+#
+# A line that begins with `#` and no blank after it is a setting; `# ` begins words.
+
+
+_WIDTH: Final = 100
+
+_TLS: Final = {
+    "tls_certificate": "/etc/tidegate/tls/this-part.crt",
+    "tls_key": "/etc/tidegate/tls/this-part.key",
+    "tls_authorities": "/etc/tidegate/tls/authority.crt",
+}
+
+_EXAMPLES: Final[Mapping[str, Mapping[str, Any]]] = {
+    "core": _TLS
+    | {
+        "data_dir": "/var/lib/tidegate/core",
+        "advertise": "127.0.0.1:9092",
+        "voters": ["1@127.0.0.1:9092"],
+        "ready_file": "/run/tidegate/core.json",
+        "metrics_listen": "127.0.0.1:9464",
+        "topic_defaults": {"retention.ms": "604800000"},
+    },
+    "bridge": _TLS
+    | {
+        "listen": "127.0.0.1:1884",
+        "broker": "mqtt://127.0.0.1:1883",
+        "core": ["127.0.0.1:9092"],
+        "bridge_id": "bridge-1",
+        "ready_file": "/run/tidegate/bridge.json",
+        "metrics_listen": "127.0.0.1:9465",
+    },
+    "edge": _TLS
+    | {
+        "id": "plant-7",
+        "tls_listen": "0.0.0.0:8883",
+        "password_file": "/etc/tidegate/passwords",
+        "acl_file": "/etc/tidegate/acl",
+        "uplink": "mqtt://127.0.0.1:1884",
+        "data_dir": "/var/lib/tidegate/edge",
+        "streams": [{"name": "alarms", "topics": ["plant/+/alarm"], "partition_by": "device"}],
+        "backlog_events_max": 10_000_000,
+        "ready_file": "/run/tidegate/edge.json",
+        "metrics_listen": "127.0.0.1:9466",
+    },
+    "sim": _TLS
+    | {
+        "target": ["mqtt://127.0.0.1:1883"],
+        "ledger": "ledger.jsonl",
+        "flash_dir": "ledger.jsonl.flash",
+        "trace": "bundled",
+        "power_loss_every": 60.0,
+        "disconnect_every": 30.0,
+        "status_file": "status.json",
+        "ready_file": "sim.json",
+    },
+}
+"""Values for settings that have neither a default nor `Field(examples=...)`, by part."""
+
+_GIVEN: Final = frozenset({("bridge", "listen")})
+"""Not required by itself, but nothing goes without it."""
+
+_INSTEAD_OF: Final = {("bridge", "broker"): "listen"}
+"""Settings that exclude another one."""
+
+
+def config_template(model: type[BaseModel], *, part: str) -> str:
+    """The file's text.
+
+    Args:
+        model: The part's settings.
+        part: Its name, as in `tidegate core`.
+    """
+    head = [
+        f"# Settings of `tidegate {part}`: run it with tidegate {part} --config FILE",
+        "#",
+        "# A line that begins with # and no blank after it is a setting, at its default or as an example: take the #",
+        "# away to set it. An option or an environment variable wins over this file;",
+        f"# `tidegate config explain {part} --config FILE` shows which value is used, and why.",
+    ]
+    facts = setting_facts(model, None, part=part)
+    examples = {name: field.examples[0] for name, field in model.model_fields.items() if field.examples}
+    examples |= _EXAMPLES[part]
+    plain = [_setting(fact, part, examples.get(fact.name)) for fact in facts if not fact.only_in_file]
+    tables = [_tables(fact, examples[fact.name]) for fact in facts if fact.only_in_file]  # TOML wants them last
+    return "\n\n".join(["\n".join(head), *plain, *tables]) + "\n"
+
+
+def _setting(fact: SettingFacts, part: str, example: Any) -> str:
+    value = fact.default if example is None else example
+    if value is None:
+        return "\n".join([*_words(fact), f"# Unset by default: {fact.name} = ..."])
+    line = f"{fact.name} = {_toml(value)}"
+    given = fact.missing or (part, fact.name) in _GIVEN
+    comments = _words(fact)
+    instead_of = _INSTEAD_OF.get((part, fact.name))
+    if instead_of is not None:
+        return "\n".join([*comments, f"# Instead of {instead_of}: {line}"])
+    if given:
+        comments.append("# It has to be given.")
+    elif fact.default is None:
+        comments.append("# Unset by default; an example:")
+    return "\n".join([*comments, line if given else f"#{line}"])
+
+
+def _tables(fact: SettingFacts, example: Any) -> str:
+    rows = example if isinstance(example, list) else [example]
+    header = f"[[{fact.name}]]" if isinstance(example, list) else f"[{fact.name}]"
+    lines = [*_words(fact), "# Only in a file; none by default. An example:"]
+    for row in rows:
+        lines += [f"#{header}", *(f"#{_key(key)} = {_toml(value)}" for key, value in row.items())]
+    return "\n".join(lines)
+
+
+def _words(fact: SettingFacts) -> list[str]:
+    ways = "" if fact.only_in_file else f" Also {fact.option} or {fact.variable}."
+    limits = f"{fact.allowed[0].upper()}{fact.allowed[1:]}{f', in {fact.unit}' if fact.unit else ''}."
+    return [
+        f"# {line}"
+        for text in (fact.description, limits + ways)
+        for line in textwrap.wrap(text, _WIDTH, break_on_hyphens=False)
+    ]
+
+
+def _key(key: str) -> str:
+    return key if key.replace("_", "").replace("-", "").isalnum() else json.dumps(key)
+
+
+def _toml(value: Any) -> str:
+    """A plain value; JSON's text and numbers are TOML's as well."""
+    if isinstance(value, list):
+        return f"[{', '.join(map(_toml, value))}]"
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,419 @@
+"""Settings of a part, from command line, environment and file, and where each value came from.
+
+A part describes its settings as one pydantic model; this file knows none of the parts. A value is taken from the flag
+`--kebab-case`, else the environment variable `TIDEGATE_<PART>_<FIELD>`, else the TOML file, else the model's default.
+Lists of plain values may be written as comma-separated text; tables come from the file only.
+
+A mistake is a `ConfigError` with one line for each wrong setting: where it stands, its name, what is wrong with it and
+what is allowed.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+import tomllib
+import unicodedata
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from pydantic import BaseModel, ValidationError
+from pydantic_core import ErrorDetails
+
+from tidegate_cli.configuration.shapes import SettingKind, SettingShape, nested_model, shape_of
+from tidegate_wire.address import hide_password
+from tidegate_wire.errors import ConfigError
+from tidegate_wire.files import read_text
+
+# On which line of a TOML file each key stands, so that a mistake can be shown where it was made.
+#
+# Only for text that `tomllib` has read: what is not TOML is not noticed here.
+
+
+KeyPath: TypeAlias = tuple[str | int, ...]
+"""Keys from the top, and in lists of tables the number of the table: ("streams", 0, "name")."""
+
+_KEY_PART: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|\'([^\']*)\'|([A-Za-z0-9_-]+)')
+_TOKEN: Final = re.compile(r'"""|\'\'\'|"(?:[^"\\]|\\.)*"|\'[^\']*\'|[\[\]{}#]')
+
+
+def key_lines(text: str) -> dict[KeyPath, int]:
+    """The line, from 1, of each key and each table's header; of what stands within a value there is none."""
+    lines: dict[KeyPath, int] = {}
+    tables: dict[KeyPath, int] = {}
+    """Of each list of tables, how many there are so far."""
+    table: KeyPath = ()
+    value = _Value()
+    for number, line in enumerate(text.split("\n"), start=1):
+        statement = line.strip()
+        if value.open:
+            value.read(line)
+        elif statement.startswith("["):
+            table = _table_path(statement, tables)
+            lines.setdefault(table, number)
+        elif statement and not statement.startswith("#"):
+            keys, length = _keys(statement)
+            lines[table + keys] = number
+            value.read(statement[length:])
+    return lines
+
+
+def line_of(path: Sequence[str | int], lines: Mapping[KeyPath, int]) -> int | None:
+    """The line of the key at `path`, or of the nearest key around it."""
+    for length in range(len(path), 0, -1):
+        line = lines.get(tuple(path[:length]))
+        if line is not None:
+            return line
+    return None
+
+
+class _Value:
+    """A value that may go on over several lines: how deep in brackets, and in which multi-line string."""
+
+    def __init__(self) -> None:
+        self._depth = 0
+        self._quote = ""
+
+    @property
+    def open(self) -> bool:
+        return self._depth > 0 or bool(self._quote)
+
+    def read(self, text: str) -> None:
+        position = 0
+        while position < len(text):
+            if self._quote:
+                end = _end_of_string(text, position, self._quote)
+                if end is None:
+                    return
+                position, self._quote = end, ""
+                continue
+            token = _TOKEN.search(text, position)
+            if token is None or token.group() == "#":
+                return
+            position = token.end()
+            if token.group() in {'"""', "'''"}:
+                self._quote = token.group()
+            elif token.group() in "[{":
+                self._depth += 1
+            elif token.group() in "]}":
+                self._depth -= 1
+
+
+def _end_of_string(text: str, begin: int, quote: str) -> int | None:
+    position = begin
+    while position < len(text):
+        if quote == '"""' and text[position] == "\\":
+            position += 2
+        elif text.startswith(quote, position):
+            return position + len(quote)
+        else:
+            position += 1
+    return None
+
+
+def _keys(statement: str) -> tuple[KeyPath, int]:
+    """The keys of `a.b = ...`, and how long they are with all before the value."""
+    keys: list[str | int] = []
+    position = 0
+    while (part := _KEY_PART.match(statement, position)) is not None:
+        keys.append(next(group for group in part.groups() if group is not None))
+        position = part.end()
+        rest = statement[position:].lstrip()
+        if not rest.startswith("."):
+            break
+        position += len(statement[position:]) - len(rest.removeprefix(".").lstrip())
+    return tuple(keys), position
+
+
+def _table_path(header: str, tables: dict[KeyPath, int]) -> KeyPath:
+    """Where `[a.b]` or `[[a.b]]` begins, counting the tables of a list."""
+    is_list = header.startswith("[[")
+    keys, _ = _keys(header.lstrip("[").lstrip())
+    path: KeyPath = ()
+    for number, key in enumerate(keys, start=1):
+        path = (*path, key)
+        if number == len(keys) and is_list:
+            tables[path] = tables.get(path, 0) + 1
+        if path in tables:
+            path = (*path, tables[path] - 1)
+    return path
+
+
+ENVIRONMENT_PREFIX: Final = "TIDEGATE"
+
+_CONFIG_FILE_BYTES_MAX: Final = 1024 * 1024
+"""A thousand streams fit in a tenth of this; whoever passes more has named the wrong file."""
+
+_SHOWN_VALUE_LENGTH_MAX: Final = 60
+_TYPO_SIMILARITY: Final = 0.8
+_SUGGESTION_SIMILARITY: Final = 0.6
+
+_TOML_PLACE: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
+
+Settings = TypeVar("Settings", bound=BaseModel)
+
+
+class Origin(Enum):
+    """Where a setting's value came from; the first one that has it wins."""
+
+    FLAG = "flag"
+    ENVIRONMENT = "environment"
+    FILE = "file"
+    DEFAULT = "default"
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """Where one setting's value came from."""
+
+    origin: Origin
+    name: str
+    """The flag, the variable, or `FILE:LINE: key`; empty for a default."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadedSettings(Generic[Settings]):
+    """Checked settings, and for each field where its value came from."""
+
+    settings: Settings
+    provenance: Mapping[str, Provenance]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatheredSettings(Generic[Settings]):
+    """Settings as they were found, right or wrong."""
+
+    settings: Settings | None
+    """None: something is wrong."""
+    values: Mapping[str, Any]
+    """As they were given, by field; what was not given is absent."""
+    provenance: Mapping[str, Provenance]
+    mistakes: Sequence[str]
+    """A line for each thing that is wrong."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConfigFile:
+    """A TOML file that was read."""
+
+    path: Path
+    values: Mapping[str, Any]
+    lines: Mapping[KeyPath, int] = field(default_factory=dict)
+
+    def place(self, keys: Sequence[str | int]) -> str:
+        """`FILE:LINE: key`, of a key or what is inside it."""
+        line = line_of(keys, self.lines)
+        dotted = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).removeprefix(".")
+        return f"{self.path}:{line}: {dotted}" if line else f"{self.path}: {dotted}"
+
+
+def flag_for(field: str) -> str:
+    """The command-line option of a field: `node_id` is `--node-id`; and `as_json` is `--json`, as in every command
+    (a field can't be called json: pydantic's models have a method of that name).
+    """
+    return "--json" if field == "as_json" else "--" + field.replace("_", "-")
+
+
+def variable_for(part: str, field: str) -> str:
+    """The environment variable of a part's field: `TIDEGATE_CORE_NODE_ID`."""
+    return f"{ENVIRONMENT_PREFIX}_{part}_{field}".upper()
+
+
+def load_settings(
+    model: type[Settings],
+    *,
+    part: str,
+    flags: Mapping[str, Any],
+    environment: Mapping[str, str],
+    file: Path | None,
+) -> LoadedSettings[Settings]:
+    """Bring a part's settings together and check them.
+
+    Args:
+        model: The part's pydantic model.
+        part: The part's name, as in `tidegate core`.
+        flags: What stood on the command line, by field name; a flag that was not given is absent or None.
+        environment: The environment variables; those of other programs are passed over.
+        file: A TOML file whose top-level keys are the model's fields.
+
+    Raises:
+        ConfigError: a value is wrong, missing or unknown, or the file can't be read.
+    """
+    gathered = gather_settings(model, part=part, flags=flags, environment=environment, file=file)
+    if gathered.settings is None:
+        raise ConfigError("\n".join(gathered.mistakes))
+    return LoadedSettings(settings=gathered.settings, provenance=gathered.provenance)
+
+
+def gather_settings(
+    model: type[Settings],
+    *,
+    part: str,
+    flags: Mapping[str, Any],
+    environment: Mapping[str, str],
+    file: Path | None,
+) -> GatheredSettings[Settings]:
+    """As `load_settings`, but what is wrong is told beside what is right.
+
+    Raises:
+        ConfigError: the file can't be read.
+    """
+    shapes = {name: shape_of(info) for name, info in model.model_fields.items()}
+    values: dict[str, Any] = {}
+    provenance = dict.fromkeys(model.model_fields, Provenance(Origin.DEFAULT, ""))
+
+    def take(name: str, value: Any, source: Provenance) -> None:
+        values[name] = _split_list(value, shapes[name])
+        provenance[name] = source
+
+    mistakes: list[str] = []
+    config = None if file is None else read_toml(file)
+    if config is not None:
+        for key, value in config.values.items():
+            if key in shapes:
+                take(key, value, Provenance(Origin.FILE, config.place((key,))))
+            else:
+                mistakes.append(f"{config.place((key,))} is no setting of {part}{_suggestion(key, shapes)}")
+    for name, variable, value in _from_environment(part, shapes, environment, mistakes):
+        take(name, value, Provenance(Origin.ENVIRONMENT, variable))
+    for name, value in flags.items():
+        if value is not None:
+            take(name, value, Provenance(Origin.FLAG, flag_for(name)))
+
+    settings = None
+    try:
+        settings = model.model_validate(values)
+    except ValidationError as error:
+        words = _Words(model=model, part=part, shapes=shapes, provenance=provenance, config=config)
+        mistakes += dict.fromkeys(words.describe(detail) for detail in error.errors(include_url=False))
+    return GatheredSettings(
+        settings=None if mistakes else settings, values=values, provenance=provenance, mistakes=mistakes
+    )
+
+
+def read_toml(file: Path) -> ConfigFile:
+    """The tables of a TOML file, and on which lines they stand.
+
+    Raises:
+        ConfigError: it can't be read, is too large, or is not TOML.
+    """
+    text = read_text(file, bytes_max=_CONFIG_FILE_BYTES_MAX)
+    try:
+        return ConfigFile(path=file, values=tomllib.loads(text), lines=key_lines(text))
+    except tomllib.TOMLDecodeError as error:
+        place = _TOML_PLACE.search(str(error))
+        if place is None:
+            raise ConfigError(f"{file}: is not TOML: {error}") from error
+        reason = str(error)[: place.start()]
+        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
+        if not found.isascii():  # what word processors and web pages put in looks like the right thing
+            reason = f"{unicodedata.name(found, 'a strange character').lower()} instead of a plain one"
+        raise ConfigError(f"{file}:{place[1]}: is not TOML: {reason} in column {place[2]}") from error
+
+
+def _from_environment(
+    part: str, shapes: Mapping[str, SettingShape], environment: Mapping[str, str], mistakes: list[str]
+) -> list[tuple[str, str, str]]:
+    """The part's variables as (field, variable, text); an empty one counts as unset, as compose files write it.
+
+    Only what looks like a slip of the pen is refused: Kubernetes sets TIDEGATE_CORE_PORT and the like by itself in
+    every container beside a service called tidegate-core.
+    """
+    found: list[tuple[str, str, str]] = []
+    by_variable = {variable_for(part, field): field for field in shapes}
+    prefix = variable_for(part, "")
+    for variable in sorted(environment):
+        if not variable.startswith(prefix) or not environment[variable]:
+            continue
+        field = by_variable.get(variable)
+        if field is None:
+            near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
+            if near:
+                mistakes.append(f"{variable} is no setting of {part}; did you mean {prefix}{near[0]}?")
+        elif shapes[field].kind is SettingKind.TABLES:
+            mistakes.append(f"{variable}: {field} holds tables, which only a --config file can")
+        else:
+            found.append((field, variable, environment[variable]))
+    return found
+
+
+def _split_list(value: Any, shape: SettingShape) -> Any:
+    if shape.kind is SettingKind.LIST and isinstance(value, str):
+        return [item.strip() for item in value.split(",")]
+    return value
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Words:
+    """Puts pydantic's findings into words: a line for each."""
+
+    model: type[BaseModel]
+    part: str
+    shapes: Mapping[str, SettingShape]
+    provenance: Mapping[str, Provenance]
+    config: ConfigFile | None
+
+    def describe(self, detail: ErrorDetails) -> str:
+        """One line for one finding."""
+        location = detail["loc"]
+        if not location:  # a rule between fields
+            return f"{self.part}: {_own_message(detail)}"
+        name = str(location[0])
+        if self.provenance[name].origin is Origin.DEFAULT and detail["type"] == "missing":
+            return self._missing(name)
+        keys: list[str | int] = [name]
+        owner = self.model.model_fields[name]
+        shape = self.shapes[name]
+        for step in location[1:]:
+            if isinstance(step, int):
+                keys.append(step)
+                shape = shape.item or shape
+                continue
+            table = nested_model(owner)
+            if table is None:  # a step inside pydantic's own schema (a branch of a union), not of the settings
+                continue
+            keys.append(step)
+            if detail["type"] == "extra_forbidden":
+                return f"{self._place(keys)} is unknown{_suggestion(str(step), table.model_fields)}"
+            owner = table.model_fields[str(step)]
+            shape = shape_of(owner)
+        where = self._place(keys)
+        if detail["type"] == "missing":
+            return f"{where} is missing: {shape.allowed}"
+        if detail["type"] in {"value_error", "assertion_error"}:
+            return f"{where}: {_own_message(detail)}"
+        return f"{where}: {_shown(detail['input'])} is not {shape.allowed}"
+
+    def _missing(self, name: str) -> str:
+        what = self.model.model_fields[name].description or self.shapes[name].allowed
+        how = f"{flag_for(name)}, {variable_for(self.part, name)}, or {name} in a --config file"
+        if self.shapes[name].kind is SettingKind.TABLES:
+            how = f"[[{name}]] in a --config file"
+        return f"{self.part}: {name} is missing: {what.rstrip('.')}; give {how}"
+
+    def _place(self, keys: Sequence[str | int]) -> str:
+        """Where the value at `keys` was given."""
+        source = self.provenance[str(keys[0])]
+        if source.origin is Origin.FILE and self.config is not None:
+            return self.config.place(keys)
+        inside = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys[1:])
+        return (source.name or f"{self.part}: {keys[0]}") + inside
+
+
+def _own_message(detail: ErrorDetails) -> str:
+    """What a model's own validator said, without pydantic's prefix, on one line."""
+    raised = detail.get("ctx", {}).get("error")
+    return " ".join(str(raised if raised is not None else detail["msg"]).split())
+
+
+def _shown(value: Any) -> str:
+    text = hide_password(" ".join(repr(value).split()))
+    return text if len(text) <= _SHOWN_VALUE_LENGTH_MAX else text[: _SHOWN_VALUE_LENGTH_MAX - 3] + "..."
+
+
+def _suggestion(key: str, known: Mapping[str, object]) -> str:
+    near = difflib.get_close_matches(key.replace("-", "_").lower(), list(known), 1, _SUGGESTION_SIMILARITY)
+    return f"; did you mean {near[0]}?" if near else f"; known are {', '.join(known)}"

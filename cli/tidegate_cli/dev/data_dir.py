@@ -1,0 +1,137 @@
+"""The directory of a dev environment: what is where in it, and that one `tidegate dev` at a time has it."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from tidegate_cli.dev.errors import AlreadyRunningError, NotADevDirectoryError
+from tidegate_cli.dev.state import DevState, load_state, save_state
+
+EDGE: Final = "dev-edge"
+"""The edge's id, and so the name of its directory."""
+
+SEGMENT_BYTES: Final = 16 * 1024 * 1024
+RETENTION_BYTES: Final = 64 * 1024 * 1024
+"""Of each partition on each node: hours of 20 devices, and a bound for an environment that runs for months."""
+
+_CORE_CONFIG: Final = f"""\
+# Written by `tidegate dev` at each start. What a forgotten environment takes of the disk is bounded.
+shutdown_timeout_s = 1.0
+
+[topic_defaults]
+"segment.bytes" = "{SEGMENT_BYTES}"
+"retention.bytes" = "{RETENTION_BYTES}"
+"""
+
+
+class DataDir:
+    """Paths, and the lock."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock_fd = -1
+
+    @property
+    def state_file(self) -> Path:
+        """Ports, and who runs."""
+        return self.path / "dev.json"
+
+    @property
+    def socket(self) -> Path:
+        """Where a running `tidegate dev` takes commands."""
+        return self.path / "control.sock"
+
+    @property
+    def logs(self) -> Path:
+        """What the parts write to stderr."""
+        return self.path / "logs"
+
+    @property
+    def core_config(self) -> Path:
+        """Settings of all nodes of the core."""
+        return self.path / "core.toml"
+
+    @property
+    def edge_log(self) -> Path:
+        """The SQLite file in which the edge keeps its events."""
+        return self.path / EDGE / "event-log.db"
+
+    def flash(self, devices: int) -> Path:
+        """The flash of so many simulated devices: a fleet of another size has another one."""
+        return self.path / "devices" / str(devices)
+
+    @property
+    def fleet_status(self) -> Path:
+        """What the simulated devices count."""
+        return self.path / "devices" / "status.json"
+
+    def state(self) -> DevState | None:
+        """What the state file says; None where there is none.
+
+        Raises:
+            NotADevDirectoryError: it says nothing that can be understood.
+        """
+        return load_state(self.state_file)
+
+    def save(self, state: DevState) -> None:
+        """Write the state file."""
+        save_state(self.state_file, state)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether nothing is there yet but, perhaps, the lock."""
+        return not self.path.exists() or {entry.name for entry in self.path.iterdir()} <= {"lock"}
+
+    def lock(self) -> None:
+        """Take the directory, for as long as this process lives; it is made where it is missing.
+
+        Raises:
+            AlreadyRunningError: another `tidegate dev` has it.
+            NotADevDirectoryError: it holds something else.
+        """
+        if not self.is_new and not self.state_file.exists() and not (self.path / "core.toml").exists():
+            raise NotADevDirectoryError(
+                f"{self.path} is not empty, and not the data of a dev environment", hint="name another --data-dir"
+            )
+        self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
+        fd = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(fd)
+            raise self._already_running() from None
+        self._lock_fd = fd
+
+    def release(self) -> None:
+        """Give the directory free."""
+        os.close(self._lock_fd)
+
+    def clear(self) -> None:
+        """Delete everything in it but the lock, which has to be ours."""
+        assert self._lock_fd >= 0, "only what is ours is deleted"
+        for entry in self.path.iterdir():
+            if entry.is_dir() and not entry.is_symlink():
+                shutil.rmtree(entry)
+            elif entry.name != "lock":
+                entry.unlink()
+
+    def prepare(self) -> None:
+        """Make what parts expect to be there."""
+        self.logs.mkdir(exist_ok=True)
+        self.fleet_status.parent.mkdir(exist_ok=True)
+        self.core_config.write_text(_CORE_CONFIG, encoding="utf-8")
+
+    def _already_running(self) -> AlreadyRunningError:
+        state = self.state()
+        where = ""
+        if state is not None and state.supervisor is not None:
+            ports = state.ports
+            where = f" (process {state.supervisor.pid}): Kafka at {ports.core}, MQTT at 127.0.0.1:{ports.mqtt}"
+        return AlreadyRunningError(
+            f"tidegate dev runs on {self.path} already{where}",
+            hint="`tidegate dev status` says more, `tidegate dev stop` ends it; another --data-dir makes a second one",
+        )

@@ -1,0 +1,131 @@
+"""The state file of a dev environment: its ports, for the next start, and who runs, for whoever comes meanwhile."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from tidegate_cli.dev.errors import NotADevDirectoryError
+from tidegate_cli.local.process_identity import ProcessIdentity
+
+FORMAT: Final = 1
+
+_PORT_MAX: Final = 65_535
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ports:
+    """Where things listen, all on 127.0.0.1."""
+
+    kafka: tuple[int, ...]
+    """Of the nodes of the core, by node id from 1."""
+    mqtt: int
+    """Of the edge."""
+    uplink: int
+    """Of the cable to the bridge, on which edges connect."""
+
+    @property
+    def core(self) -> str:
+        """Where the core is, as Kafka clients are told."""
+        return ",".join(f"127.0.0.1:{port}" for port in self.kafka)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DevState:
+    """What the file holds."""
+
+    ports: Ports
+    supervisor: ProcessIdentity | None = None
+    """The `tidegate dev` that runs, or ran last and could not say goodbye."""
+    parts: Mapping[str, ProcessIdentity] = field(default_factory=dict)
+    """Its children."""
+
+    def to_json(self) -> str:
+        """The state as the file has it."""
+        ports = {"kafka": list(self.ports.kafka), "mqtt": self.ports.mqtt, "uplink": self.ports.uplink}
+        return json.dumps(
+            {
+                "tidegate_dev": FORMAT,
+                "ports": ports,
+                "supervisor": None if self.supervisor is None else _process_fields(self.supervisor),
+                "parts": {name: _process_fields(process) for name, process in self.parts.items()},
+            },
+            indent=2,
+        )
+
+    @classmethod
+    def from_json(cls, text: str) -> DevState:
+        """Read a state.
+
+        Raises:
+            ValueError: the text is something else; the message says what.
+        """
+        fields = json.loads(text)
+        if not isinstance(fields, dict) or "tidegate_dev" not in fields:
+            raise ValueError("it is not the state of a dev environment")
+        if fields["tidegate_dev"] != FORMAT:
+            raise ValueError(f"its format is {fields['tidegate_dev']!r}; this version knows {FORMAT}")
+        try:
+            ports = fields["ports"]
+            supervisor = fields["supervisor"]
+            return cls(
+                ports=Ports(
+                    kafka=tuple(_port(port) for port in ports["kafka"]),
+                    mqtt=_port(ports["mqtt"]),
+                    uplink=_port(ports["uplink"]),
+                ),
+                supervisor=None if supervisor is None else _process(supervisor),
+                parts={str(name): _process(process) for name, process in fields["parts"].items()},
+            )
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"a field is missing or of another kind: {error}") from error
+
+
+def load_state(path: Path) -> DevState | None:
+    """The state in the file; None if there is no file.
+
+    Raises:
+        NotADevDirectoryError: the file holds something else.
+    """
+    try:
+        text = path.read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return None
+    try:
+        return DevState.from_json(text)
+    except ValueError as error:
+        raise NotADevDirectoryError(
+            f"{path} can't be read: {error}",
+            hint="delete that file to keep the data and choose ports anew, or name another --data-dir",
+        ) from error
+
+
+def save_state(path: Path, state: DevState) -> None:
+    """Write the state so that a reader sees all of it, or the one before.
+
+    Raises:
+        OSError: the file can't be written.
+    """
+    partial = path.with_name(f"{path.name}.partial")
+    partial.write_text(state.to_json() + "\n", encoding="utf-8")
+    partial.replace(path)
+
+
+def _process_fields(process: ProcessIdentity) -> dict[str, Any]:
+    return {"pid": process.pid, "started": process.started}
+
+
+def _process(fields: Any) -> ProcessIdentity:
+    pid, started = fields["pid"], fields["started"]
+    if type(pid) is not int or pid <= 0 or not isinstance(started, str):
+        raise ValueError(f"{fields!r} is no process")
+    return ProcessIdentity(pid=pid, started=started)
+
+
+def _port(value: Any) -> int:
+    if type(value) is not int or not 0 < value <= _PORT_MAX:
+        raise ValueError(f"{value!r} is no port")
+    return value

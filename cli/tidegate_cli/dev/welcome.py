@@ -1,0 +1,103 @@
+"""The block that greets people once everything runs: what runs where, and what to try."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from rich.text import Text
+
+from tidegate_cli.dev import recipes
+from tidegate_cli.dev.data_dir import EDGE
+from tidegate_cli.dev.state import Ports
+from tidegate_cli.local.narrator import WATER
+from tidegate_cli.local.topology import STREAM
+
+WIDTH: Final = 80
+"""Columns of a terminal that nobody made wider."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Welcome:
+    """What there is to say."""
+
+    ports: Ports
+    data_dir: Path
+    devices: int
+    rate_hz: float
+    seconds: float
+    """From start to ready."""
+    resumed_events: int
+    """Stored by the edge before; 0: it is new."""
+
+    def to_json(self) -> str:
+        """The endpoints as one JSON object."""
+        return json.dumps(endpoints(self.ports, self.data_dir) | {"ready_after_s": round(self.seconds, 2)})
+
+    def rows(self) -> list[tuple[str, str, str]]:
+        """What, where, and who is there."""
+        first, *others = self.ports.kafka
+        rest = ", ".join(f"core-{number} at :{port}" for number, port in enumerate(others, start=2))
+        rate = f"{self.devices * self.rate_hz:,g} events/s"
+        who = f"{self.devices} devices, {rate}" if self.devices else "no devices: publish yourself"
+        return [
+            ("MQTT", f"mqtt://127.0.0.1:{self.ports.mqtt}", f"the edge {EDGE}; {who}"),
+            ("uplink", f"mqtt://127.0.0.1:{self.ports.uplink}", "the bridge, for edges of your own"),
+            ("Kafka", f"127.0.0.1:{first}", f"core-1; {rest}"),
+            ("stream", STREAM, "every event on a majority of their disks"),
+            ("data", _home(self.data_dir), self._age()),
+        ]
+
+    def tries(self) -> list[tuple[str, str]]:
+        """What to do, and the lines to paste for it."""
+        return [
+            ("read", recipes.kcat_line(self.ports)),
+            ("publish", recipes.mosquitto_line(self.ports)),
+            (f"read from Python ({recipes.python_name()})", recipes.python_program(self.ports)),
+        ]
+
+    def faults(self) -> list[tuple[str, str]]:
+        """Commands that break something, and what is seen then."""
+        return [
+            (recipes.dev_command("kill-leader", self.data_dir), "kill -9 a leader: others take over"),
+            (recipes.dev_command("cut-uplink 10", self.data_dir), "the edge's disk fills, and drains"),
+            (recipes.command(f"tui --core 127.0.0.1:{self.ports.kafka[0]}"), "all of it on one screen"),
+        ]
+
+    def text(self) -> Text:
+        """The block. Commands start at the line's edge, to be copied as they stand."""
+        text = Text.assemble(("\nTidegate", f"bold {WATER}"), (" runs here", "bold"))
+        text.append(f"   up in {self.seconds:.1f} s\n\n", "dim")
+        for what, where, who in self.rows():
+            text.append(f"  {what:<8}", WATER).append(f"{where:<25}", "bold").append(f" {who}\n", "dim")
+        for number, (what, lines) in enumerate(self.tries(), start=1):
+            text.append(f"\n{number}", f"bold {WATER}").append(f"  {what}\n", "bold").append(f"{lines}\n")
+        text.append("\nthen break it", "bold").append(", from another terminal\n")
+        width = max(len(words) for words, _ in self.faults())
+        between = "   " if width + max(len(what) for _, what in self.faults()) <= WIDTH - 5 else "\n      "
+        for words, what in self.faults():
+            text.append(f"  {words:<{width}}").append(f"{between}{what}\n", "dim")
+        text.append("\nCtrl+C stops everything and keeps the data.", "dim")
+        return text
+
+    def _age(self) -> str:
+        return f"resumed, {self.resumed_events:,} events so far" if self.resumed_events else "new; kept when this ends"
+
+
+def endpoints(ports: Ports, data_dir: Path) -> dict[str, object]:
+    """Where things are, for programs."""
+    return {
+        "kafka": ports.core,
+        "mqtt": f"mqtt://127.0.0.1:{ports.mqtt}",
+        "uplink": f"mqtt://127.0.0.1:{ports.uplink}",
+        "stream": STREAM,
+        "edge": EDGE,
+        "data_dir": str(data_dir),
+    }
+
+
+def _home(path: Path) -> str:
+    home = Path.home()
+    return f"~/{path.relative_to(home)}" if path.is_relative_to(home) else str(path)

@@ -1,0 +1,295 @@
+"""The checks in their order, the quick ones first; each a name for the progress line, and what comes of it."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from tidegate_cli.doctor.data_dir import (
+    DataDir,
+    judge_data_dir,
+    judge_file_system,
+    judge_room,
+    judge_sync,
+    measure_data_dir,
+    measure_sync,
+)
+from tidegate_cli.doctor.findings import EXIT_UNREACHABLE, Finding, Verdict, failed, ok, skipped, warning
+from tidegate_cli.doctor.machine import (
+    MEMORY_BYTES_PART,
+    OPEN_FILES_PART,
+    judge_clock,
+    judge_memory,
+    judge_open_files,
+    judge_versions,
+    measure_clock,
+    measure_limits,
+    measure_versions,
+)
+from tidegate_cli.doctor.mqtt import MqttAnswer, check_mqtt, measure_mqtt, speaks_tls
+from tidegate_cli.doctor.ports import judge_port, measure_port
+from tidegate_cli.doctor.running import judge_card, judge_running, measure_running
+from tidegate_cli.doctor.start import judge_accounts, judge_name, judge_owner, judge_service
+from tidegate_cli.doctor.tls import judge_exposure, judge_identity, tls_remedy
+from tidegate_wire.address import Address, AddressError, MqttUrl
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+from tidegate_wire.kafka.login import Login
+from tidegate_wire.sites import ask
+from tidegate_wire.tls import TlsIdentity, TlsTrust
+from tidegate_wire.uplink.topics import client_id
+
+# What there is to check, from a part's settings and the command's own options.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What to look at; what is empty or None is left out."""
+
+    part: str | None
+    """None: none in particular."""
+    settings: Mapping[str, Any]
+    config: Path | None
+    data_dir: Path | None
+    listens: Mapping[str, Address]
+    """By setting."""
+    mqtt: Mapping[str, MqttUrl]
+    """Where a CONNECT should be answered, by setting."""
+    tls: TlsIdentity | None
+    password_file: Path | None
+    acl_file: Path | None
+    core: str | None
+    login: Callable[[], Login] = Login
+    """How the core is entered; raises ConfigError."""
+    free_bytes_min: int
+    backlog_bytes_max: int | None
+    open_files: int
+    memory_bytes: int
+
+
+def make_plan(part: str | None, settings: Mapping[str, Any], config: Path | None = None) -> Plan:
+    """The plan for a part with these settings; what is no address is left to the check of the settings."""
+    core = settings.get("core")
+    backlog = settings.get("backlog_bytes_max")
+    mqtt = {name: _mqtt_url(settings.get(name)) for name in ("uplink", "broker")}
+    targets = settings.get("target") if isinstance(settings.get("target"), list) else []
+    mqtt |= {f"target {number}": _mqtt_url(target) for number, target in enumerate(targets or [], start=1)}
+    listens = {name: _address(settings.get(name)) for name in ("listen", "tls_listen", "join_listen", "metrics_listen")}
+    further = settings.get("listeners")
+    for number, one in enumerate(further if isinstance(further, list) else []):  # an edge's tables, a core's URLs
+        text = one.get("listen") if isinstance(one, dict) else str(one).partition("://")[2]
+        listens[f"listeners[{number}]"] = _address(text)
+    return Plan(
+        part=part,
+        settings=settings,
+        config=config,
+        data_dir=_path(settings, "data_dir"),
+        listens={name: address for name, address in listens.items() if address is not None},
+        mqtt={name: address for name, address in mqtt.items() if address is not None},
+        tls=_identity(settings),
+        password_file=_path(settings, "password_file"),
+        acl_file=_path(settings, "acl_file"),
+        core=",".join(map(str, core)) if isinstance(core, list) else core,
+        login=partial(Login.from_settings, settings, _identity(settings)),
+        free_bytes_min=_number(settings, "disk_free_bytes_min"),
+        backlog_bytes_max=backlog if isinstance(backlog, int) else None,
+        open_files=OPEN_FILES_PART + _number(settings, "connections_max") + _number(settings, "devices"),
+        memory_bytes=MEMORY_BYTES_PART
+        + _number(settings, "memory_bytes_max")
+        + _number(settings, "in_flight_bytes_max"),
+    )
+
+
+def _path(settings: Mapping[str, Any], name: str) -> Path | None:
+    value = settings.get(name)
+    return Path(value) if isinstance(value, str) else None
+
+
+def _identity(settings: Mapping[str, Any]) -> TlsIdentity | None:
+    certificate, key, authorities = (_path(settings, f"tls_{name}") for name in ("certificate", "key", "authorities"))
+    return TlsIdentity(certificate, key, authorities) if certificate and key and authorities else None
+
+
+def _number(settings: Mapping[str, Any], name: str) -> int:
+    value = settings.get(name)
+    return value if isinstance(value, int) else 0
+
+
+def _address(text: Any) -> Address | None:
+    try:
+        return Address.parse(text) if isinstance(text, str) else None
+    except AddressError:
+        return None
+
+
+def _mqtt_url(text: Any) -> MqttUrl | None:
+    try:
+        return MqttUrl.parse(text) if isinstance(text, str) else None
+    except AddressError:
+        return None
+
+
+_UNUSABLE: Final = "not tried with this certificate"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Check:
+    """Something to look at."""
+
+    doing: str
+    """What happens meanwhile, for people who wait."""
+    run: Callable[[], Sequence[Finding]]
+
+
+def checks(plan: Plan, *, asks_running: bool = True) -> Iterator[Check]:
+    """What there is to check, one after the other: a later check may need what an earlier one found."""
+    yield Check(doing="looking at versions", run=lambda: [judge_versions(measure_versions(plan.part), plan.part)])
+    yield Check(doing="asking the kernel", run=lambda: _kernel(plan))
+    yield from _data_dir_checks(plan)
+    if plan.part is not None and plan.config is not None:
+        yield Check(doing="reading the unit", run=partial(judge_service, plan.part, plan.config, plan.settings))
+    if plan.tls is not None:
+        yield Check(doing="reading the certificate", run=partial(_certificate, plan, plan.tls))
+    if plan.password_file is not None or plan.acl_file is not None:
+        yield Check(doing="reading device accounts", run=lambda: [judge_accounts(plan.password_file, plan.acl_file)])
+    for setting, address in plan.listens.items():
+        yield Check(doing=f"trying port {address}", run=partial(_port, plan, setting, address))
+    yield Check(doing="connecting", run=partial(_connections, plan, asks_running=asks_running))
+
+
+def _kernel(plan: Plan) -> list[Finding]:
+    limits = measure_limits()
+    return [
+        judge_clock(measure_clock()),
+        judge_open_files(limits, needed=plan.open_files),
+        judge_memory(limits, needed_bytes=plan.memory_bytes),
+    ]
+
+
+def _data_dir_checks(plan: Plan) -> Iterator[Check]:
+    if plan.data_dir is None:
+        return
+    path = plan.data_dir
+    found: list[DataDir] = []
+
+    def look() -> list[Finding]:
+        data_dir = measure_data_dir(path)
+        found.append(data_dir)
+        room = judge_room(data_dir, free_bytes_min=plan.free_bytes_min, backlog_bytes_max=plan.backlog_bytes_max)
+        file_system = judge_file_system(data_dir)
+        foreign = None if data_dir.problem else judge_owner(plan.part, path, plan.settings)
+        return [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
+
+    def time_it() -> list[Finding]:
+        data_dir = found[0]
+        if data_dir.problem:
+            return [skipped("disk sync", "the data directory can't be written")]
+        nearest = next(place for place in (data_dir.path, *data_dir.path.parents) if place.exists())
+        try:
+            times = measure_sync(nearest, data_dir.mount)
+        except OSError as error:
+            return [failed("disk sync", f"{nearest}: {error.strerror}", "see dmesg, and smartctl -a of the disk")]
+        return [judge_sync(times, data_dir.mount, part=plan.part)]
+
+    yield Check(doing=f"looking at {path}", run=look)
+    yield Check(doing=f"timing fdatasync in {path}", run=time_it)
+
+
+def _port(plan: Plan, setting: str, address: Address) -> list[Finding]:
+    found = [judge_port(measure_port(setting, address), part=plan.part or "")]
+    # An edge has a port of its own for TLS; at the other devices may log in.
+    is_guarded = plan.password_file is not None if plan.part == "edge" else plan.tls is not None
+    exposure = None if is_guarded or setting != "listen" else judge_exposure(address, part=plan.part)
+    return found if exposure is None else [*found, exposure]
+
+
+def _certificate(plan: Plan, identity: TlsIdentity) -> list[Finding]:
+    found = judge_identity(identity, renews_itself=bool(plan.settings.get("join")))
+    name = None if found.verdict is Verdict.FAILED else judge_name(plan.part, identity, plan.settings)
+    if name is not None and (uplink := plan.mqtt.get("uplink")):
+        as_another_edge = asyncio.run(measure_mqtt(uplink, identity, prefix=client_id("")))
+        if as_another_edge.answer is MqttAnswer.ACCEPTED:  # a broker, which does not go by the name
+            return [found]
+    return [found] if name is None else [found, name]
+
+
+def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
+    """One cause gives one line: nothing is tried with a certificate that has failed."""
+    is_unusable = plan.tls is not None and judge_identity(plan.tls).verdict is Verdict.FAILED
+    found = [
+        skipped(f"{setting} {url.address}", _UNUSABLE) if is_unusable and url.is_tls else _mqtt(plan, setting, url)
+        for setting, url in plan.mqtt.items()
+    ]
+    if plan.core is not None:
+        about_core = [skipped(f"core {plan.core}", _UNUSABLE)] if is_unusable else _core(plan.core, plan)
+        found += [_with_cause(one, plan) if one.exit_code else one for one in about_core]
+    answers = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in found)
+    if answers and plan.tls is not None and plan.settings.get("join"):
+        found.append(_join(str(plan.settings["join"]), plan.tls))
+    return found + _running(plan, uplink_answers=answers) if asks_running else found
+
+
+def _mqtt(plan: Plan, setting: str, url: MqttUrl) -> Finding:
+    authorities = plan.settings.get("tls_authorities")
+    try:
+        return check_mqtt(url, plan.tls or TlsTrust(Path(str(authorities)) if authorities else None), name=setting)
+    except ConfigError as error:
+        return failed(f"{setting} {url.address}", str(error), "see tls_authorities", error.exit_code)
+
+
+def _with_cause(failure: Finding, plan: Plan) -> Finding:
+    """A failure at the core, with the remedy for TLS where that is why."""
+    if remedy := tls_remedy(failure.found):
+        return replace(failure, remedy=remedy)
+    is_plain = not any(map(plan.settings.get, ("tls_certificate", "sasl_username", "client_properties")))
+    if is_plain and failure.check == f"core {plan.core}" and failure.exit_code == EXIT_UNREACHABLE:
+        with suppress(AddressError):
+            if speaks_tls(Address.parse(str(plan.core).split(",")[0])):
+                remedy = "give tls_certificate, tls_key and tls_authorities, or a login"
+                return replace(failure, found="it speaks TLS", remedy=remedy)
+    return failure
+
+
+def _join(address: str, identity: TlsIdentity) -> Finding:
+    try:
+        asyncio.run(ask(Address.parse(address), identity.client_context(), {"ask": "check"}))
+    except (TidegateError, AddressError) as error:
+        return warning(f"join {address}", f"nothing renews the certificate: {error}", getattr(error, "hint", ""))
+    return ok(f"join {address}", "answers")
+
+
+def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
+    listen = plan.listens.get("metrics_listen")
+    running, found = None, []
+    if listen is not None and measure_port("metrics_listen", listen).error == errno.EADDRINUSE:
+        running = measure_running(listen)
+    if running is not None:
+        found = list(judge_running(running, part=plan.part or "", uplink_answers=uplink_answers))
+    elif plan.part == "edge":
+        found = [skipped("link", "its bytes a day are told by an edge that runs with metrics_listen")]
+    budget = plan.settings.get("disk_write_budget_gb_day")
+    if plan.data_dir is not None and isinstance(budget, int | float):
+        found += judge_card(running, budget_gb_day=budget, card_bytes=measure_data_dir(plan.data_dir).total_bytes)
+    return found
+
+
+def _core(core: str, plan: Plan) -> list[Finding]:
+    try:
+        # Here, because it needs kio, which an edge does not have.
+        from tidegate_cli.doctor.core import judge_core, judge_core_address, measure_core  # noqa: PLC0415
+    except ModuleNotFoundError as error:
+        package = (error.name or "").partition(".")[0]
+        if package.startswith("tidegate"):
+            raise
+        return [skipped(f"core {core}", f"the package {package} is not installed", "pip install 'tidegate[admin]'")]
+    try:
+        return judge_core(asyncio.run(measure_core(core, plan.login(), part=plan.part)))
+    except (ConfigError, RefusedError) as error:
+        return [failed(f"core {core}", str(error), error.hint or "docs/login.md has the settings", error.exit_code)]
+    except AddressError as error:
+        return [judge_core_address(core, str(error))]

@@ -1,0 +1,213 @@
+"""Whether the core answers, and every partition of it is led."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from tidegate.damage import Damage, read_damage
+from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
+from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_SETTINGS, EXIT_UNREACHABLE, Finding, failed, ok, warning
+from tidegate_wire.errors import IntegrityError, TidegateError
+from tidegate_wire.kafka.login import Login
+from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
+
+PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
+PRODUCER_EXPIRATION_MS_MAX: Final = 2**31 - 1
+"""What Apache Kafka takes at most: 24 days."""
+PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 60 * 60 * 1000
+"""A week: edges are cut off for a weekend, and longer."""
+
+_SHOWN_MAX: Final = 3
+_READ, _WRITE, _DESCRIBE = 3, 4, 8
+_BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, LOSS_STREAM)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CoreReach:
+    """What the cluster says of itself."""
+
+    core: str
+    problem: str = ""
+    """Why it does not answer; empty: it does."""
+    took_ms: float = 0.0
+    cluster: ClusterInfo | None = None
+    silent_nodes: Mapping[int, str] | None = None
+    """Nodes that the cluster names and that do not answer here, each with why."""
+    allowed: Allowed | None = None
+    """What ACLs let us do."""
+    part: str | None = None
+    user: str = "NAME"
+    """As ACLs name us."""
+    producer_expiration_ms: int | None = None
+    """After how long without a batch a producer is forgotten; None: the cluster has no such setting."""
+    damage: tuple[Damage, ...] = ()
+
+
+async def measure_core(core: str, login: Login | None = None, *, part: str | None = None) -> CoreReach:
+    """Ask for versions and metadata, what a part may do, and then each node that is named."""
+    began_s = time.monotonic()
+    async with KafkaAdmin(core, login=login) as admin:
+        try:
+            cluster = await admin.describe_cluster()
+        except CoreUnreachable as error:
+            return CoreReach(core=core, problem=str(error))
+        took_ms = (time.monotonic() - began_s) * 1000
+        nodes = list(cluster.nodes)
+        answers = await asyncio.gather(*(admin.probe(node) for node in nodes), return_exceptions=True)
+        allowed = await admin.allowed(_BRIDGE_STREAMS if part == "bridge" else ())
+        expiration_ms = await _producer_expiration_ms(admin, nodes)
+        heard = [node for node, answer in zip(nodes, answers, strict=True) if not isinstance(answer, BaseException)]
+        damage = await read_damage(admin, heard)
+    silent = {}
+    for node, answer in zip(nodes, answers, strict=True):
+        if isinstance(answer, CoreUnreachable):
+            silent[node] = str(answer)
+        elif isinstance(answer, BaseException):
+            raise answer
+    return CoreReach(
+        core=core,
+        took_ms=took_ms,
+        cluster=cluster,
+        silent_nodes=silent,
+        allowed=allowed,
+        part=part,
+        user=(login.name() if login else None) or "ANONYMOUS",
+        producer_expiration_ms=expiration_ms,
+        damage=tuple(damage),
+    )
+
+
+async def _producer_expiration_ms(admin: KafkaAdmin, nodes: list[int]) -> int | None:
+    for node in nodes:
+        try:
+            settings = await admin.describe_settings(node, PRODUCER_EXPIRATION)
+        except TidegateError:  # the node is away, or we may not ask
+            continue
+        value = settings.get(PRODUCER_EXPIRATION, "")
+        return int(value) if value.isdecimal() else None
+    return None
+
+
+def judge_core(reach: CoreReach) -> list[Finding]:
+    """Whether a client could work with it."""
+    check = f"core {reach.core}"
+    cluster = reach.cluster
+    if cluster is None:
+        return [
+            failed(
+                check,
+                reach.problem,
+                "is it running, and is the port right? tidegate core --listen HOST:PORT --data-dir DIR",
+                EXIT_UNREACHABLE,
+            )
+        ]
+    partitions = [(topic.name, part) for topic in cluster.topics.values() for part in topic.partitions]
+    found = [ok(check, f"answers in {reach.took_ms:.0f} ms: nodes {', '.join(map(str, sorted(cluster.nodes)))}")]
+    found += _judge_access(reach)
+    found += _judge_damage(reach)
+    if reach.silent_nodes:
+        node, why = next(iter(reach.silent_nodes.items()))
+        found.append(
+            failed(
+                "core nodes",
+                f"{len(reach.silent_nodes)} of {len(cluster.nodes)} do not answer here; node {node}: {why}",
+                "start them; or, if they run, set --advertise on them to what this machine can reach",
+                EXIT_UNREACHABLE,
+            )
+        )
+    if cluster.missing_nodes:
+        missing = sorted(cluster.missing_nodes)
+        found.append(
+            failed(
+                "core nodes",
+                f"{len(missing)} with replicas are not there: {_some([f'node {node}' for node in missing])}",
+                "start them; or move their replicas, if they are gone for good",
+                EXIT_UNREACHABLE,
+            )
+        )
+    if cluster.controller is None:
+        found.append(
+            failed("controller", "the cluster has none just now", "start a majority of its nodes", EXIT_UNREACHABLE)
+        )
+    leaderless = [f"{name}[{part.partition}]" for name, part in partitions if part.leader is None]
+    behind = [f"{name}[{part.partition}]" for name, part in partitions if len(part.in_step) < len(part.replicas)]
+    if leaderless:
+        found.append(
+            failed(
+                "partitions",
+                f"{len(leaderless)} of {len(partitions)} are led by nobody: {_some(leaderless)}",
+                "start the nodes that hold them",
+                EXIT_UNREACHABLE,
+            )
+        )
+    elif behind:
+        found.append(
+            warning(
+                "partitions",
+                f"{len(partitions)}, all led; {len(behind)} with replicas that are not in step: {_some(behind)}",
+                f"tidegate tui --core {reach.core} --screen cluster",
+            )
+        )
+    else:
+        found.append(ok("partitions", f"{len(partitions)}, all led, all replicas in step"))
+    if reach.producer_expiration_ms is not None and reach.producer_expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
+        hours = reach.producer_expiration_ms / 3_600_000
+        found.append(
+            warning(
+                "producers",
+                f"forgotten after {hours:.0f} hours: an edge cut off for longer may store its last batches twice",
+                f"kafka-configs --bootstrap-server {reach.core} --alter --entity-type brokers --entity-default "
+                f"--add-config {PRODUCER_EXPIRATION}={PRODUCER_EXPIRATION_MS_MAX}",
+            )
+        )
+    return found
+
+
+def _judge_damage(reach: CoreReach) -> list[Finding]:
+    """One line, of the worst place. A bridge can run whatever the core has lost."""
+    if not reach.damage:
+        return []
+    worst = max(reach.damage, key=lambda damage: (bool(damage.problem), damage.lost_records))
+    others = len(reach.damage) - 1
+    words = f"{worst}; {others} more damaged" if others else str(worst)
+    then = "see" if worst.problem else f"remove {worst.path} there; see"
+    remedy = f"check the disk of node {worst.node}, then {then} docs/damage.md"
+    if worst.is_loss and reach.part != "bridge":
+        return [failed("damage", words, remedy, IntegrityError.exit_code)]
+    return [warning("damage", words, remedy)]
+
+
+def _judge_access(reach: CoreReach) -> list[Finding]:
+    """What a bridge needs, or else whoever looks at a cluster, and no ACL allows."""
+    allowed, user = reach.allowed, f"User:{reach.user}"
+    if allowed is None:
+        return []
+    add = f"tidegate acl add --core {reach.core} {user}"
+    if reach.part != "bridge":
+        if _DESCRIBE in allowed.cluster:
+            return []
+        words = f"{user} may not describe the cluster: only streams that it may read count here"
+        return [warning("access", words, f"{add} --allow describe --cluster")]
+    found = []
+    unwritable = [stream for stream, operations in allowed.topics.items() if _WRITE not in operations]
+    if unwritable:
+        words = f"{user} may not write {_some(unwritable)}"
+        found.append(failed("access", words, f"{add} --role bridge", EXIT_REFUSED))
+    if _READ not in allowed.topics.get(PRODUCERS_STREAM, {_READ}):
+        words = f"{user} may not read {PRODUCERS_STREAM}"
+        found.append(failed("access", words, f"{add} --allow read --stream {PRODUCERS_STREAM}", EXIT_REFUSED))
+    return found
+
+
+def judge_core_address(core: str, why: str) -> Finding:
+    """What is no address at all."""
+    return failed(f"core {core}", why, "--core HOST:PORT[,HOST:PORT...]", EXIT_SETTINGS)
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:_SHOWN_MAX]) + (" ..." if len(names) > _SHOWN_MAX else "")

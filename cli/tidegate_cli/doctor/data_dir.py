@@ -1,0 +1,250 @@
+"""The data directory: whether it can be written, on what file system it is, and how much room there is."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tidegate_cli.doctor.findings import Finding, failed, ok, size, warning
+
+RAM_KINDS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs"})
+NETWORK_KINDS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p", "fuse.glusterfs", "ceph"})
+
+FREE_BYTES_FEW: Final = 1024**3
+"""Less than this is worth a word: some hours of a small plant's events."""
+FREE_BYTES_MIN: Final = 16 * 1024 * 1024
+"""Less than this and no part gets far: a segment, a write-ahead log and its checkpoint have to fit."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mount:
+    """A line of /proc/self/mountinfo."""
+
+    mount_point: str
+    kind: str
+    device: str
+    """MAJOR:MINOR."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DataDir:
+    """What was found out about a directory."""
+
+    path: Path
+    there: bool
+    problem: str
+    """Why nothing can be written to it, or it can't be made; empty: it can."""
+    free_bytes: int
+    total_bytes: int
+    mount: Mount | None
+
+
+def measure_data_dir(path: Path) -> DataDir:
+    """Look at a directory, or where it is not there yet at the nearest one around it; writes a file and removes it."""
+    path = path.absolute()
+    nearest = next(parent for parent in (path, *path.parents) if parent.exists())
+    disk = os.statvfs(nearest)
+    try:
+        mount = find_mount(str(nearest.resolve()), Path("/proc/self/mountinfo").read_text(encoding="utf-8"))
+    except OSError:
+        mount = None
+    return DataDir(
+        path=path,
+        there=nearest == path,
+        problem=_problem(nearest),
+        free_bytes=disk.f_bavail * disk.f_frsize,
+        total_bytes=disk.f_blocks * disk.f_frsize,
+        mount=mount,
+    )
+
+
+def _problem(directory: Path) -> str:
+    if not directory.is_dir():
+        return f"{directory} is no directory"
+    try:
+        with tempfile.TemporaryFile(prefix=".tidegate-doctor-", dir=directory) as file:
+            file.write(bytes(4096))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        return f"{directory}: {error.strerror}"
+    return ""
+
+
+def find_mount(path: str, mountinfo: str) -> Mount | None:
+    """The mount that holds `path`; of several at one place the last, which covers the others."""
+    best: Mount | None = None
+    for mount in _mounts(mountinfo):
+        inside = mount.mount_point in {"/", path} or path.startswith(mount.mount_point + "/")
+        if inside and (best is None or len(mount.mount_point) >= len(best.mount_point)):
+            best = mount
+    return best
+
+
+def _mounts(mountinfo: str) -> Iterator[Mount]:
+    for line in mountinfo.splitlines():
+        before, separator, after = line.partition(" - ")
+        fields = before.split()
+        if separator and len(fields) >= 5 and after.split():
+            mount_point = fields[4].replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
+            yield Mount(mount_point=mount_point, kind=after.split()[0], device=fields[2])
+
+
+def judge_data_dir(found: DataDir) -> Finding:
+    """Whether it can be written."""
+    if found.problem:
+        remedy = f"sudo install -d -o $USER {found.path}, or name another with --data-dir"
+        if "No space left" in found.problem:
+            remedy = f"make room (du -xh {found.path} | sort -h | tail), or name another with --data-dir"
+        return failed("data directory", found.problem, remedy)
+    return ok("data directory", f"{found.path} {'is writable' if found.there else 'is not there yet, and can be made'}")
+
+
+def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | None) -> Finding:
+    """Whether there is room: `free_bytes_min` that has to stay free, `backlog_bytes_max` that the part may use."""
+    words = f"{size(found.free_bytes)} of {size(found.total_bytes)} free at {found.path}"
+    needed = max(free_bytes_min, FREE_BYTES_MIN)
+    if found.free_bytes < needed:
+        return failed(
+            "disk space",
+            f"{words}; it needs {size(needed)}",
+            f"make room (du -xh {found.path} | sort -h | tail), or name another with --data-dir",
+        )
+    if backlog_bytes_max is not None and found.free_bytes - free_bytes_min < backlog_bytes_max:
+        return warning(
+            "disk space",
+            f"{words}; backlog_bytes_max is {size(backlog_bytes_max)}, so the disk would be full first",
+            f"--backlog-bytes-max {max(found.free_bytes - free_bytes_min, 0) // 1_048_576 * 1_048_576}, or make room",
+        )
+    if found.free_bytes < FREE_BYTES_FEW:
+        return warning("disk space", words, f"make room: du -xh {found.path} | sort -h | tail")
+    return ok("disk space", words)
+
+
+def judge_file_system(found: DataDir) -> Finding | None:
+    """Whether the file system keeps what it was given; None: not known."""
+    if found.mount is None:
+        return None
+    words = f"{found.mount.kind} at {found.mount.mount_point}"
+    elsewhere = "name a directory on a local disk with --data-dir"
+    if found.mount.kind in RAM_KINDS:
+        return warning("file system", f"{words} is memory: a power cut takes all that was acknowledged", elsewhere)
+    if found.mount.kind in NETWORK_KINDS:
+        return warning("file system", f"{words} is a network's: its locks and syncs are not to be relied on", elsewhere)
+    if found.mount.kind == "overlay":
+        return warning(
+            "file system",
+            f"{words} is a container's own: what is written there ends with the container",
+            f"mount a volume: docker run -v tidegate:{found.path} ...",
+        )
+    return ok("file system", words)
+
+
+# How long fdatasync takes on the data directory's disk, and whether it is to be believed.
+#
+# Everything that Tidegate acknowledges rests on this call. A disk (or a hypervisor) that answers before it has written
+# is fast until the power fails.
+
+
+APPEND_BYTES: Final = 512
+APPENDS: Final = 200
+"""Enough for a p99 that is more than one sample's."""
+DURATION_S_MAX: Final = 5.0
+"""A slow disk is known as such by then."""
+
+HONEST_US_MIN: Final = 20
+"""Faster than any device writes to what outlives its power: an NVMe command alone takes about ten microseconds."""
+SLOW_US: Final = 100_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SyncTimes:
+    """What was measured."""
+
+    times_us: Sequence[int]
+    """Of each append with its fdatasync, sorted; at least one."""
+    write_cache: str | None
+    """The block device's: `write back` (volatile, flushed by a sync) or `write through`; None: not known."""
+    rotational: bool | None
+
+    def percentile_us(self, percent: int) -> int:
+        """The time that so many percent do not exceed."""
+        return self.times_us[min(len(self.times_us) * percent // 100, len(self.times_us) - 1)]
+
+
+def measure_sync(directory: Path, mount: Mount | None) -> SyncTimes:
+    """Append to a file of its own, some 200 times, and remove it.
+
+    Raises:
+        OSError: the disk refuses.
+    """
+    times_us = []
+    deadline_s = time.monotonic() + DURATION_S_MAX
+    with tempfile.TemporaryFile(prefix=".tidegate-doctor-", dir=directory, buffering=0) as file:
+        descriptor, data = file.fileno(), bytes(APPEND_BYTES)
+        for _ in range(APPENDS):
+            began_ns = time.perf_counter_ns()
+            os.write(descriptor, data)
+            os.fdatasync(descriptor)
+            times_us.append((time.perf_counter_ns() - began_ns) // 1_000)
+            if time.monotonic() > deadline_s:
+                break
+    queue = None if mount is None else _queue(mount.device)
+    rotational = None if queue is None else _read(queue / "rotational")
+    return SyncTimes(
+        times_us=sorted(times_us),
+        write_cache=None if queue is None else _read(queue / "write_cache"),
+        rotational=None if rotational is None else rotational == "1",
+    )
+
+
+def _queue(device: str) -> Path | None:
+    """The queue's directory in /sys of a block device, or of the disk whose partition it is."""
+    place = Path("/sys/dev/block") / device
+    with contextlib.suppress(OSError):
+        place = place.resolve(strict=True)
+        return next((parent / "queue" for parent in (place, place.parent) if (parent / "queue").is_dir()), None)
+    return None
+
+
+def _read(file: Path) -> str | None:
+    try:
+        return file.read_text(encoding="ascii").strip()
+    except OSError:
+        return None
+
+
+def judge_sync(times: SyncTimes, mount: Mount | None, *, part: str | None) -> Finding:
+    """Whether it is honest, and fast enough."""
+    p50_us, p99_us = times.percentile_us(50), times.percentile_us(99)
+    words = f"fdatasync of {APPEND_BYTES} bytes: p50 {_time(p50_us)}, p99 {_time(p99_us)}"
+    if times.write_cache is not None:
+        disk = {None: "a disk", True: "a rotating disk", False: "a solid-state disk"}[times.rotational]
+        words += f"; {disk}, write cache: {times.write_cache}"
+    if mount is not None and mount.kind in RAM_KINDS:
+        return warning(
+            "disk sync", f"{words}; this is RAM: nothing outlives a power cut", "name a directory on a disk: --data-dir"
+        )
+    if p50_us < HONEST_US_MIN:
+        return warning(
+            "disk sync",
+            f"{words}; this disk acknowledges before it has written, or it is RAM",
+            "ask who runs the disk (hypervisor's cache mode, RAID controller without battery): a power cut may lose"
+            " what was acknowledged",
+        )
+    if p99_us > SLOW_US:
+        remedy = "put --data-dir on a faster disk"
+        if part in {"edge", None}:
+            remedy = "tidegate edge --commit-interval-ms 100: more events share a sync; or " + remedy
+        return warning("disk sync", f"{words}; that is slow: every acknowledgement waits for it", remedy)
+    return ok("disk sync", words)
+
+
+def _time(microseconds: int) -> str:
+    return f"{microseconds} us" if microseconds < 1_000 else f"{microseconds / 1_000:.1f} ms"

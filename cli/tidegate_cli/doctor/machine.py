@@ -1,0 +1,217 @@
+"""The machine itself: Python and packages, the clock, limits."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import platform
+import re
+import resource
+import sys
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, size, skipped, warning
+
+# Python and packages.
+
+
+PYTHON_MIN: Final = (3, 11)
+
+_REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)(\[(?P<extras>[\w, -]+)\])?\s*(>=(?P<version>[\d.]+))?")
+_EXTRA = re.compile(r"extra\s*==\s*['\"](?P<extra>[\w-]+)['\"]")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Versions:
+    """What is installed."""
+
+    python: tuple[int, ...]
+    system: str
+    needed: Mapping[str, str]
+    """The packages of an extra, and from which version on."""
+    installed: Mapping[str, str]
+
+
+def measure_versions(extra: str | None) -> Versions:
+    """Look at Python, and at the packages of an extra; None: those of the command alone."""
+    needed = dict(needed_packages(metadata.requires("tidegate") or (), extra))
+    installed = {"tidegate": metadata.version("tidegate")}
+    for name in needed:
+        try:
+            installed[name] = metadata.version(name)
+        except metadata.PackageNotFoundError:
+            continue
+    return Versions(
+        python=sys.version_info[:3],
+        system=f"{platform.system()} {platform.release()} {platform.machine()}",
+        needed=needed,
+        installed=installed,
+    )
+
+
+def needed_packages(requirements: Iterable[str], extra: str | None) -> Iterator[tuple[str, str]]:
+    """The names and lowest versions that an extra needs, other extras of ours that it names included."""
+    lines = list(requirements)
+    for line in lines:
+        condition = _EXTRA.search(line)
+        if condition is not None and condition["extra"] != extra:
+            continue
+        requirement = _REQUIREMENT.match(line)
+        if requirement is None:
+            continue
+        if requirement["name"] != "tidegate":
+            yield requirement["name"], requirement["version"] or "0"
+            continue
+        for other in (requirement["extras"] or "").split(","):
+            yield from (pair for pair in needed_packages(lines, other.strip()))
+
+
+def judge_versions(versions: Versions, extra: str | None) -> Finding:
+    """Whether Python is young enough and every package there."""
+    python = ".".join(map(str, versions.python))
+    if versions.python < PYTHON_MIN:
+        return failed("versions", f"Python {python} is too old", "python3.11 -m venv .venv, or younger", EXIT_SETTINGS)
+    wrong = [
+        f"{name} {versions.installed.get(name, 'is missing')} (needed: {version} or younger)"
+        for name, version in versions.needed.items()
+        if name not in versions.installed or _numbers(versions.installed[name]) < _numbers(version)
+    ]
+    if wrong:
+        remedy = f"pip install --upgrade 'tidegate[{extra}]'" if extra else "pip install --upgrade tidegate"
+        return failed("versions", ", ".join(wrong), remedy, EXIT_SETTINGS)
+    tidegate = versions.installed["tidegate"]
+    return ok("versions", f"tidegate {tidegate}, Python {python}, {len(versions.needed)} packages, {versions.system}")
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(int(digits) for digits in re.findall(r"\d+", version.partition("+")[0])[:4])
+
+
+# Whether something keeps the kernel's clock in step: event times and retention go by it.
+
+
+_STA_UNSYNC: Final = 0x0040
+_TIME_ERROR: Final = 5
+_ERROR_MS_MAX: Final = 1_000
+"""A clock that may be off by more than a second gives events of one plant a visibly wrong order."""
+_INSTALLED_MARGIN: Final = timedelta(days=1)
+"""Files may come with times of another machine's clock."""
+
+
+class _Timex(ctypes.Structure):
+    """`struct timex` of <sys/timex.h> on 64-bit Linux, up to what is read; the rest is room for the kernel."""
+
+    _fields_ = (
+        ("modes", ctypes.c_uint),
+        ("offset", ctypes.c_long),
+        ("freq", ctypes.c_long),
+        ("maxerror", ctypes.c_long),
+        ("esterror", ctypes.c_long),
+        ("status", ctypes.c_int),
+        ("rest", ctypes.c_long * 40),
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClockState:
+    """What the kernel says."""
+
+    in_step: bool
+    error_ms_max: int
+    now: datetime
+    installed: datetime
+    """By the time of its files: a clock that is before it is wrong, as on a board without a battery."""
+
+
+def measure_clock() -> ClockState | None:
+    """Ask the kernel (adjtimex, read only); None: it does not say, as in some sandboxes."""
+    timex = _Timex()
+    try:
+        state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.byref(timex))
+    except (AttributeError, OSError):
+        return None
+    if state < 0:
+        return None
+    return ClockState(
+        in_step=state != _TIME_ERROR and not timex.status & _STA_UNSYNC,
+        error_ms_max=timex.maxerror // 1_000,
+        now=datetime.fromtimestamp(time.time(), UTC),
+        installed=datetime.fromtimestamp(Path(__file__).stat().st_mtime, UTC),
+    )
+
+
+def judge_clock(state: ClockState | None) -> Finding:
+    """Whether it is in step."""
+    remedy = "sudo timedatectl set-ntp true, or install chrony"
+    if state is None:
+        return skipped("clock", f"the kernel does not say ({os.uname().sysname})", "timedatectl status")
+    if state.now < state.installed - _INSTALLED_MARGIN:
+        found = f"it says {state.now:%Y-%m-%d %H:%M} UTC, and this software was installed on {state.installed:%Y-%m-%d}"
+        return failed("clock", found, remedy)
+    if not state.in_step:
+        return warning("clock", "no NTP keeps it in step (in a container, that of the host may)", remedy)
+    if state.error_ms_max > _ERROR_MS_MAX:
+        return warning("clock", f"it may be off by {state.error_ms_max} ms", remedy)
+    return ok("clock", f"kept in step, off by {state.error_ms_max} ms at most")
+
+
+# How many files may be open, and how much memory there is.
+
+
+MEMORY_BYTES_PART: Final = 256 * 1024 * 1024
+"""What a part takes by itself, with room for its peaks."""
+OPEN_FILES_PART: Final = 1_024
+"""Enough for a few hundred connections, and what a part has open by itself."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """What this process may have."""
+
+    open_files: int
+    """As far as it may raise that itself, which each part does."""
+    memory_bytes: int | None
+    """Free, or as much of it as the container may take; None: not known."""
+
+
+def measure_limits() -> Limits:
+    """Look at the process's limits, /proc/meminfo and the control group."""
+    _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    memory: list[int] = []
+    with contextlib.suppress(OSError):
+        memory += available_bytes(Path("/proc/meminfo").read_text(encoding="ascii"))
+    with contextlib.suppress(OSError, ValueError):
+        group = Path("/sys/fs/cgroup")
+        most = int((group / "memory.max").read_text(encoding="ascii"))
+        memory.append(most - int((group / "memory.current").read_text(encoding="ascii")))
+    return Limits(open_files=open_files, memory_bytes=min(memory) if memory else None)
+
+
+def available_bytes(meminfo: str) -> list[int]:
+    """MemAvailable of /proc/meminfo, if it is there."""
+    return [int(kilobytes) * 1024 for kilobytes in re.findall(r"^MemAvailable:\s+(\d+) kB", meminfo, re.MULTILINE)]
+
+
+def judge_open_files(limits: Limits, *, needed: int) -> Finding:
+    """Whether there are enough for `needed` sockets and files."""
+    words = f"{limits.open_files:,} may be open, and up to {needed:,} are needed"
+    if limits.open_files >= needed:
+        return ok("open files", words)
+    return warning("open files", words, f"LimitNOFILE={needed} in the systemd unit, or ulimit -n {needed} as root")
+
+
+def judge_memory(limits: Limits, *, needed_bytes: int) -> Finding:
+    """Whether there is enough for a part that takes `needed_bytes` at its limits."""
+    if limits.memory_bytes is None:
+        return skipped("memory", "the kernel does not say")
+    words = f"{size(limits.memory_bytes)} free, up to {size(needed_bytes)} needed"
+    if limits.memory_bytes >= needed_bytes:
+        return ok("memory", words)
+    return warning("memory", words, "end something else, or lower the part's limits (tidegate config explain PART)")

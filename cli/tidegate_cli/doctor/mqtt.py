@@ -1,0 +1,187 @@
+"""Whether a bridge or a broker answers where edges are to connect: a real CONNECT, and a DISCONNECT."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import ssl
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import Final
+
+from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_UNREACHABLE, Finding, failed, ok
+from tidegate_cli.doctor.tls import tls_remedy
+from tidegate_wire.address import Address, MqttUrl
+from tidegate_wire.mqtt.decode import Decoder
+from tidegate_wire.mqtt.encode import encode
+from tidegate_wire.mqtt.errors import MqttError
+from tidegate_wire.mqtt.packets import Connack, Connect, Disconnect, ProtocolVersion, Publish
+from tidegate_wire.mqtt.reason_codes import ConnectReturnCode
+from tidegate_wire.tls import ClientTls, tls_failure
+
+TIMEOUT_S: Final = 5.0
+_ANSWER_BYTES_MAX: Final = 4_096
+"""A CONNACK of MQTT 3.1.1 has four."""
+
+
+class MqttAnswer(Enum):
+    """What came of a CONNECT."""
+
+    ACCEPTED = "accepted"
+    REFUSED = "refused"
+    SILENT = "silent"
+    """A connection, and no answer."""
+    STRANGE = "strange"
+    """An answer that is not MQTT, or none but the end."""
+    UNREACHABLE = "unreachable"
+    NO_TLS = "no TLS"
+    """The two ends do not agree on it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MqttReach:
+    """What came of it, and how long it took."""
+
+    url: MqttUrl
+    answer: MqttAnswer
+    reason: str = ""
+    took_ms: float = 0.0
+
+
+async def measure_mqtt(
+    url: MqttUrl,
+    identity: ClientTls | None = None,
+    *,
+    timeout_s: float = TIMEOUT_S,
+    prefix: str = "tidegate-",
+    event: tuple[str, bytes] | None = None,
+) -> MqttReach:
+    """Connect with a client id of its own, publish the topic and payload of an `event`, and disconnect."""
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+    writer: asyncio.StreamWriter | None = None
+    try:
+        async with asyncio.timeout(timeout_s):
+            tls = identity.client_context() if identity is not None and url.is_tls else url.is_tls
+            reader, writer = await asyncio.open_connection(url.address.host, url.address.port, ssl=tls or None)
+            version = ProtocolVersion.V311
+            client_id = f"{prefix}doctor-{os.urandom(4).hex()}"
+            password = None if url.password is None else url.password.encode()
+            connect = Connect(
+                client_id=client_id, version=version, keep_alive_s=30, username=url.username, password=password
+            )
+            writer.write(encode(connect, version))
+            answer, reason = await _read_answer(reader, version)
+            took_ms = (loop.time() - began_s) * 1000
+            if answer is MqttAnswer.ACCEPTED:
+                if event is not None:
+                    writer.write(encode(Publish(topic=event[0], payload=event[1], qos=1, packet_id=1), version))
+                    await reader.read(_ANSWER_BYTES_MAX)
+                writer.write(encode(Disconnect(), version))
+                await writer.drain()
+            return MqttReach(url=url, answer=answer, reason=reason, took_ms=took_ms)
+    except TimeoutError:
+        silent = MqttAnswer.UNREACHABLE if writer is None else MqttAnswer.SILENT
+        return MqttReach(url=url, answer=silent, reason=f"no answer in {timeout_s:.0f} s")
+    except ssl.SSLError as error:
+        return MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason=tls_failure(error))
+    except OSError as error:
+        kind = MqttAnswer.UNREACHABLE if writer is None else MqttAnswer.STRANGE
+        return MqttReach(url=url, answer=kind, reason=_reason(error))
+    finally:
+        if writer is not None:
+            writer.close()
+            with contextlib.suppress(OSError):
+                await writer.wait_closed()
+
+
+def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str) -> Finding:
+    """Connect, and where the other end hangs up find out whether that is about TLS."""
+    reach = asyncio.run(measure_mqtt(url, tls))
+    if reach.answer is MqttAnswer.STRANGE and url.is_tls and not reach.reason.startswith("it answers"):
+        found = "it ends the connection behind the TLS handshake, as for a certificate that is revoked"
+        return failed(f"{name} {url.address}", found, "its log says why; `tidegate site list` says who is revoked")
+    if reach.answer is MqttAnswer.STRANGE and not url.is_tls and speaks_tls(url.address):
+        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it speaks TLS")
+    elif reach.answer is MqttAnswer.UNREACHABLE and url.is_tls and speaks_tls(url.address) is False:
+        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it does not speak TLS")
+    elif reach.answer is MqttAnswer.UNREACHABLE:
+        try:
+            hosts = {str(one[4][0]) for one in socket.getaddrinfo(url.address.host, None)} - {url.address.host}
+        except (OSError, UnicodeError):
+            found = f"can't be reached: the name {url.address.host} has no address"
+            return failed(f"{name} {url.address}", found, "is it spelt right, and does DNS answer?", EXIT_UNREACHABLE)
+        if hosts:
+            reach = replace(reach, reason=f"{reach.reason}; its name leads to {', '.join(sorted(hosts))}")
+    return judge_mqtt(reach, name=name)
+
+
+def speaks_tls(address: Address) -> bool | None:
+    """Whether a handshake is answered in TLS, be it with a refusal; None: nothing answers."""
+    try:
+        plain = socket.create_connection((address.host, address.port), TIMEOUT_S)
+    except (OSError, UnicodeError):
+        return None
+    try:
+        with plain, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(plain, server_hostname=address.host):
+            return True
+    except TimeoutError:
+        return None
+    except OSError as error:
+        return isinstance(error, ssl.SSLCertVerificationError) or "_ALERT_" in str(error)
+
+
+def _reason(error: OSError) -> str:
+    """asyncio says "Connect call failed" where the kernel says why."""
+    return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
+
+
+async def _read_answer(reader: asyncio.StreamReader, version: ProtocolVersion) -> tuple[MqttAnswer, str]:
+    decoder = Decoder(version=version, packet_bytes_max=_ANSWER_BYTES_MAX)
+    read = b""
+    while data := await reader.read(_ANSWER_BYTES_MAX):
+        read += data
+        try:
+            packets = decoder.feed(data)
+        except MqttError:
+            return MqttAnswer.STRANGE, f"it answers {read[:24]!r}"
+        for packet in packets:
+            if not isinstance(packet, Connack):
+                return MqttAnswer.STRANGE, f"it answers with {type(packet).__name__}"
+            code = packet.reason_code
+            if code == ConnectReturnCode.ACCEPTED:
+                return MqttAnswer.ACCEPTED, ""
+            return MqttAnswer.REFUSED, code.name.lower().replace("_", " ")
+    return MqttAnswer.STRANGE, "it closes the connection without an answer"
+
+
+def judge_mqtt(reach: MqttReach, *, name: str) -> Finding:
+    """Whether an edge (or a bridge) could connect; `name` is the setting that names the address."""
+    check = f"{name} {reach.url.address}"
+    match reach.answer:
+        case MqttAnswer.ACCEPTED:
+            return ok(check, f"accepts MQTT in {reach.took_ms:.0f} ms")
+        case MqttAnswer.REFUSED:
+            return failed(check, f"refuses: {reach.reason}", "see the log of the bridge or broker there", EXIT_REFUSED)
+        case MqttAnswer.NO_TLS:
+            other = f"{'mqtt' if reach.url.is_tls else 'mqtts'}://{reach.url.address}"
+            remedy = f'{name} = "{other}"' if reach.reason.endswith(("speak TLS", "speaks TLS")) else None
+            return failed(check, reach.reason, remedy or tls_remedy(reach.reason) or "see its log", EXIT_REFUSED)
+        case MqttAnswer.STRANGE:
+            return failed(check, f"does not speak MQTT: {reach.reason}", f"is the port of {name} right?", EXIT_REFUSED)
+        case MqttAnswer.SILENT:
+            return failed(
+                check,
+                f"takes the connection, but says nothing ({reach.reason})",
+                "is that the right port?",
+                EXIT_UNREACHABLE,
+            )
+        case MqttAnswer.UNREACHABLE:
+            return failed(
+                check,
+                f"can't be reached: {reach.reason}",
+                f"is it running? tidegate bridge --listen {reach.url.address} --core HOST:PORT",
+                EXIT_UNREACHABLE,
+            )

@@ -1,0 +1,122 @@
+"""What a part that runs knows of itself, asked at its `metrics_listen`; and how long an edge's card will last."""
+
+# ruff: noqa: PLC0415 # a machine has the packages of its own part alone
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPException
+from typing import Any, Final
+
+from tidegate_cli.doctor.findings import EXIT_UNREACHABLE, Finding, failed, ok, warning
+from tidegate_cli.doctor.mqtt import TIMEOUT_S, MqttAnswer, measure_mqtt
+from tidegate_wire.address import Address, MqttUrl
+from tidegate_wire.errors import UnreachableError
+
+CARD_YEARS_MIN: Final = 3
+CLOCK_OFFSET_S_MAX: Final = 60
+FIRST_EVENT_TOPIC: Final = "edge/joined"
+_FIRST_EVENT_S: Final = 90
+_ANSWER_BYTES_MAX: Final = 32 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Running:
+    """Its `/readyz` and its `/metrics`."""
+
+    missing: list[str]
+    details: Mapping[str, Any]
+    metrics: str
+
+    def total(self, name: str) -> float:
+        """The sum of a metric's samples."""
+        return sum(map(float, re.findall(rf"^{name}(?:{{.*}})? (\S+)$", self.metrics, re.MULTILINE)))
+
+
+def measure_running(listen: Address) -> Running | None:
+    """None: no part answers there."""
+    address = _from_here(listen)
+    try:
+        with closing(HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)) as connection:
+            pages = []
+            for path in ("/readyz", "/metrics"):
+                connection.request("GET", path)
+                pages.append(connection.getresponse().read(_ANSWER_BYTES_MAX).decode())
+        ready = json.loads(pages[0])
+        return Running(missing=ready["missing"], details=ready["details"], metrics=pages[1])
+    except (OSError, HTTPException, ValueError, KeyError, TypeError):
+        return None
+
+
+def judge_running(running: Running, *, part: str, uplink_answers: bool) -> Iterator[Finding]:
+    """What only the part can know. Where doctor got no answer from the uplink either, that has its line already."""
+    check, details, log = f"running {part}", running.details, f"journalctl -u tidegate-{part} -n 20"
+    if not running.missing:
+        yield ok(check, "is ready")
+    elif uplink_answers or part == "edge":
+        yield failed(check, "; ".join(running.missing), log)
+    if running.total("tidegate_restart_pending"):
+        found = "another one is installed than the one that runs"
+        yield warning("running version", found, f"sudo tidegate {part} install, which restarts it")
+    if twin := details.get("twin_address"):
+        yield failed(
+            "id", f"another edge has this id, at {twin}", "a cloned card? Let one join under a name of its own"
+        )
+    elif uplink_answers and (trouble := details.get("uplink_trouble")):
+        yield failed("running uplink", trouble, log, EXIT_UNREACHABLE)
+    if (offset_s := abs(details.get("clock_offset_ms") or 0) / 1000) > CLOCK_OFFSET_S_MAX:
+        found = f"{offset_s / 60:,.0f} minutes from the bridge's, and so are the times of events"
+        yield warning("clock offset", found, "sudo timedatectl set-ntp true, here or there")
+    if details.get("link_sent_bytes_day") is not None:
+        sent, received = (details[f"link_{way}_bytes_day"] / 1e6 for way in ("sent", "received"))
+        yield ok("link", f"{sent:,.2f} MB sent and {received:,.2f} MB received a day")
+
+
+def judge_card(running: Running | None, *, budget_gb_day: float, card_bytes: int) -> Iterator[Finding]:
+    """How long an SD card of the disk's size lives at today's rate, or without one at the edge's budget."""
+    from tidegate_edge.event_log.wear import card_life_years
+
+    measured = running.total("tidegate_edge_disk_write_bytes_per_day") if running else 0
+    if rate := measured or budget_gb_day * 1e9:
+        years = card_life_years(rate, card_bytes)
+        life = "more than 100" if years > 100 else f"about {years:.1f}"
+        source = "written" if measured else "at most, by its budget"
+        found = f"{rate / 1e9:.2f} GB a day {source}: a new SD card of {card_bytes / 1e9:.0f} GB lasts {life} years"
+        remedy = "lower disk_write_budget_gb_day, raise commit_interval_ms_max, or take a larger card"
+        yield ok("card", found) if years >= CARD_YEARS_MIN else warning("card", found, remedy)
+
+
+def send_first_event(settings: Mapping[str, Any]) -> str:
+    """Publish to an edge that was just started, wait until the core has an event of it, and say so.
+
+    Raises:
+        UnreachableError: it does not come to that.
+    """
+    url = MqttUrl(_from_here(Address.parse(settings["listen"])))
+    event = FIRST_EVENT_TOPIC, json.dumps({"edge": settings["id"]}).encode()
+    may_publish = not any(settings.get(name) for name in ("password_file", "acl_file", "local"))
+    may_publish &= "#" in settings["forward"]
+    freed: set[float] = set()
+    is_sent, trouble, deadline_s = False, "the edge does not answer", time.monotonic() + _FIRST_EVENT_S
+    while time.monotonic() < deadline_s:
+        running = measure_running(Address.parse(settings["metrics_listen"]))
+        if running is not None and not running.missing:
+            trouble = running.details.get("uplink_trouble") or "the core has not acknowledged it"
+            freed.add(running.total("tidegate_edge_freed_events_total"))
+            if len(freed) > 1:
+                return "the first event has arrived in the core"
+            if running.details.get("uplink_up") and not may_publish:
+                return "a bridge has welcomed the edge; its settings leave the first event to a device"
+            if may_publish and not is_sent:
+                is_sent = asyncio.run(measure_mqtt(url, event=event)).answer is MqttAnswer.ACCEPTED
+        time.sleep(0.2)
+    raise UnreachableError(f"no event has arrived yet: {trouble}", hint="it keeps trying: journalctl -u tidegate-edge")
+
+
+def _from_here(listen: Address) -> Address:
+    return Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(listen.host, listen.host), listen.port)

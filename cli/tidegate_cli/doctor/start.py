@@ -1,0 +1,146 @@
+"""What a part would find as it starts: whose the data are, what its certificate names, which files it may read."""
+
+# ruff: noqa: PLC0415 # a machine has the packages of its own part alone
+from __future__ import annotations
+
+import grp
+import json
+import pwd
+import re
+import sqlite3
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
+from tidegate_wire.errors import ConfigError, TidegateError
+from tidegate_wire.tls import TlsIdentity
+
+_READ, _ENTER = stat.S_IROTH, stat.S_IXOTH
+_FILES = (
+    *("tls_certificate", "tls_key", "tls_authorities", "site_authority", "password_file", "acl_file"),
+    *("sasl_password_file", "client_properties", "core_authorities"),
+)
+
+
+def judge_owner(part: str | None, data_dir: Path, settings: Mapping[str, Any]) -> Finding | None:
+    """Whether the data are another's, or can't be opened; None: neither. Nothing in them is changed."""
+    try:
+        if part == "edge" and (owner := _edge_of(data_dir)) and settings.get("id") not in (None, owner):
+            found = f"{data_dir} belongs to the edge {owner!r}, not to {settings['id']!r}"
+            return failed("data directory", found, f"--id {owner}, or a --data-dir of its own", EXIT_SETTINGS)
+        if part == "core" and isinstance(settings.get("node_id"), int):
+            _check_core(data_dir, settings["node_id"])
+    except TidegateError as error:
+        return failed("data directory", str(error), error.hint, error.exit_code)
+    except (OSError, sqlite3.Error) as error:
+        return failed("data directory", f"{data_dir} can't be read: {error}", "keep a copy of it, then start the part")
+    except ModuleNotFoundError:  # the check of versions has said so
+        pass
+    return None
+
+
+def _edge_of(data_dir: Path) -> str | None:
+    from tidegate_edge.event_log.opening import FILE_NAME, owner_of
+
+    path = data_dir.absolute() / FILE_NAME
+    if not path.exists():
+        return None
+    with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as connection:
+        return owner_of(connection, path) if connection.execute("SELECT 1 FROM sqlite_master").fetchone() else None
+
+
+def _check_core(data_dir: Path, node_id: int) -> None:
+    from tidegate_core.data_dir import read_meta
+    from tidegate_wire.identifiers import NodeId
+
+    read_meta(data_dir, NodeId(node_id))
+
+
+def judge_name(part: str | None, identity: TlsIdentity, settings: Mapping[str, Any]) -> Finding | None:
+    """Whether the name in a usable certificate is one that others will refuse; None: it is not."""
+    name, check = identity.name(), "certificate's name"
+    if part == "edge" and str(settings.get("uplink")).startswith("mqtts:") and settings.get("id") not in (None, name):
+        found = f"it is {name!r}, and id is {settings['id']!r}: a bridge lets an edge speak under that name alone"
+        remedy = f"id = {json.dumps(name)}, or `tidegate site add {settings['id']}`; a broker in between may not mind"
+        return failed(check, found, remedy, EXIT_SETTINGS)
+    if part == "core" and settings.get("superusers") and name not in settings["superusers"]:
+        return failed(check, f"superusers lacks {name!r}", "name all core nodes there, the same on each", EXIT_SETTINGS)
+    if part == "core" and not settings.get("superusers"):
+        found = "none: each certificate of `tidegate pki issue`, an edge's too, reads and writes every stream"
+        return warning("access rules", found, "set superusers, then `tidegate acl add`; let edges join by a token")
+    return None
+
+
+def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[Finding]:
+    """Whether the unit that runs with this file may read what it names, whoever asks; nothing without such a unit."""
+    config = config.absolute()
+    name = f"tidegate-{part}.service"
+    text = ""
+    for units in {config.parent.parent / "systemd/system", Path("/etc/systemd/system")}:
+        for file in (units / name, *sorted(units.glob(f"{name}.d/*.conf"))):
+            with suppress(OSError):
+                text += file.read_text(encoding="utf-8", errors="replace") + "\n"
+
+    def values(key: str) -> list[str]:
+        return " ".join(re.findall(rf"^(?:{key})=(.*)$", text, re.MULTILINE)).split()
+
+    if str(config) not in text or not values("User|DynamicUser"):
+        return []
+    root = config.parent.parent.parent
+    user, groups = _account(values("User")[-1:], values("Group|SupplementaryGroups"))
+    given = [Path(one.partition(":")[2]) for one in values("LoadCredential")]
+    given += [root / "var/lib" / one for one in values("StateDirectory")]
+    files = [config, *(Path(settings[one]) for one in _FILES if isinstance(settings.get(one), str))]
+    files = [file for file in files if user != 0 and not any(map(file.is_relative_to, given))]
+    closed = dict.fromkeys(place for file in files for place in _closed(file, root, user, groups))
+    remedy = f"`sudo tidegate {part} install` hands keys to it; other files need a group (docs/security.md)"
+    found = [failed("service", f"{name} runs as a user who may not read {place}", remedy) for place in closed]
+    data_dir = settings.get("data_dir")
+    writable = [*given, *(Path(one.lstrip("-+")) for one in values("ReadWritePaths"))]
+    if data_dir and values("DynamicUser") and not any(map(Path(data_dir).is_relative_to, writable)):
+        found.append(failed("service", f"{name} may not write {data_dir}", f"systemctl edit {name}: ReadWritePaths="))
+    return found or [ok("service", f"{name} may read its files")]
+
+
+def _account(users: list[str], groups: list[str]) -> tuple[int | None, set[int]]:
+    """A user that systemd makes up is in no list, and owns nothing."""
+    known = [one for one in pwd.getpwall() if one.pw_name in users or str(one.pw_uid) in users]
+    named = {
+        one.gr_gid for one in grp.getgrall() if {one.gr_name, str(one.gr_gid)} & {*groups} or {*one.gr_mem} & {*users}
+    }
+    return known[0].pw_uid if known else None, named | {one.pw_gid for one in known}
+
+
+def _closed(file: Path, root: Path, user: int | None, groups: set[int]) -> Iterator[Path]:
+    """The first place on the way to a file that its modes close."""
+    folders = [(folder, _ENTER) for folder in reversed(file.parents) if not root.is_relative_to(folder)]
+    with suppress(OSError):  # that it is missing, its own check says
+        for place, right in (*folders, (file, _READ)):
+            status = place.stat()
+            if not status.st_mode & right << (6 if status.st_uid == user else 3 if status.st_gid in groups else 0):
+                yield place
+                return
+
+
+# Whether an edge can use its password_file and acl_file, and whether others read the hashes.
+
+
+def judge_accounts(password_file: Path | None, acl_file: Path | None) -> Finding:
+    """Both files together, read as the edge reads them."""
+    from tidegate_edge.access import DeviceAccess  # only an edge has these settings
+
+    check = "device accounts"
+    try:
+        DeviceAccess(password_file, acl_file, use_username_as_clientid=False)
+    except ConfigError as error:
+        return failed(check, str(error), error.hint or "see password_file and acl_file", EXIT_SETTINGS)
+    if password_file is not None and password_file.stat().st_mode & stat.S_IROTH:
+        return warning(
+            check,
+            f"everybody on this machine may read {password_file}, and try passwords on its hashes",
+            f"chmod o= {password_file}, and see that the edge may still read it",
+        )
+    return ok(check, " and ".join(str(file) for file in (password_file, acl_file) if file is not None))

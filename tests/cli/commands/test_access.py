@@ -1,0 +1,89 @@
+"""`tidegate user` and `tidegate acl`, as docs/login.md types them, and with the mistakes that people make."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.support.gateway import Gateway, Wiring
+from tests.support.ports import free_port
+from tests.support.processes import wait_until
+from tidegate_cli.commands import make_app
+
+PAGE = (Path(__file__).parents[3] / "docs" / "login.md").read_text(encoding="utf-8")
+
+
+@pytest.fixture(scope="module")
+def office():
+    return free_port()
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory, office):
+    options = ["--listeners", f"office=sasl_plaintext://127.0.0.1:{office}", "--superusers", "admin"]
+
+    def invoke(line, typed=""):
+        line = line if "--core" in line else f"{line} --core 127.0.0.1:9092"
+        words = shlex.split(line.replace(":9092", f":{gateway.ports['core']}").replace(":9094", f":{office}"))
+        return CliRunner().invoke(make_app(called=words), words, input=typed, catch_exceptions=False)
+
+    with Gateway(tmp_path_factory.mktemp("core"), Wiring(options={"core": options})) as gateway:
+        gateway.start("core")
+        yield invoke
+
+
+def test_the_page_is_true(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("anna.password").write_text("hers\n")
+    steps = re.findall(r"^\$ tidegate (.*)\n([^$`]*)", PAGE, re.MULTILINE)
+    assert steps
+    for line, output in steps:
+        result = run(line)
+        assert (result.exit_code, result.output) == (0, output)
+    assert len(json.loads(run("acl list User:anna --json").stdout)["acls"]) == 2
+    run("acl remove anna --all")
+    assert json.loads(run("acl list anna --json").stdout) == {"acls": []}
+
+
+@pytest.mark.parametrize(
+    ("line", "exit_code", "words"),
+    [
+        ("user add ben", 2, "not empty"),
+        ("user remove ben", 4, "no user 'ben'"),
+        ("acl add ben --allow read", 2, "with --stream"),
+        ("acl add ben --allow write --group g", 2, "there are read, delete, describe, all"),
+        ("acl add ben --allow read --stream a*b", 2, "end of a name"),
+        ("acl add ben --allow read --stream a --host office", 4, "no IP address"),
+        ("acl remove ben --all --stream a", 2, "leave out"),
+        ("acl remove ben --deny read --stream a", 4, "no such ACL"),
+        ("user list --sasl-username ben", 2, "TIDEGATE_SASL_PASSWORD"),
+        ("user list --client-properties nowhere", 2, "can't be read"),
+    ],
+)
+def test_a_mistake_is_named(run, line, exit_code, words):
+    result = run(line)
+    assert result.exit_code == exit_code
+    assert words in result.output
+
+
+def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_path, monkeypatch):
+    monkeypatch.setenv("TIDEGATE_SASL_PASSWORD", "the same")
+    login = "--security-protocol SASL_PLAINTEXT --sasl-username"
+    with Gateway(tmp_path, Wiring(options={"bridge": [*login.split(), "bridge"]})) as gateway:
+        gateway.ports["core"] = office
+        gateway.start("bridge", "edge")
+        wait_until(lambda: "core_login_refused" in gateway.part("bridge").output(), 60, "the bridge says why it waits")
+        for name in ("bridge", "monitor"):
+            assert run(f"acl add {name} --role {name}").exit_code == 0
+            assert run(f"user add {name}", "the same\n").exit_code == 0
+        assert gateway.start_fleet(devices=2, rate_hz=20, seconds=0.5).wait(60) == 0
+        gateway.wait_drained(60)
+    verified = run(f"verify --ledger {tmp_path}/ledger-d.jsonl --stream events --core 127.0.0.1:9094 {login} monitor")
+    assert verified.exit_code == 0, verified.output
+    for name in ("bridge", "monitor"):
+        assert run(f"acl remove {name} --role {name}").exit_code == run(f"user remove {name}").exit_code == 0

@@ -1,0 +1,181 @@
+"""The command as a whole: help, versions, what it loads, how it fails."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.cli.commands.tidegate import tidegate
+from tidegate_cli import commands as cli
+
+COMMANDS = ("core", "bridge", "edge", "sim", *cli.COMMANDS, "config")
+HEAVY = (
+    "aiosqlite",
+    "confluent_kafka",
+    "cramjam",
+    "cryptography",
+    "kio",
+    "paho",
+    "rich",
+    "structlog",
+    "textual",
+    "tidegate_cli.configuration.loading",
+    "tidegate_cli.demo",
+    "tidegate_cli.dev",
+    "tidegate_cli.doctor",
+    "tidegate_bridge",
+    "tidegate_core",
+    "tidegate_edge",
+    "tidegate_sim",
+    "tidegate_wire.kafka",
+    "tidegate_wire.mqtt",
+    "zstandard",
+)
+
+
+def test_help_names_every_command_and_shows_examples_first() -> None:
+    result = tidegate("--help")
+    assert result.returncode == 0
+    assert result.stderr == ""
+    usage, examples, *_ = [line for line in result.stdout.splitlines() if line.strip()]
+    assert usage.startswith("Usage: tidegate")
+    assert examples.strip() == "Examples:"
+    listed = result.stdout.partition("Commands:")[2]
+    assert sorted(re.findall(r"^  (\S+)", listed, re.MULTILINE)) == sorted(COMMANDS)
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_each_command_shows_examples_first_and_that_call_itself(command: str) -> None:
+    result = tidegate(command, "--help")
+    assert result.returncode == 0, result.stderr
+    lines = [line.strip() for line in result.stdout.splitlines() if line.strip()]
+    assert lines[0].startswith(f"Usage: tidegate {command} ")
+    assert lines[1] == "Examples:"
+    assert f"tidegate {command}" in lines[2]
+    assert "Options:" in lines
+
+
+@pytest.mark.parametrize(
+    "arguments", [["--help"], ["--version"], ["tail", "--help"], ["verify", "--help"], ["doctor", "--help"]]
+)
+def test_help_loads_no_part_and_no_kafka_client(arguments: list[str]) -> None:
+    script = (
+        "import sys, tidegate_cli.commands\n"
+        "try:\n    tidegate_cli.commands.main()\n"
+        "except SystemExit as end:\n    assert not end.code, end.code\n"
+        f"loaded = sorted(name for name in {HEAVY!r} if name in sys.modules)\n"
+        "assert not loaded, loaded\n"
+    )
+    result = subprocess.run([sys.executable, "-c", script, *arguments], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+
+
+def test_the_version_is_that_of_the_distribution() -> None:
+    result = tidegate("--version")
+    assert result.stdout == f"tidegate {importlib.metadata.version('tidegate')}\n"
+
+
+def test_no_command_shows_the_help_and_is_a_usage_error() -> None:
+    result = tidegate()
+    assert result.returncode == 2
+    assert "Commands:" in result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "nearest"),
+    [
+        (["tial"], "tail"),
+        (["dotcor"], "doctor"),
+        (["config", "explian"], "explain"),
+        (["core", "--lisen", "x"], "--listen"),
+        (["verify", "--ledgr", "x"], "--ledger"),
+    ],
+)
+def test_a_slip_of_the_pen_is_answered_with_the_nearest(arguments: list[str], nearest: str) -> None:
+    result = tidegate(*arguments)
+    assert result.returncode == 2
+    assert result.stdout == ""
+    assert nearest in result.stderr
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["core", "--node-id", "1"],
+        ["bridge", "--core", "127.0.0.1:1"],
+        ["edge", "--id", "a", "--uplink", "mqtt://127.0.0.1:1"],
+    ],
+    ids=lambda arguments: str(arguments[0]),
+)
+def test_a_part_starts_without_what_its_libraries_load_for_others(arguments: list[str], tmp_path: Path) -> None:
+    script = (
+        "import sys, tidegate_cli.commands\n"
+        "try:\n    tidegate_cli.commands.main()\n"
+        "except SystemExit as end:\n    assert end.code, 'an address of nobody was listened at'\n"
+        "assert f'tidegate_{sys.argv[1]}.service' in sys.modules\n"
+        "assert not {'rich', 'hypothesis', 'cryptography', 'tidegate_cli.commands.tail'} & set(sys.modules)\n"
+    )
+    arguments = [*arguments, "--listen", "192.0.2.1:1"]
+    if "bridge" not in arguments:
+        arguments += ["--data-dir", str(tmp_path)]
+    result = subprocess.run([sys.executable, "-c", script, *arguments], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.parametrize("command", ["core", "bridge", "edge"])
+def test_a_missing_package_is_one_line_that_says_what_to_install(command: str) -> None:
+    script = (
+        "import sys, tidegate_cli.commands\n"
+        "for name in ('kio', 'aiosqlite', 'paho', 'crc32c', 'zstandard'):\n    sys.modules[name] = None\n"
+        "tidegate_cli.commands.main()\n"
+    )
+    needed = {
+        "core": ["--node-id", "1", "--data-dir", "unused"],
+        "bridge": ["--listen", "127.0.0.1:0", "--core", "127.0.0.1:1"],
+        "edge": ["--id", "a", "--data-dir", "unused", "--uplink", "mqtt://127.0.0.1:1"],
+    }
+    arguments = [command, *needed[command]]
+    result = subprocess.run([sys.executable, "-c", script, *arguments], capture_output=True, text=True, check=False)
+    assert result.returncode == 2, result.stderr
+    assert result.stderr.count("\n") == 1
+    assert f"pip install 'tidegate[{command}]'" in result.stderr
+
+
+def test_a_missing_kafka_client_is_said_by_the_command_and_by_the_import() -> None:
+    hide = "import sys\nsys.modules['confluent_kafka'] = None\n"
+    command = [sys.executable, "-c", hide + "import tidegate_cli.commands\ntidegate.cli.main()"]
+    result = subprocess.run(
+        [*command, "tail", "telemetry", "--core", "127.0.0.1:1"], capture_output=True, text=True, check=False
+    )
+    assert (result.returncode, result.stderr.count("\n")) == (2, 1), result.stderr
+    assert "pip install 'tidegate[sdk]'" in result.stderr
+    result = subprocess.run(
+        [sys.executable, "-c", hide + "from tidegate import Consumer"], capture_output=True, text=True, check=False
+    )
+    assert "pip install 'tidegate[sdk]'" in result.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "example"),
+    [
+        (["tial"], "error: no such command 'tial'. Did you mean 'tail'?", "`tidegate dev`"),
+        (["tail", "events"], "error: missing option '--core'", "`tidegate tail events --core 127.0.0.1:9092`"),
+        (["init"], "error: missing argument 'part'. Choose from: core, bridge, edge, sim", "`tidegate init edge`"),
+        (["completion", "tcsh"], "error: invalid value for 'shell': 'tcsh' is not one of", "`tidegate completion bash"),
+    ],
+)
+def test_words_that_are_no_call_are_answered_with_one_that_works(
+    arguments: list[str], error: str, example: str
+) -> None:
+    result = tidegate(*arguments)
+    assert result.returncode == 2
+    assert result.stdout == ""
+    said, hint = result.stderr.splitlines()
+    assert said.startswith(error)
+    assert hint.startswith(f"hint: {example}")
+    assert hint.endswith("--help` says more")

@@ -1,0 +1,186 @@
+"""`tidegate init` writes a file, `tidegate config explain` says where each value comes from."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.commands.tidegate import tidegate
+from tidegate_cli.commands.part_command import settings_model
+from tidegate_cli.commands.parts import PARTS, Part
+from tidegate_cli.configuration.facts import config_template, plain
+from tidegate_cli.configuration.loading import load_settings
+
+EDGE = 'id = "plant-7"\nuplink = "mqtt://127.0.0.1:1884"\n\nlinger_ms = 20\n'
+
+each_part = pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
+
+
+def template(part: Part) -> str:
+    return config_template(settings_model(part), part=part.name)
+
+
+def load(part: Part, text: str, directory: Path) -> dict[str, Any]:
+    file = directory / "part.toml"
+    file.write_text(text)
+    loaded = load_settings(settings_model(part), part=part.name, flags={}, environment={}, file=file)
+    values: dict[str, Any] = plain(loaded.settings)
+    return values
+
+
+def uncommented(text: str) -> str:
+    return "\n".join(
+        line[1:] if line.startswith("#") and not line.startswith("# ") and line != "#" else line
+        for line in text.split("\n")
+    )
+
+
+@each_part
+def test_the_file_loads_as_it_is_written(part: Part, tmp_path: Path) -> None:
+    model = settings_model(part)
+    values = load(part, template(part), tmp_path)
+    defaults = {name: info.get_default(call_default_factory=True) for name, info in model.model_fields.items()}
+    given = set(tomllib.loads(template(part)))
+    assert {name: values[name] for name in values.keys() - given} == {
+        name: plain(defaults[name]) for name in defaults.keys() - given
+    }
+
+
+@each_part
+def test_the_file_loads_with_everything_uncommented_and_names_every_setting(part: Part, tmp_path: Path) -> None:
+    text = uncommented(template(part))
+    load(part, text, tmp_path)
+    exclusive = {"broker"} if part.name == "bridge" else set()
+    without_example = {line.split()[-3] for line in text.splitlines() if line.startswith("# Unset by default: ")}
+    assert set(tomllib.loads(text)) | without_example | exclusive == set(settings_model(part).model_fields)
+
+
+def test_a_bridge_takes_the_broker_that_its_file_shows_instead_of_listen(tmp_path: Path) -> None:
+    part = next(part for part in PARTS if part.name == "bridge")
+    text = template(part).replace('\nlisten = "', '\n# listen = "').replace("# Instead of listen: ", "")
+    values = load(part, text, tmp_path)
+    assert (values["listen"], values["broker"]) == (None, "mqtt://127.0.0.1:1883")
+
+
+@each_part
+def test_every_setting_is_described(part: Part) -> None:
+    for name, field in settings_model(part).model_fields.items():
+        assert field.description, f"{part.name}.{name}"
+
+
+def test_init_writes_a_file_and_never_over_another(tmp_path: Path) -> None:
+    first = tidegate("init", "edge", cwd=tmp_path)
+    assert (first.returncode, first.stdout) == (0, "")
+    file = tmp_path / "edge.toml"
+    assert "tidegate edge --config edge.toml" in first.stderr
+    file.write_text("mine")
+    second = tidegate("init", "edge", cwd=tmp_path)
+    assert second.returncode == 2
+    assert second.stderr.splitlines() == [
+        "error: --output: edge.toml is there already",
+        "hint: write elsewhere with --output FILE, or over it with --force",
+    ]
+    assert file.read_text() == "mine"
+    assert tidegate("init", "edge", "--force", cwd=tmp_path).returncode == 0
+    assert 'id = "plant-7"' in file.read_text()
+
+
+def test_init_to_stdout_and_to_a_place_that_is_not_there(tmp_path: Path) -> None:
+    assert tidegate("init", "core", "--output", "-", cwd=tmp_path).stdout == template(PARTS[0])
+    assert tidegate("init", "core", "--output", "etc/tidegate/core.toml", cwd=tmp_path).returncode == 0
+    assert (tmp_path / "etc/tidegate/core.toml").read_text() == template(PARTS[0])
+    (tmp_path / "no").touch()
+    result = tidegate("init", "core", "--output", "no/where.toml", cwd=tmp_path)
+    assert result.returncode == 2
+    assert result.stderr == "error: --output: no/where.toml: can't be written: Not a directory\n"
+
+
+def explain(tmp_path: Path, *arguments: str, env: dict[str, str] | None = None) -> dict[str, Any]:
+    result = tidegate("config", "explain", *arguments, "--json", env=env, cwd=tmp_path)
+    assert result.returncode == 0, result.stderr
+    answer = json.loads(result.stdout)
+    return {setting["name"]: setting for setting in answer["settings"]}
+
+
+def test_each_value_comes_with_where_it_is_from(tmp_path: Path) -> None:
+    (tmp_path / "edge.toml").write_text(EDGE)
+    env = {"TIDEGATE_EDGE_LISTEN": "127.0.0.1:1999"}
+    options = ["--data-dir", "./data", "--uplink", "mqtt://ann:secret@broker"]
+    settings = explain(tmp_path, "edge", "--config", "edge.toml", *options, env=env)
+    shown = ("id", "listen", "data_dir", "uplink")
+    assert {name: (settings[name]["value"], settings[name]["source"]) for name in shown} == {
+        "uplink": ("mqtt://ann:***@broker:1883", "option --uplink"),
+        "id": ("plant-7", "file edge.toml:1: id"),
+        "listen": ("127.0.0.1:1999", "environment variable TIDEGATE_EDGE_LISTEN"),
+        "data_dir": ("data", "option --data-dir"),
+    }
+    assert settings["linger_ms"]["source"] == "file edge.toml:4: linger_ms"
+    assert settings["keepalive_s"] == {
+        "name": "keepalive_s",
+        "value": 45,
+        "default": 45,
+        "missing": False,
+        "origin": "default",
+        "source": "its default",
+        "description": "MQTT keep-alive: how often an idle uplink finds out whether it is cut.",
+        "unit": "seconds",
+        "allowed": "an integer of at least 1 and of at most 240",
+        "option": "--keepalive-s",
+        "variable": "TIDEGATE_EDGE_KEEPALIVE_S",
+    }
+
+
+def test_the_file_may_be_named_by_the_environment(tmp_path: Path) -> None:
+    (tmp_path / "edge.toml").write_text(EDGE)
+    settings = explain(tmp_path, "edge", "--data-dir", "x", env={"TIDEGATE_EDGE_CONFIG": "edge.toml"})
+    assert settings["id"]["origin"] == "file"
+
+
+def test_for_people_each_setting_is_four_lines_without_colour_in_a_pipe(tmp_path: Path) -> None:
+    (tmp_path / "edge.toml").write_text(EDGE)
+    result = tidegate("config", "explain", "edge", "--config", "edge.toml", "--data-dir", "x", cwd=tmp_path)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "\x1b" not in result.stdout
+    blocks = {block.split(" ", 1)[0]: block for block in result.stdout.strip().split("\n\n")}
+    assert blocks["linger_ms"].splitlines() == [
+        "linger_ms = 20  milliseconds",
+        "    from file edge.toml:4: linger_ms",
+        "    How long events wait for a full batch while another is on its way.",
+        "    may be an integer of at least 0 and of at most 60000; --linger-ms, TIDEGATE_EDGE_LINGER_MS",
+    ]
+    assert set(blocks) == set(settings_model(PARTS[2]).model_fields)
+
+
+def test_mistakes_come_with_file_and_line_beside_what_is_right(tmp_path: Path) -> None:
+    (tmp_path / "edge.toml").write_text(EDGE + 'lingerms = 5\nkeepalive_s = "often"\n')
+    result = tidegate("config", "explain", "edge", "--config", "edge.toml", "--json", cwd=tmp_path)
+    assert result.returncode == 2
+    lines = [
+        "edge.toml:5: lingerms is no setting of edge; did you mean linger_ms?",
+        (
+            "edge: data_dir is missing: Where the event log is kept; give --data-dir, TIDEGATE_EDGE_DATA_DIR,"
+            " or data_dir in a --config file"
+        ),
+        "edge.toml:6: keepalive_s: 'often' is not an integer of at least 1 and of at most 240",
+    ]
+    assert sorted(result.stderr.splitlines()) == sorted(f"error: {line}" for line in lines)
+    answer = json.loads(result.stdout)
+    assert sorted(answer["mistakes"]) == sorted(lines)
+    settings = {setting["name"]: setting for setting in answer["settings"]}
+    assert settings["id"]["value"] == "plant-7"
+    assert settings["data_dir"]["missing"]
+
+
+def test_the_simulators_own_json_switch_gives_way_to_that_of_explain(tmp_path: Path) -> None:
+    settings = explain(tmp_path, "sim", "--target", "mqtt://127.0.0.1:1883")
+    assert settings["as_json"]["origin"] == "default"
+
+
+def test_an_unknown_part_is_answered_with_the_nearest() -> None:
+    result = tidegate("config", "explain", "egde")
+    assert result.returncode == 2
+    assert "edge" in result.stderr

@@ -1,0 +1,33 @@
+"""What `tidegate doctor` says of an edge's password_file and acl_file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tidegate_cli.doctor.checks import checks, make_plan
+from tidegate_cli.doctor.findings import EXIT_SETTINGS, Verdict
+from tidegate_cli.doctor.start import judge_accounts
+from tidegate_wire.mqtt.password_file import PasswordHash
+
+
+def test_files_that_do_files_that_others_read_and_files_with_mistakes(tmp_path: Path) -> None:
+    passwords, acl = tmp_path / "passwords", tmp_path / "acl"
+    passwords.write_text(f"ann:{PasswordHash.of(b'x', bytes(12), 1)}\n")
+    acl.write_text("topic read #\n")
+    passwords.chmod(0o640)
+    assert judge_accounts(passwords, acl).verdict is Verdict.OK
+    passwords.chmod(0o644)
+    readable = judge_accounts(passwords, None)
+    assert readable.verdict is Verdict.WARNING
+    assert str(passwords) in readable.remedy
+    acl.write_text("topic reed #\n")
+    broken = judge_accounts(passwords, acl)
+    assert (broken.verdict, broken.exit_code) == (Verdict.FAILED, EXIT_SETTINGS)
+    assert "acl, line 1" in broken.found
+
+
+def test_a_port_where_devices_log_in_is_not_warned_of(tmp_path: Path) -> None:
+    settings = {"listen": "0.0.0.0:0", "password_file": str(tmp_path / "passwords")}
+    for known, warnings in ((settings, 0), ({"listen": "0.0.0.0:0"}, 1)):
+        (port,) = [check for check in checks(make_plan("edge", known)) if check.doing.startswith("trying port")]
+        assert [finding.verdict for finding in port.run()].count(Verdict.WARNING) == warnings

@@ -1,0 +1,28 @@
+"""What `tidegate doctor` says of certificates, and of ports without TLS."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.certificates import Authority
+from tidegate_cli.doctor.findings import Verdict
+from tidegate_cli.doctor.tls import judge_exposure, judge_identity
+from tidegate_wire.address import Address
+from tidegate_wire.tls import TlsIdentity
+
+
+def test_a_certificate_that_is_bad_or_out_of_date_fails_and_one_that_ends_soon_warns(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    soon, late = authority.identity("soon", age_days=10), authority.identity("late", age_days=31)
+    assert judge_identity(soon).verdict is Verdict.WARNING
+    assert judge_identity(late).verdict is Verdict.FAILED
+    mixed = judge_identity(TlsIdentity(soon.certificate, late.key, soon.authorities))
+    assert mixed.verdict is Verdict.FAILED
+    assert "is not the key of" in mixed.found
+
+
+@pytest.mark.parametrize(("host", "warns"), [("127.0.0.1", False), ("::1", False), ("0.0.0.0", True), ("core-1", True)])
+def test_a_port_that_others_reach_without_tls_is_warned_of(host: str, warns: bool) -> None:
+    assert (judge_exposure(Address(host, 9092), part="core") is not None) == warns

@@ -1,0 +1,173 @@
+"""A part on its machine: installed below a root of the test's, watched as systemd does, backed up, and doctored."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from tests.cli.commands.tidegate import tidegate
+from tests.observability.scrape import get
+from tests.support.certificates import Authority, tls_options
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.processes import Process, TidegatePart, wait_until
+from tidegate_cli.doctor.running import Running, judge_card, judge_running
+from tidegate_cli.sites import SiteOffice
+from tidegate_wire.errors import ConfigError
+from tidegate_wire.tls import TlsIdentity, read_certificate
+
+
+def edge_words(directory):
+    links = ["--listen", "127.0.0.1:0", "--uplink", f"mqtt://127.0.0.1:{free_port()}"]
+    return ["edge", "--id", "plant-7", "--data-dir", str(directory / "data"), *links]
+
+
+def failures(*words, env=None):
+    findings = json.loads(tidegate("doctor", *words, "--json", env=env, timeout_s=90).stdout)["findings"]
+    return [f"{one['check']}: {one['found']} -> {one['remedy']}" for one in findings if one["verdict"] == "failed"]
+
+
+def test_upgrade_and_removal_keep_settings_and_data(tmp_path):
+    root = ["--root", str(tmp_path)]
+    config, unit = tmp_path / "etc/tidegate/core.toml", tmp_path / "etc/systemd/system/tidegate-core.service"
+    wrong = tidegate("core", "install", *root, "--set", "lisen=x")
+    assert (wrong.returncode, "did you mean listen" in wrong.stderr, config.exists()) == (2, True, False)
+    assert tidegate("core", "install", *root, "--set", "listen=127.0.0.1:0").returncode == 0
+    data = tmp_path / "var/lib/tidegate/core/mine"
+    data.parent.mkdir(parents=True)
+    data.write_text("events")
+
+    identity = Authority(config.parent / "tls").identity("core-1")
+    identity.key.parent.chmod(0o755)
+    lines = [f'tls_{name} = "{getattr(identity, name)}" # mine\n' for name in ("certificate", "key", "authorities")]
+    config.write_text(settings := config.read_text() + "".join(lines))
+    (failure,) = failures("core", "--config", str(config))
+    assert f"may not read {identity.key}" in failure
+
+    assert tidegate("core", "install", *root).returncode == 0
+    assert f"LoadCredential=tls_key:{identity.key}\n" in unit.read_text()
+    assert "Environment=TIDEGATE_CORE_TLS_KEY=%d/tls_key\n" in unit.read_text()
+    assert failures("core", "--config", str(config)) == []
+    verify = [require_peer("systemd-analyze"), "verify", "--man=no", str(unit)]
+    assert subprocess.run(verify, capture_output=True, check=True).stderr == b""
+    assert tidegate("core", "uninstall", *root).returncode == 0
+    assert (unit.exists(), config.read_text(), data.read_text()) == (False, settings, "events")
+
+
+def test_rules_and_dashboard_are_written_but_not_over_ones_own(tmp_path):
+    assert len(tidegate("monitoring", str(tmp_path)).stdout.splitlines()) == 3
+    assert "TidegateEdgeOffline" in (tmp_path / "alerts.yml").read_text()
+    assert tidegate("monitoring", str(tmp_path)).returncode == 2
+
+
+def test_systemd_hears_that_a_part_is_ready_and_lives_and_its_certificate_is_watched(tmp_path):
+    identity, metrics = Authority(tmp_path / "pki").identity("plant-7", age_days=27), f"127.0.0.1:{free_port()}"
+    words = [*edge_words(tmp_path), *tls_options(identity), "--metrics-listen", metrics]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("")  # an abstract address that is free
+        systemd.settimeout(60)
+        environment = os.environ | {
+            "NOTIFY_SOCKET": f"@{systemd.getsockname()[1:].decode()}",
+            "WATCHDOG_USEC": "800000",
+        }
+        with Process([sys.executable, "-m", "tidegate", *words], tmp_path / "log", environment) as edge:
+            while systemd.recv(100) != b"READY=1\nSTATUS=ready":
+                pass
+            assert [systemd.recv(100) for _ in range(3)].count(b"WATCHDOG=1") >= 2
+            (sample,) = (line for line in get(metrics, "/metrics").body.splitlines() if b'name="plant-7"' in line)
+            assert float(sample.split()[-1]) == identity.validity().ends.timestamp()
+            wait_until(lambda: "certificate_ends_soon" in edge.output(), 60, "the log warns")
+
+
+def test_a_backup_of_an_edge_that_runs_is_put_back_and_stays_that_edges(tmp_path):
+    backup, data, other = (str(tmp_path / name) for name in ("backup.db", "data", "other"))
+    with TidegatePart(edge_words(tmp_path), tmp_path) as edge:
+        port = edge.wait_ready()["listen"].split(":")[1]
+        publish = [require_peer("mosquitto_pub"), "-h", "127.0.0.1", "-p", port, "-q", "1", "-t", "a", "-m", "1"]
+        subprocess.run([*publish, "--repeat", "3"], check=True, timeout=60)
+        assert "3 events of plant-7" in tidegate("edge", "backup", backup, "--data-dir", data).stderr
+        assert "another edge runs" in tidegate("edge", "restore", backup, "--data-dir", data, "--replace").stderr
+    (tmp_path / "edge.toml").write_text(f'data_dir = "{other}"\n')
+    assert "3 events of plant-7" in tidegate("edge", "restore", backup, "--config", str(tmp_path / "edge.toml")).stderr
+    (failure,) = failures("edge", "--data-dir", other, "--listen", "127.0.0.1:0", env={"TIDEGATE_EDGE_ID": "plant-8"})
+    assert "belongs to the edge 'plant-7'" in failure
+
+
+def test_a_core_without_a_place_for_its_data_is_a_mistake_and_no_bug(tmp_path):
+    (tmp_path / "file").touch()
+    done = tidegate("core", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "file/core"))
+    assert (done.returncode, "hint: " in done.stderr, "Errno" in done.stderr) == (2, True, False)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_each_mistake_is_one_line_with_the_remedy_that_fits(tmp_path):
+    authority = Authority(tmp_path / "pki")
+    server = tls_options(authority.identity("server", hosts=("127.0.0.1",)))
+    good, old = authority.identity("plant-7"), authority.identity("old", age_days=31)
+    suspicious = TlsIdentity(good.certificate, good.key, Authority(tmp_path / "other").certificate)
+    files = ("certificate", "key", "authorities")
+    operator = {f"TIDEGATE_TLS_{name.upper()}": str(getattr(good, name)) for name in files}
+    anywhere, data = ["--listen", "127.0.0.1:0"], ["--data-dir", str(tmp_path / "core")]
+    with ExitStack() as stack:
+
+        def start(*words):
+            return stack.enter_context(TidegatePart(list(words), tmp_path)).wait_ready()["listen"]
+
+        core = start("core", *anywhere, *data, *server)
+        bridge, plain = start("bridge", *anywhere, "--core", core, *server), start(*edge_words(tmp_path))
+        for edge, identity, uplink, words in (
+            ("old", old, f"mqtts://{bridge}", "it ended on"),
+            ("plant-8", good, f"mqtts://{bridge}", '-> id = "plant-7"'),
+            ("plant-7", good, f"mqtt://{bridge}", 'it speaks TLS -> uplink = "mqtts://'),
+            ("plant-7", good, f"mqtts://{plain}", 'it does not speak TLS -> uplink = "mqtt://'),
+            ("plant-7", suspicious, f"mqtts://{bridge}", "-> put the authority.crt"),
+            ("plant-7", good, f"mqtts://localhost:{bridge.split(':')[1]}", "-> use a name that its certificate has"),
+        ):
+            settings = {"id": edge, "uplink": uplink, "data_dir": tmp_path / "new", "listen": "127.0.0.1:0"}
+            settings |= {f"tls_{name}": getattr(identity, name) for name in files}
+            (tmp_path / "edge.toml").write_text("".join(f'{key} = "{value}"\n' for key, value in settings.items()))
+            (failure,) = failures("edge", "--config", str(tmp_path / "edge.toml"), env=operator)
+            assert words in failure
+        (failure,) = failures("--core", core)
+        assert "speaks TLS" in failure
+        (failure,) = failures("core", *anywhere, *data, env={"TIDEGATE_CORE_NODE_ID": "5"})
+        assert "belongs to node 1, this is node 5" in failure
+
+
+def test_what_only_a_running_edge_knows_is_told():
+    details = {"twin_address": "10.0.1.8:4711", "uplink_trouble": "thrown out", "clock_offset_ms": -3_600_000}
+    metrics = 'tidegate_restart_pending{installed="9"} 1.0\ntidegate_edge_disk_write_bytes_per_day 1.27e+11\n'
+    running = Running(missing=[], details=details, metrics=metrics)
+    found = {one.check: one.found for one in judge_running(running, part="edge", uplink_answers=True)}
+    assert found.keys() == {"running edge", "running version", "id", "clock offset"}
+    assert ("10.0.1.8" in found["id"], found["clock offset"][:10]) == (True, "60 minutes")
+    for asked, verdict in ((running, "warning"), (None, "ok")):
+        (card,) = judge_card(asked, budget_gb_day=4, card_bytes=32 * 10**9)
+        assert card.verdict.value == verdict
+
+
+def test_a_list_of_devices_is_read_as_a_spreadsheet_saves_it_and_whole_or_not_at_all(tmp_path):
+    office, file = SiteOffice(Authority(tmp_path / "pki").directory), tmp_path / "devices.csv"
+    office.open(join="127.0.0.1:1", uplink="mqtts://127.0.0.1:1")
+    office.token("plant-7", hosts=[], hours=1)
+    text = "Geräte, 2026\r\n\r\nRoom;Device ID;SITE\r\n1;boiler;Plant-7\r\n;;\r\n2; 007 ;PLANT-7\r\n"
+    file.write_bytes(f"{text}3;fan;plant-9\r\n4;../fan;plant-7".encode("cp1252"))
+    with pytest.raises(ConfigError, match=r"(?s):7: 'plant-9' is no site.*:8: '../fan' can't be"):
+        office.issue_devices(file, days=1, renew=False)
+    file.write_bytes(f"{text}Total;2;".encode("utf-16"))
+    issued = office.issue_devices(file, days=1, renew=False)
+    assert {read_certificate(path).full_name for path in issued if issued[path]} == {"plant-7/boiler", "plant-7/007"}
+    assert not any(office.issue_devices(file, days=1, renew=False).values())
+    with pytest.raises(ConfigError, match="knows no plnat-7"):
+        office.revoke("plnat-7", remove=False, force=False)
+
+
+def test_import_prints_settings_and_names_what_it_leaves_out(tmp_path):
+    (tmp_path / "mosquitto.conf").write_text("listener 1999 127.0.0.1\nallow_anonymous true\nwhatever 3\n")
+    done = tidegate("edge", "import", "mosquitto.conf", cwd=tmp_path)
+    assert (done.returncode, "127.0.0.1:1999" in done.stdout, "whatever" in done.stderr) == (0, True, True)

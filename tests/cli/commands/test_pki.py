@@ -1,0 +1,106 @@
+"""`tidegate pki` as a process; openssl judges what it makes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import tomllib
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.cli.commands.tidegate import tidegate
+from tests.support.peers import require_peer
+from tidegate_cli.pki import read_certificates
+from tidegate_wire.tls import TlsIdentity
+
+USAGE = 2
+
+
+@pytest.fixture
+def pki(tmp_path: Path) -> Path:
+    directory = tmp_path / "pki"
+    result = tidegate("pki", "init", str(directory))
+    assert result.returncode == 0, result.stderr
+    assert result.stderr.startswith(f"{directory}/authority.crt goes to every machine")
+    return directory
+
+
+def test_openssl_accepts_what_is_issued_for_both_ends_of_a_connection(pki: Path) -> None:
+    openssl = require_peer("openssl")
+    hosts = ["--host", "core-1.example", "--host", "10.0.0.1", "--host", "fd00::1"]
+    assert tidegate("pki", "issue", "core-1", "--dir", str(pki), *hosts).returncode == 0
+    for purpose in ("sslserver", "sslclient"):
+        for named in (["-verify_hostname", "core-1.example"], ["-verify_ip", "10.0.0.1"], ["-verify_ip", "fd00::1"]):
+            subprocess.run(
+                [
+                    *(openssl, "verify", "-x509_strict", "-purpose", purpose, *named),
+                    *("-CAfile", str(pki / "authority.crt"), str(pki / "core-1.crt")),
+                ],
+                check=True,
+                capture_output=True,
+            )
+
+
+def test_it_prints_the_settings_that_use_what_it_issued(pki: Path) -> None:
+    issued = tidegate("pki", "issue", "plant-7", "--dir", pki.name, cwd=pki.parent)
+    settings = tomllib.loads(issued.stdout)
+    identity = TlsIdentity(*(Path(settings[f"tls_{name}"]) for name in ("certificate", "key", "authorities")))
+    identity.client_context()
+    assert identity.certificate == pki / "plant-7.crt"
+
+
+def test_keys_are_for_their_owner_alone(pki: Path) -> None:
+    tidegate("pki", "issue", "plant-7", "--dir", str(pki))
+    assert {file.name: file.stat().st_mode & 0o777 for file in pki.iterdir()} == {
+        "authority.crt": 0o644,
+        "authority.key": 0o600,
+        "plant-7.crt": 0o644,
+        "plant-7.key": 0o600,
+    }
+
+
+def test_nothing_is_written_over_unless_it_is_renewed(pki: Path) -> None:
+    issue = ["pki", "issue", "core-1", "--dir", str(pki)]
+    assert tidegate(*issue, "--renew").returncode == USAGE  # there is nothing yet
+    assert tidegate(*issue, "--host", "10.0.0.1", "--days", "10").returncode == 0
+    before = {file: file.read_bytes() for file in pki.iterdir()}
+    for command in (issue, ["pki", "init", str(pki)]):
+        again = tidegate(*command)
+        assert again.returncode == USAGE
+        assert "is there already, and is not written over" in again.stderr
+    assert {file: file.read_bytes() for file in pki.iterdir()} == before
+
+    assert tidegate(*issue, "--renew").returncode == 0
+    (renewed,) = read_certificates(pki / "core-1.crt")
+    assert renewed.hosts == ("10.0.0.1",)
+    assert renewed.ends > datetime.now(UTC) + timedelta(days=360)
+    TlsIdentity(pki / "core-1.crt", pki / "core-1.key", pki / "authority.crt").server_context()
+
+
+def test_it_shows_whose_a_certificate_is_by_whom_and_until_when(pki: Path) -> None:
+    tidegate("pki", "issue", "core-1", "--dir", str(pki), "--host", "10.0.0.1", "--days", "10")
+    shown = tidegate("pki", "show", str(pki / "core-1.crt"))
+    name, hosts, issuer, valid = shown.stdout.splitlines()
+    assert (name, hosts, issuer) == ("name    core-1", "hosts   10.0.0.1", "issuer  Tidegate authority")
+    assert valid.endswith("UTC, 9 days left")
+    facts = json.loads(tidegate("pki", "show", str(pki / "authority.crt"), "--json").stdout)
+    assert facts["is_authority"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["issue", "plant-7", "--dir", "nowhere"], "there is no authority in nowhere"),
+        (["issue", "plant 7", "--dir", "pki"], "'plant 7' can't be in a certificate"),
+        (["issue", "authority", "--dir", "pki"], "'authority' can't be in a certificate"),
+        (["issue", "core-1", "--dir", "pki", "--host", "dü.example"], "'dü.example' is no host"),
+        (["show", "pki/authority.key"], "pki/authority.key holds no certificate in PEM"),
+        (["show", "pki/none.crt"], "pki/none.crt can't be read: No such file"),
+    ],
+)
+def test_what_can_not_be_done_is_said(pki: Path, arguments: list[str], message: str) -> None:
+    result = tidegate("pki", *arguments, cwd=pki.parent)
+    assert result.returncode == USAGE
+    assert message in result.stderr

@@ -1,0 +1,52 @@
+"""`tidegate quorum` as a process: a single core is given a second voter, and does without it again."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from tests.cli.commands.tidegate import tidegate
+from tests.sdk.streams import Core
+from tests.support.ports import free_port
+from tests.support.processes import TidegatePart
+
+UNREACHABLE = 3
+REFUSED = 4
+
+
+def test_a_second_node_votes_and_votes_no_more(tmp_path: Path, core: Core) -> None:
+    told = ["--voters", f"1@{core.address}", "--log-level", "warning"]
+    where = ["--listen", f"127.0.0.1:{free_port()}", "--data-dir", str(tmp_path / "data")]
+    with TidegatePart(["core", "--node-id", "2", *where, *told], tmp_path) as second:
+        address = second.wait_ready()["listen"]
+        described = tidegate("quorum", "describe", "--core", core.address)
+        assert described.returncode == 0
+        assert [line.split() for line in described.stdout.splitlines()[1:]] == [
+            ["1", "leads", "0", core.address],
+            ["2", "no", "0", address],
+        ]
+        added = tidegate("quorum", "add", "2", "--core", f"{core.address},{address}", "--json")
+        assert added.returncode == 0, added.stderr
+        assert {one["node"]: one["votes"] for one in json.loads(added.stdout)["replicas"]} == {1: True, 2: True}
+        again = tidegate("quorum", "add", "2", "--core", core.address)
+        assert (again.returncode, again.stderr) == (REFUSED, "error: voter 2: node 2 votes already\n")
+        removed = tidegate("quorum", "remove", "2", "--core", address, "--json")
+        assert removed.returncode == 0, removed.stderr
+        assert {one["node"]: one["votes"] for one in json.loads(removed.stdout)["replicas"]} == {1: True, 2: False}
+        assert second.terminate() == 0
+
+
+def test_a_node_that_is_not_there_or_is_needed_is_refused_with_what_to_do(core: Core) -> None:
+    unknown = tidegate("quorum", "add", "9", "--core", core.address)
+    assert unknown.returncode == REFUSED
+    assert "there is no node 9" in unknown.stderr
+    assert "hint: start it with" in unknown.stderr
+    only = tidegate("quorum", "remove", "1", "--core", core.address)
+    assert (only.returncode, only.stderr) == (REFUSED, "error: voter 1: node 1 is the only voter\n")
+
+
+def test_a_core_that_is_not_there_is_said_so() -> None:
+    result = tidegate("quorum", "describe", "--core", f"127.0.0.1:{free_port()}", "--timeout", "3")
+    assert result.returncode == UNREACHABLE
+    assert "can't be reached" in result.stderr
+    assert tidegate("quorum", "describe", "--core", "nowhere").returncode == 2

@@ -1,0 +1,91 @@
+"""Every command and every setting is documented, and each example in a help is one that the command takes."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer.main
+from typer.testing import CliRunner
+
+from tidegate_cli.commands import make_app
+from tidegate_cli.commands.part_command import settings_model
+from tidegate_cli.commands.parts import PARTS
+from tidegate_cli.commands.reference import commands, write_pages
+from tidegate_cli.configuration.loading import flag_for
+
+DOCS = Path(__file__).parents[3] / "docs"
+_SHELL = frozenset({"|", ">", "<"})
+
+
+def examples(text: str) -> Iterator[list[str]]:
+    """The calls of tidegate under `Examples:`, without what the shell does before and after."""
+    _, _, after = text.partition("Examples:\n")
+    for line in after.split("\n\n")[0].splitlines():
+        words = shlex.split(line.replace("<(", "").replace(")", ""))
+        begin = words.index("tidegate") + 1
+        end = next((place for place, word in enumerate(words) if word in _SHELL), len(words))
+        yield words[begin:end]
+
+
+APP = make_app(completed={part.name for part in PARTS})
+HELPS = {words: CliRunner().invoke(APP, [*words[1:], "--help"], prog_name="tidegate").output for words, _ in commands()}
+EXAMPLES = sorted({tuple(call) for text in HELPS.values() for call in examples(text)})
+
+
+@pytest.mark.parametrize("words", HELPS, ids=" ".join)
+def test_a_commands_help_begins_with_examples_of_it(words: tuple[str, ...]) -> None:
+    lines = [line.strip() for line in HELPS[words].splitlines() if line.strip()]
+    assert lines[0].startswith("Usage: " + " ".join(words))
+    assert lines[1] == "Examples:"
+    assert " ".join(words) in lines[2]
+
+
+@pytest.mark.parametrize("call", EXAMPLES, ids=" ".join)
+def test_each_example_is_one_that_the_command_takes(call: tuple[str, ...]) -> None:
+    parse(typer.main.get_command(make_app(completed={part.name for part in PARTS})), list(call))
+
+
+def test_the_test_of_examples_finds_a_wrong_one() -> None:
+    command = typer.main.get_command(make_app(completed={part.name for part in PARTS}))
+    for wrong in (["edge", "--lisen", "x"], ["tail"], ["dev", "kill"], ["init", "nothing"]):
+        with pytest.raises(Exception, match=r"(?i)no such|missing|not one of|invalid"):
+            parse(command, wrong)
+
+
+def parse(command: Any, words: list[str]) -> None:
+    """Parse what would be run, and run nothing."""
+    name, parent = "tidegate", None
+    while True:
+        with command.make_context(name, list(words), parent=parent) as context:
+            left = [*context._protected_args, *context.args]
+            if not left or not hasattr(command, "commands"):
+                assert not left, f"{left} is too much"
+                return
+            name, command, words = command.resolve_command(context, left)
+            assert command is not None, f"No such command {name}"
+            parent = context
+
+
+def test_the_pages_are_up_to_date(tmp_path: Path) -> None:
+    shutil.copy(DOCS / "metrics.md", tmp_path)
+    write_pages(tmp_path)
+    for name in ("configuration.md", "cli.md", "metrics.md"):
+        written = (DOCS / name).read_text(encoding="utf-8")
+        assert written == (tmp_path / name).read_text(encoding="utf-8"), f"docs/{name} is out of date: make docs"
+
+
+@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
+def test_every_setting_of_a_part_has_its_row_and_its_option(part: Any) -> None:
+    page = (DOCS / "configuration.md").read_text(encoding="utf-8")
+    (section,) = re.findall(rf"^## tidegate {part.name}\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
+    command: Any = typer.main.get_command(make_app(completed={part.name}))
+    options = {flag for parameter in command.commands[part.name].params for flag in parameter.opts}
+    for name, field in settings_model(part).model_fields.items():
+        assert f"\n| `{name}` |" in section
+        assert flag_for(name) in options or "table" in str(section), field
