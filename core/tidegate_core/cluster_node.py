@@ -10,30 +10,19 @@ from random import Random
 
 import structlog
 
-from tidegate_core.access.rights import RefusalLog
-from tidegate_core.data_dir import DataDir
-from tidegate_core.dispatch import Dispatcher
-from tidegate_core.errors import PartitionDamaged
-from tidegate_core.groups.coordinator import CoordinatorLimits
-from tidegate_core.groups.coordinator_link import CoordinatorLink
-from tidegate_core.groups.group import GroupRules
-from tidegate_core.groups.service import GroupService
-from tidegate_core.log.identity import METADATA_TOPIC, METADATA_TOPIC_ID
-from tidegate_core.log_manager import LogManager
-from tidegate_core.membership import ClusterOffsetsTopic, Membership
-from tidegate_core.metadata.assignments import METADATA_CONFIG, config_before_metadata
-from tidegate_core.metadata.controller import Controller, ControllerRules
-from tidegate_core.metadata.controller_link import ControllerLink
-from tidegate_core.metadata.image import NodeInfo
-from tidegate_core.metadata.metadata_log import MetadataLog
-from tidegate_core.metadata.producer_ids import ProducerIds
-from tidegate_core.node import Node
-from tidegate_core.partition import Partition
-from tidegate_core.protocol.error_codes import refusal_of
-from tidegate_core.raft.messages import VoteState
-from tidegate_core.raft.replica import Timing
-from tidegate_core.replication.caretaker import Caretaker, leave_politely
-from tidegate_core.replication.messages import (
+from tidegate_core.cluster.groups.coordinator import CoordinatorLimits
+from tidegate_core.cluster.groups.coordinator_link import CoordinatorLink
+from tidegate_core.cluster.groups.group import GroupRules
+from tidegate_core.cluster.groups.service import GroupService
+from tidegate_core.cluster.membership import ClusterOffsetsTopic, Membership
+from tidegate_core.cluster.metadata.assignments import METADATA_CONFIG, config_before_metadata
+from tidegate_core.cluster.metadata.controller import Controller, ControllerRules
+from tidegate_core.cluster.metadata.controller_link import ControllerLink
+from tidegate_core.cluster.metadata.image import NodeInfo
+from tidegate_core.cluster.metadata.metadata_log import MetadataLog
+from tidegate_core.cluster.metadata.producer_ids import ProducerIds
+from tidegate_core.cluster.replication.caretaker import Caretaker, leave_politely
+from tidegate_core.cluster.replication.messages import (
     METADATA_KEY,
     Done,
     ElectPreferred,
@@ -46,14 +35,25 @@ from tidegate_core.replication.messages import (
     Refused,
     Register,
 )
-from tidegate_core.replication.peers import PeerNetwork
-from tidegate_core.replication.quorum import VoterChanges
-from tidegate_core.replication.reconciler import Reconciler
-from tidegate_core.replication.replicas import Change, ReplicaManager, ReplicationRules
-from tidegate_core.replication.seal import Seal
-from tidegate_core.replication.vote_store import VoteStore
-from tidegate_core.replication.watch import Room
-from tidegate_core.scrubber import Scrubber
+from tidegate_core.cluster.replication.peers import PeerNetwork
+from tidegate_core.cluster.replication.quorum import VoterChanges
+from tidegate_core.cluster.replication.reconciler import Reconciler
+from tidegate_core.cluster.replication.replicas import Change, ReplicaManager, ReplicationRules
+from tidegate_core.cluster.replication.seal import Seal
+from tidegate_core.cluster.replication.vote_store import VoteStore
+from tidegate_core.cluster.replication.watch import Room
+from tidegate_core.errors import PartitionDamaged
+from tidegate_core.front.access.rights import RefusalLog
+from tidegate_core.front.dispatch import Dispatcher
+from tidegate_core.front.node import Node
+from tidegate_core.log.identity import METADATA_TOPIC, METADATA_TOPIC_ID
+from tidegate_core.partition.data_dir import DataDir
+from tidegate_core.partition.log_manager import LogManager
+from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.scrubber import Scrubber
+from tidegate_core.protocol.error_codes import refusal_of
+from tidegate_core.raft.messages import VoteState
+from tidegate_core.raft.replica import Timing
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId

@@ -12,12 +12,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from tidegate_core.groups.shard import ShardState
-from tidegate_core.node import Node
+from tidegate_core.cluster.groups.shard import ShardState
+from tidegate_core.cluster.replication.hosted import HostedReplica
+from tidegate_core.front.node import Node
+from tidegate_core.front.server import KafkaServer
 from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.replica import Role
-from tidegate_core.replication.hosted import HostedReplica
-from tidegate_core.server import KafkaServer
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.observability.metric import Metric, Readiness, Reading, Sample, counter, gauge, histogram
 

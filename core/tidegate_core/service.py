@@ -10,17 +10,17 @@ from uuid import uuid4
 
 import structlog
 
+from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
+from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
+from tidegate_core.cluster.replication.peers import PeerName, TcpPeerNetwork
 from tidegate_core.cluster_node import ClusterNode
-from tidegate_core.data_dir import DataDir, new_cluster_id
-from tidegate_core.handlers.peer import PeerServer
-from tidegate_core.log_manager import wall_clock_ms
-from tidegate_core.memory import keep_freed_buffers
-from tidegate_core.metadata.controller_link import CONTROLLER_WAIT_S
+from tidegate_core.front.handlers.peer import PeerServer
+from tidegate_core.front.memory import keep_freed_buffers
+from tidegate_core.front.revocations import revocations_followed
+from tidegate_core.front.server import KafkaServer
 from tidegate_core.metrics import CoreMetrics
-from tidegate_core.replication.bootstrap import Greeter, find_cluster
-from tidegate_core.replication.peers import PeerName, TcpPeerNetwork
-from tidegate_core.revocations import revocations_followed
-from tidegate_core.server import KafkaServer
+from tidegate_core.partition.data_dir import DataDir, new_cluster_id
+from tidegate_core.partition.log_manager import wall_clock_ms
 from tidegate_core.settings import CoreSettings, parse_voters
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId

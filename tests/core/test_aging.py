@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 
 from tests.core.log.support import ALONE, NODE, NOW_MS, TOPIC_ID, commit, lead_alone, make_batch, opened, values
-from tidegate_core.data_dir import DataDir
 from tidegate_core.log.checkpoint import load_checkpoint
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log_manager import LogManager
-from tidegate_core.upkeep import keep_in_bounds
+from tidegate_core.partition.data_dir import DataDir
+from tidegate_core.partition.log_manager import LogManager
+from tidegate_core.partition.upkeep import keep_in_bounds
 
 DAY_MS = 86_400_000
 WEEK_MS = 7 * DAY_MS

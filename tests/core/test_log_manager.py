@@ -21,8 +21,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.core.log.support import ALONE, NOW_MS, TOPIC_ID, append, commit, lead_alone, make_batch, read_all, values
-from tidegate_core import log_manager
-from tidegate_core.data_dir import DataDir
 from tidegate_core.errors import (
     DataDirError,
     InvalidLogConfig,
@@ -34,9 +32,11 @@ from tidegate_core.errors import (
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import voters_record
 from tidegate_core.log.identity import PartitionIdentity, id_of_old_topic, write_identity
-from tidegate_core.log_manager import LogManager
-from tidegate_core.opening import open_partition
-from tidegate_core.partition import Partition
+from tidegate_core.partition import log_manager
+from tidegate_core.partition.data_dir import DataDir
+from tidegate_core.partition.log_manager import LogManager
+from tidegate_core.partition.opening import open_partition
+from tidegate_core.partition.partition import Partition
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
 SHARED = (NodeId(1), NodeId(2), NodeId(3))
@@ -171,7 +171,7 @@ async def test_second_process_is_refused_and_told_who_has_it(tmp_path: Path) -> 
     async with manager_at(tmp_path):
         script = (
             "import sys; from pathlib import Path\n"
-            "from tidegate_core.data_dir import DataDir\n"
+            "from tidegate_core.partition.data_dir import DataDir\n"
             "DataDir.claim(Path(sys.argv[1]), node_id=1)\n"
         )
         command = [sys.executable, "-c", script, str(tmp_path)]

@@ -11,12 +11,12 @@ import pytest
 
 from tests.core.log.support import append, commit, make_batch, values
 from tests.core.test_log_manager import made, manager_at
-from tidegate_core import scrubber as scrubber_module
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.segment import Segment
-from tidegate_core.partition import Partition
-from tidegate_core.scrubber import PIECE_BYTES, Scrubber, read_uncached
+from tidegate_core.partition import scrubber as scrubber_module
+from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.scrubber import PIECE_BYTES, Scrubber, read_uncached
 from tidegate_wire.records import BatchHeader
 
 FAST = 2**40

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from tidegate_core.watchdog import Watchdog
-from tidegate_core.watchdog_process import Silence
+from tidegate_core.front.watchdog import Watchdog
+from tidegate_core.front.watchdog_process import Silence
 
 
 @pytest.mark.parametrize(

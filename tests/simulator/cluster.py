@@ -28,12 +28,12 @@ from tests.simulator.observer import Observer
 from tests.simulator.trace import Trace
 from tests.simulator.virtual_loop import WALL_CLOCK_AT_START_MS, Life, VirtualLoop, current_life, living
 from tidegate_core import service
-from tidegate_core.handlers.peer import PeerServer
-from tidegate_core.node import Node
+from tidegate_core.cluster.replication import seal
+from tidegate_core.cluster.replication.peers import PeerName
+from tidegate_core.cluster.replication.replicas import ReplicaManager
+from tidegate_core.front.handlers.peer import PeerServer
+from tidegate_core.front.node import Node
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication import seal
-from tidegate_core.replication.peers import PeerName
-from tidegate_core.replication.replicas import ReplicaManager
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.errors import TidegateError

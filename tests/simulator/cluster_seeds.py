@@ -18,10 +18,10 @@ from tests.simulator.virtual_loop import VirtualLoop, virtual_time
 from tests.support.history import check
 from tests.support.linearizability import explain
 from tests.support.topics_history import ABSENT, topic_step
-from tidegate_core.metadata.snapshot import encode_snapshot
-from tidegate_core.partition import Partition
+from tidegate_core.cluster.metadata.snapshot import encode_snapshot
+from tidegate_core.cluster.replication.messages import METADATA_KEY
+from tidegate_core.partition.partition import Partition
 from tidegate_core.protocol.versions import Api
-from tidegate_core.replication.messages import METADATA_KEY
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import BatchError, check_batch, iter_batches

@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
+from tidegate_core.cluster.replication.seal import Seal
 from tidegate_core.log.flusher import SyncJob
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.raft.messages import VoteRequest, VoteResponse
 from tidegate_core.raft.replica import Replica, Role, majority_offset
-from tidegate_core.replication.seal import Seal
 from tidegate_wire.identifiers import Offset
 
 

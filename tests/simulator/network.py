@@ -15,15 +15,15 @@ from random import Random
 from typing import Final, cast
 
 from tests.simulator.virtual_loop import Life, VirtualLoop, current_life, living
-from tidegate_core.dispatch import Dispatcher
+from tidegate_core.cluster.replication.codec import decode, encode
+from tidegate_core.cluster.replication.messages import PEER_API, Lane, PeerRequest, PeerResponse, Refused
+from tidegate_core.cluster.replication.peers import PeerName, PeerRefused, PeerTimeout, PeerUnreachable
 from tidegate_core.errors import CutOff
-from tidegate_core.handlers.peer import PeerServer
-from tidegate_core.handlers.produce import begin_produce
-from tidegate_core.node import Node
+from tidegate_core.front.dispatch import Dispatcher
+from tidegate_core.front.handlers.peer import PeerServer
+from tidegate_core.front.handlers.produce import begin_produce
+from tidegate_core.front.node import Node
 from tidegate_core.protocol.produce import is_produce
-from tidegate_core.replication.codec import decode, encode
-from tidegate_core.replication.messages import PEER_API, Lane, PeerRequest, PeerResponse, Refused
-from tidegate_core.replication.peers import PeerName, PeerRefused, PeerTimeout, PeerUnreachable
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId

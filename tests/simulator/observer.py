@@ -11,12 +11,12 @@ from unittest.mock import patch
 from tests.simulator.disk import NodeDisk
 from tests.simulator.invariants import COMMITTED_STAYS, Batch, PartitionInvariants, Violation
 from tests.simulator.virtual_loop import Life, current_life
+from tidegate_core.cluster.replication.hosted import HostedReplica
+from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.errors import PartitionError
 from tidegate_core.log.segment import Segment
-from tidegate_core.partition import Partition
+from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication.hosted import HostedReplica
-from tidegate_core.replication.replicas import ReplicaManager
 from tidegate_wire.records import BatchError, BatchHeader, iter_batches
 
 

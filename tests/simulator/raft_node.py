@@ -1,4 +1,4 @@
-"""A replica with nothing but the Raft core in it, and around it what `tidegate_core.replication` does, in memory."""
+"""A replica with nothing but the Raft core in it, and around it what replication does, in memory."""
 
 from __future__ import annotations
 

@@ -295,9 +295,9 @@ def virtual_time(seed: int) -> Iterator[VirtualLoop]:
         patch.object(time, "time_ns", wall_clock_ns),
         patch.object(time, "time", lambda: wall_clock_ns() / 1e9),
         patch("tidegate_core.log.flusher.Threads", VirtualExecutor),
-        patch("tidegate_core.log_manager.ThreadPoolExecutor", VirtualExecutor),
-        patch("tidegate_core.replication.vote_store.ThreadPoolExecutor", VirtualExecutor),
-        patch("tidegate_core.scrubber.ThreadPoolExecutor", VirtualExecutor),
+        patch("tidegate_core.partition.log_manager.ThreadPoolExecutor", VirtualExecutor),
+        patch("tidegate_core.cluster.replication.vote_store.ThreadPoolExecutor", VirtualExecutor),
+        patch("tidegate_core.partition.scrubber.ThreadPoolExecutor", VirtualExecutor),
     ):
         try:
             yield loop

@@ -53,7 +53,7 @@ def _edge_of(data_dir: Path) -> str | None:
 
 
 def _check_core(data_dir: Path, node_id: int) -> None:
-    from tidegate_core.data_dir import read_meta
+    from tidegate_core.partition.data_dir import read_meta
     from tidegate_wire.identifiers import NodeId
 
     read_meta(data_dir, NodeId(node_id))

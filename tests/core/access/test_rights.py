@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from structlog.testing import capture_logs
 
-from tidegate_core.access.rights import DECISIONS_MAX, REFUSALS_AGAIN_MS, REFUSALS_LOGGED_MAX, RefusalLog, Rights
+from tidegate_core.front.access.rights import DECISIONS_MAX, REFUSALS_AGAIN_MS, REFUSALS_LOGGED_MAX, RefusalLog, Rights
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.kafka.acls import Acl, AclBook, Operation, PatternType, Permission, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode

@@ -6,8 +6,8 @@ import itertools
 import struct
 from typing import Any
 
-from tidegate_core.groups.group import Group, GroupRules, GroupState
-from tidegate_core.groups.messages import (
+from tidegate_core.cluster.groups.group import Group, GroupRules, GroupState
+from tidegate_core.cluster.groups.messages import (
     JoinReply,
     JoinRequest,
     JoinResult,

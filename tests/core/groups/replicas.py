@@ -15,21 +15,21 @@ from uuid import UUID
 
 from tests.core.groups.driver import join_request
 from tests.core.log.support import hear, storage_of
-from tidegate_core.groups.coordinator import CoordinatorLimits, OffsetChange
-from tidegate_core.groups.group import GroupRules
-from tidegate_core.groups.messages import JoinResult, SyncRequest, SyncResult
-from tidegate_core.groups.offsets_topic import OFFSETS_TOPIC, OFFSETS_TOPIC_SETTINGS
-from tidegate_core.groups.records import CommittedOffset, OffsetKey
-from tidegate_core.groups.service import GroupService
-from tidegate_core.groups.shard import GroupShard
+from tidegate_core.cluster.groups.coordinator import CoordinatorLimits, OffsetChange
+from tidegate_core.cluster.groups.group import GroupRules
+from tidegate_core.cluster.groups.messages import JoinResult, SyncRequest, SyncResult
+from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC, OFFSETS_TOPIC_SETTINGS
+from tidegate_core.cluster.groups.records import CommittedOffset, OffsetKey
+from tidegate_core.cluster.groups.service import GroupService
+from tidegate_core.cluster.groups.shard import GroupShard
+from tidegate_core.cluster.replication.messages import Leadership
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import leader_change
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.identity import PartitionIdentity
-from tidegate_core.opening import create_partition
+from tidegate_core.partition.opening import create_partition
 from tidegate_core.protocol.error_codes import KafkaError
-from tidegate_core.replication.messages import Leadership
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder

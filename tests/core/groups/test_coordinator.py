@@ -6,10 +6,17 @@ from typing import Any
 import pytest
 
 from tests.core.groups.driver import SESSION_MS, GroupDriver, join_request, rules, subscription
-from tidegate_core.groups.coordinator import Change, Coordinator, CoordinatorLimits, GroupRemoval, OffsetChange
-from tidegate_core.groups.group import GroupRules, GroupState
-from tidegate_core.groups.messages import JoinReply, JoinResult, LeavingMember, StoreGroup, SyncReply, SyncRequest
-from tidegate_core.groups.records import (
+from tidegate_core.cluster.groups.coordinator import Change, Coordinator, CoordinatorLimits, GroupRemoval, OffsetChange
+from tidegate_core.cluster.groups.group import GroupRules, GroupState
+from tidegate_core.cluster.groups.messages import (
+    JoinReply,
+    JoinResult,
+    LeavingMember,
+    StoreGroup,
+    SyncReply,
+    SyncRequest,
+)
+from tidegate_core.cluster.groups.records import (
     CommittedOffset,
     GroupRecordError,
     OffsetKey,

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.core.groups.driver import REBALANCE_MS, SESSION_MS, GroupDriver, rules, subscription
-from tidegate_core.groups.group import NEW_MEMBER_TIMEOUT_MS, Group, GroupState
-from tidegate_core.groups.messages import JoinResult, LeavingMember
+from tidegate_core.cluster.groups.group import NEW_MEMBER_TIMEOUT_MS, Group, GroupState
+from tidegate_core.cluster.groups.messages import JoinResult, LeavingMember
 from tidegate_wire.kafka.messages import ErrorCode
 
 

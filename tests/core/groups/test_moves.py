@@ -12,10 +12,10 @@ import pytest
 from tests.core.groups.driver import join_request
 from tests.core.groups.replicas import DAY_MS, NOW_MS, TOPIC_T, Cluster, cluster_of, turns, until
 from tests.core.log.support import opened
-from tidegate_core.groups.group import GroupState
-from tidegate_core.groups.messages import LeavingMember
-from tidegate_core.groups.records import CommittedOffset, OffsetKey, encode_offset, encode_offset_key
-from tidegate_core.groups.shard import LOADED_AT_ONCE, GroupShard, ShardState
+from tidegate_core.cluster.groups.group import GroupState
+from tidegate_core.cluster.groups.messages import LeavingMember
+from tidegate_core.cluster.groups.records import CommittedOffset, OffsetKey, encode_offset, encode_offset_key
+from tidegate_core.cluster.groups.shard import LOADED_AT_ONCE, GroupShard, ShardState
 from tidegate_core.log.identity import id_of_old_topic
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.kafka.messages import ErrorCode

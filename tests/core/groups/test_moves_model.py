@@ -21,8 +21,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from tests.core.groups.driver import subscription
 from tests.core.groups.replicas import Cluster, Replica, turns
-from tidegate_core.groups.coordinator import Coordinator
-from tidegate_core.groups.messages import JoinResult, Protocols
+from tidegate_core.cluster.groups.coordinator import Coordinator
+from tidegate_core.cluster.groups.messages import JoinResult, Protocols
 from tidegate_wire.kafka.messages import ErrorCode
 
 Result = TypeVar("Result")
@@ -49,7 +49,7 @@ class Written:
 class Moves(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.small_steps = mock.patch("tidegate_core.groups.shard.LOADED_AT_ONCE", 3)
+        self.small_steps = mock.patch("tidegate_core.cluster.groups.shard.LOADED_AT_ONCE", 3)
         self.small_steps.start()
         self.directory = Path(tempfile.mkdtemp())
         self.loop = asyncio.new_event_loop()

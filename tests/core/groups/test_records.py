@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.core.groups.driver import subscription
-from tidegate_core.groups.member import subscribed_topics
-from tidegate_core.groups.messages import StoredGroup, StoredMember
-from tidegate_core.groups.offsets_topic import partition_of
-from tidegate_core.groups.records import (
+from tidegate_core.cluster.groups.member import subscribed_topics
+from tidegate_core.cluster.groups.messages import StoredGroup, StoredMember
+from tidegate_core.cluster.groups.offsets_topic import partition_of
+from tidegate_core.cluster.groups.records import (
     CommittedOffset,
     GroupKey,
     GroupRecordError,

@@ -17,11 +17,11 @@ import sys
 from pathlib import Path
 
 from tests.core.log.support import ALONE, NODE, TOPIC_ID, lead_alone, make_batch
-from tidegate_core.data_dir import DataDir
 from tidegate_core.errors import DiskFull, PartitionError
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log_manager import LogManager, wall_clock_ms
-from tidegate_core.partition import Partition
+from tidegate_core.partition.data_dir import DataDir
+from tidegate_core.partition.log_manager import LogManager, wall_clock_ms
+from tidegate_core.partition.partition import Partition
 
 CONFIG = LogConfig(segment_bytes=40_000)
 PRODUCERS = 3

@@ -13,9 +13,9 @@ from tidegate_core.log.config import LogConfig
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.identity import PartitionIdentity
-from tidegate_core.opening import create_partition, open_partition
-from tidegate_core.partition import Partition
-from tidegate_core.storage import Mailbox, Storage
+from tidegate_core.partition.opening import create_partition, open_partition
+from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.storage import Mailbox, Storage
 from tidegate_wire.identifiers import BatchSequence, NodeId, Offset, ProducerEpoch, ProducerId
 from tidegate_wire.records import (
     BatchHeader,

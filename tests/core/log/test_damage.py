@@ -16,7 +16,7 @@ from tidegate_core.log import damage
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import voters_record
 from tidegate_core.log.producers import GAP_PATIENCE_MS
-from tidegate_core.upkeep import compact_partition, mend_partition
+from tidegate_core.partition.upkeep import compact_partition, mend_partition
 
 BATCHES = [
     make_batch([(b"%02d" % key, b"v" * 40) for key in (2 * n, 2 * n + 1)], producer=(5, 0, 2 * n)) for n in range(9)
@@ -32,7 +32,7 @@ OUTSIDE_CRC = range(17)
 def _without_waiting_for_the_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
-    monkeypatch.setattr("tidegate_core.upkeep.CHECKPOINT_POLL_S", 0.001)
+    monkeypatch.setattr("tidegate_core.partition.upkeep.CHECKPOINT_POLL_S", 0.001)
 
 
 async def fill(directory, config=None, *, stops_cleanly=False, batches=BATCHES):

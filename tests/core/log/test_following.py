@@ -30,8 +30,8 @@ from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.snapshots import PartitionSnapshot, write_app_state
-from tidegate_core.partition import Partition
-from tidegate_core.upkeep import compact_partition, keep_in_bounds
+from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.upkeep import compact_partition, keep_in_bounds
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset, ProducerId
 from tidegate_wire.records import BatchHeader, iter_batches, stamp
 

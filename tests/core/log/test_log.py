@@ -33,7 +33,7 @@ from tidegate_core.log.identity import PartitionIdentity
 from tidegate_core.log.log import Log
 from tidegate_core.log.recovery import create_log, open_log
 from tidegate_core.log.segment import INDEX_INTERVAL_BYTES
-from tidegate_core.upkeep import keep_in_bounds
+from tidegate_core.partition.upkeep import keep_in_bounds
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchHeader, Compression, iter_batches, read_records, stamp
 

@@ -23,7 +23,7 @@ from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.log.snapshots import PartitionSnapshot
-from tidegate_core.partition import Partition
+from tidegate_core.partition.partition import Partition
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import BatchHeader, iter_batches, stamp
 

@@ -8,13 +8,13 @@ from pathlib import Path
 from random import Random
 
 from tests.core.log.support import hear
-from tidegate_core.data_dir import DataDir
+from tidegate_core.cluster.metadata.assignments import METADATA_CONFIG, config_before_metadata
+from tidegate_core.cluster.metadata.controller import Controller, ControllerRules
+from tidegate_core.cluster.metadata.metadata_log import MetadataLog
 from tidegate_core.log.identity import METADATA_TOPIC, METADATA_TOPIC_ID
-from tidegate_core.log_manager import LogManager
-from tidegate_core.metadata.assignments import METADATA_CONFIG, config_before_metadata
-from tidegate_core.metadata.controller import Controller, ControllerRules
-from tidegate_core.metadata.metadata_log import MetadataLog
-from tidegate_core.partition import Partition
+from tidegate_core.partition.data_dir import DataDir
+from tidegate_core.partition.log_manager import LogManager
+from tidegate_core.partition.partition import Partition
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 ONE, TWO, THREE, FOUR = (NodeId(number) for number in range(1, 5))

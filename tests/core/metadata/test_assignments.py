@@ -6,16 +6,16 @@ from uuid import UUID
 
 import pytest
 
-from tidegate_core.errors import InvalidLogConfig
-from tidegate_core.log.config import LogConfig
-from tidegate_core.metadata.assignments import config_before_metadata, config_of, move_target, wanted_replicas
-from tidegate_core.metadata.image import MetadataImage, Topic
-from tidegate_core.metadata.topic_settings import (
+from tidegate_core.cluster.metadata.assignments import config_before_metadata, config_of, move_target, wanted_replicas
+from tidegate_core.cluster.metadata.image import MetadataImage, Topic
+from tidegate_core.cluster.metadata.topic_settings import (
     FIXED_SETTINGS,
     check_min_insync_replicas,
     describe_settings,
     note_on,
 )
+from tidegate_core.errors import InvalidLogConfig
+from tidegate_core.log.config import LogConfig
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import NodeId
 

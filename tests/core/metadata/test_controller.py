@@ -11,10 +11,10 @@ from uuid import UUID
 import pytest
 
 from tests.core.metadata.support import FOUR, ONE, THREE, TWO, Majority, metadata_of
+from tidegate_core.cluster.metadata import controller as controller_module
+from tidegate_core.cluster.metadata.controller import PRODUCER_ID_BLOCK, Controller, NewTopic
+from tidegate_core.cluster.metadata.image import NodeInfo
 from tidegate_core.errors import InvalidLogConfig
-from tidegate_core.metadata import controller as controller_module
-from tidegate_core.metadata.controller import PRODUCER_ID_BLOCK, Controller, NewTopic
-from tidegate_core.metadata.image import NodeInfo
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import NodeId

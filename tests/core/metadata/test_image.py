@@ -10,10 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.core.metadata.strategies import records, topics
-from tidegate_core.errors import PartitionDamaged
-from tidegate_core.log.identity import id_of_old_topic
-from tidegate_core.metadata import image as image_module
-from tidegate_core.metadata.image import (
+from tidegate_core.cluster.metadata import image as image_module
+from tidegate_core.cluster.metadata.image import (
     MetadataImage,
     MetadataRecord,
     NodeInfo,
@@ -23,7 +21,9 @@ from tidegate_core.metadata.image import (
     producer_ids_taken,
     topic_deleted,
 )
-from tidegate_core.metadata.snapshot import decode_snapshot, encode_snapshot
+from tidegate_core.cluster.metadata.snapshot import decode_snapshot, encode_snapshot
+from tidegate_core.errors import PartitionDamaged
+from tidegate_core.log.identity import id_of_old_topic
 from tidegate_wire.identifiers import NodeId, ProducerId
 
 ONE, TWO, THREE, FOUR, FIVE = (NodeId(number) for number in range(1, 6))

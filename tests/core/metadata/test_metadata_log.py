@@ -9,11 +9,11 @@ from uuid import UUID
 import pytest
 
 from tests.core.metadata.support import ONE, THREE, TWO, Majority, metadata_of
+from tidegate_core.cluster.metadata.image import Changes, MetadataRecord, Topic, topic_deleted
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.control import leader_change
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.snapshots import PartitionSnapshot, load_app_state
-from tidegate_core.metadata.image import Changes, MetadataRecord, Topic, topic_deleted
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import RecordBatchBuilder
 
@@ -152,7 +152,7 @@ async def test_a_full_disk_only_delays_a_snapshot(tmp_path: Path, monkeypatch: p
             raise OSError(28, "No space left on device")
 
         with monkeypatch.context() as patched:
-            patched.setattr("tidegate_core.metadata.metadata_log.write_app_state", full)
+            patched.setattr("tidegate_core.cluster.metadata.metadata_log.write_app_state", full)
             for number in range(5):
                 await write(majority, topic(number).to_record())
         assert majority.partition.log_start_offset == 0

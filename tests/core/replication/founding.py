@@ -11,11 +11,11 @@ from random import Random
 from typing import Self
 from uuid import UUID
 
-from tidegate_core.data_dir import Founders
-from tidegate_core.replication.bootstrap import Greeter, find_cluster
-from tidegate_core.replication.codec import PeerMessage, decode, encode
-from tidegate_core.replication.messages import Hello, Lane, PeerRequest, PeerResponse, Refused, Welcome
-from tidegate_core.replication.peers import PeerRefused, PeerTimeout, PeerUnreachable
+from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
+from tidegate_core.cluster.replication.codec import PeerMessage, decode, encode
+from tidegate_core.cluster.replication.messages import Hello, Lane, PeerRequest, PeerResponse, Refused, Welcome
+from tidegate_core.cluster.replication.peers import PeerRefused, PeerTimeout, PeerUnreachable
+from tidegate_core.partition.data_dir import Founders
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId
 

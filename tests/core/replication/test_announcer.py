@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from uuid import UUID
 
 from tests.core.replication.virtual_time import in_virtual_time
+from tidegate_core.cluster.replication.leaders import IDLE_S, RETRY_S, SILENT_S, Announcer
+from tidegate_core.cluster.replication.messages import Done, Lane, Leadership, Leaderships, PeerRequest, PeerResponse
+from tidegate_core.cluster.replication.peers import PeerRefused, PeerUnreachable
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication.leaders import IDLE_S, RETRY_S, SILENT_S, Announcer
-from tidegate_core.replication.messages import Done, Lane, Leadership, Leaderships, PeerRequest, PeerResponse
-from tidegate_core.replication.peers import PeerRefused, PeerUnreachable
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 from tidegate_wire.kafka.messages import ErrorCode

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from tests.core.replication.founding import VOTERS, Disk, Net, eventually
 from tests.core.replication.virtual_time import in_virtual_time
+from tidegate_core.cluster.replication.bootstrap import ALIVE_S
 from tidegate_core.errors import DataDirError
-from tidegate_core.replication.bootstrap import ALIVE_S
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.identifiers import NodeId
 

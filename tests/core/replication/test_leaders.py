@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from uuid import UUID
 
+from tidegate_core.cluster.replication.leaders import LeaderDirectory
+from tidegate_core.cluster.replication.messages import Leadership
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication.leaders import LeaderDirectory
-from tidegate_core.replication.messages import Leadership
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 KEY = ReplicaKey(UUID(int=7), 0)

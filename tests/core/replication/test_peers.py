@@ -26,10 +26,8 @@ from tests.core.replication.wires import (
     read_request,
     serving,
 )
-from tidegate_core.handlers.peer import NAMES_MAX
-from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication.codec import encode
-from tidegate_core.replication.messages import (
+from tidegate_core.cluster.replication.codec import encode
+from tidegate_core.cluster.replication.messages import (
     PEER_API,
     Done,
     FetchedReplica,
@@ -46,7 +44,7 @@ from tidegate_core.replication.messages import (
     Votes,
     Welcome,
 )
-from tidegate_core.replication.peers import (
+from tidegate_core.cluster.replication.peers import (
     REQUESTS_MAX,
     PeerError,
     PeerName,
@@ -55,6 +53,8 @@ from tidegate_core.replication.peers import (
     PeerUnreachable,
     TcpPeerNetwork,
 )
+from tidegate_core.front.handlers.peer import NAMES_MAX
+from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.conversation import RESPONSE_BYTES_MAX

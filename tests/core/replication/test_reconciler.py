@@ -12,20 +12,20 @@ from uuid import UUID
 import pytest
 
 from tests.core.server.harness import batch_of
-from tidegate_core.data_dir import DataDir
+from tidegate_core.cluster.metadata.assignments import UNTIL_CONFIGURED, WantedReplica
+from tidegate_core.cluster.replication.messages import Lane, Leadership, Leaderships, PeerRequest, PeerResponse
+from tidegate_core.cluster.replication.peers import PeerUnreachable
+from tidegate_core.cluster.replication.reconciler import Reconciler
+from tidegate_core.cluster.replication.replicas import ReplicaManager, ReplicationRules
+from tidegate_core.cluster.replication.seal import Seal
+from tidegate_core.cluster.replication.vote_store import VoteStore
+from tidegate_core.cluster.replication.watch import Room
 from tidegate_core.errors import DiskFull
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log_manager import LogManager
-from tidegate_core.metadata.assignments import UNTIL_CONFIGURED, WantedReplica
+from tidegate_core.partition.data_dir import DataDir
+from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_core.raft.replica import Role, Timing
-from tidegate_core.replication.messages import Lane, Leadership, Leaderships, PeerRequest, PeerResponse
-from tidegate_core.replication.peers import PeerUnreachable
-from tidegate_core.replication.reconciler import Reconciler
-from tidegate_core.replication.replicas import ReplicaManager, ReplicationRules
-from tidegate_core.replication.seal import Seal
-from tidegate_core.replication.vote_store import VoteStore
-from tidegate_core.replication.watch import Room
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 

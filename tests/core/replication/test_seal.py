@@ -6,9 +6,9 @@ from uuid import UUID
 import pytest
 
 from tests.support.processes import wait_until
+from tidegate_core.cluster.replication.hosted import Committed
+from tidegate_core.cluster.replication.seal import Seal, changed_ns
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication.hosted import Committed
-from tidegate_core.replication.seal import Seal, changed_ns
 
 COMMITTED = {ReplicaKey(UUID(int=7), 3): Committed(2, 100)}
 

@@ -6,11 +6,11 @@ from typing import cast
 from uuid import UUID
 
 from tests.core.raft.group import Group
-from tidegate_core.partition import Partition
+from tidegate_core.cluster.replication.hosted import HostedReplica
+from tidegate_core.cluster.replication.messages import ReplicaFetch
+from tidegate_core.cluster.replication.sessions import FollowerSessions, Throttle
+from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.replication.hosted import HostedReplica
-from tidegate_core.replication.messages import ReplicaFetch
-from tidegate_core.replication.sessions import FollowerSessions, Throttle
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 

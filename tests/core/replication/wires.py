@@ -9,12 +9,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from uuid import UUID
 
-from tidegate_core.data_dir import DataDir
-from tidegate_core.handlers.peer import PeerServer
-from tidegate_core.replication.bootstrap import Greeter
-from tidegate_core.replication.messages import PeerRequest, PeerResponse
-from tidegate_core.replication.peers import PeerName, TcpPeerNetwork
-from tidegate_core.server import KafkaServer
+from tidegate_core.cluster.replication.bootstrap import Greeter
+from tidegate_core.cluster.replication.messages import PeerRequest, PeerResponse
+from tidegate_core.cluster.replication.peers import PeerName, TcpPeerNetwork
+from tidegate_core.front.handlers.peer import PeerServer
+from tidegate_core.front.server import KafkaServer
+from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId

@@ -27,16 +27,16 @@ from tests.core.server.harness import (
 )
 from tests.core.server.test_group_requests import JOIN, coordinated
 from tests.support.certificates import Authority
-from tidegate_core import connection
-from tidegate_core.access.needs import NEEDS
-from tidegate_core.handlers import metadata
-from tidegate_core.handlers.acls import acl_of
-from tidegate_core.metadata import controller
+from tidegate_core.cluster.metadata import controller
+from tidegate_core.cluster.replication.codec import decode, encode
+from tidegate_core.cluster.replication.messages import PEER_API, Forward, Refused
+from tidegate_core.front import connection
+from tidegate_core.front.access.needs import NEEDS
+from tidegate_core.front.handlers import metadata
+from tidegate_core.front.handlers.acls import acl_of
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import compose
 from tidegate_core.protocol.versions import VERSIONS, Api
-from tidegate_core.replication.codec import decode, encode
-from tidegate_core.replication.messages import PEER_API, Forward, Refused
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError

@@ -13,10 +13,10 @@ from uuid import UUID
 import pytest
 
 from tests.core.server.harness import ClusterNodes, RawClient, batch_of, running_cluster, seconds, values_of
+from tidegate_core.cluster.replication.vote_store import VoteJournal
 from tidegate_core.cluster_node import VOTES_NAME
 from tidegate_core.log.identity import METADATA_TOPIC_ID
 from tidegate_core.protocol.versions import Api
-from tidegate_core.replication.vote_store import VoteJournal
 from tidegate_wire.kafka.messages import ErrorCode
 
 METADATA = "__cluster_metadata"

@@ -26,7 +26,7 @@ from tests.core.server.harness import (
     seconds,
     values_of,
 )
-from tidegate_core import server
+from tidegate_core.front import server
 from tidegate_core.protocol import translate
 from tidegate_core.protocol.versions import VERSIONS, Api
 from tidegate_wire.address import Address

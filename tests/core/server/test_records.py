@@ -17,8 +17,8 @@ from tests.core.server.harness import (
     seconds,
     values_of,
 )
+from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.protocol.versions import Api
-from tidegate_core.replication.replicas import ReplicaManager
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
 

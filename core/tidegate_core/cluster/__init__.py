@@ -1,0 +1,1 @@
+"""The floor on which nodes agree: metadata, consumer groups, replication."""

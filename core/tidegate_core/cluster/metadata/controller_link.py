@@ -1,0 +1,191 @@
+"""The way to the controller from any node: a request that only the controller can answer is passed on to it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final
+from uuid import UUID
+
+import structlog
+
+from tidegate_core.cluster.metadata.controller import Controller, NewTopic
+from tidegate_core.cluster.replication.leaders import LeaderDirectory
+from tidegate_core.cluster.replication.messages import Forward
+from tidegate_core.errors import PartitionError
+from tidegate_core.protocol.between_nodes import THIS_NODE, read_answer, request_frame
+from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_core.protocol.versions import Api
+from tidegate_core.raft.messages import ReplicaKey
+from tidegate_wire.address import Address
+from tidegate_wire.identifiers import NodeId
+from tidegate_wire.kafka.messages import ErrorCode
+
+CONTROLLER_WAIT_S: Final = 5.0
+"""How long a request waits for a controller: several elections."""
+
+LEADERS_WAIT_S: Final = 5.0
+"""How long whoever had partitions made waits until they have leaders, so that they can be written at once."""
+
+RETRY_S: Final = 0.02
+"""Between two looks for a controller, or for what it did: a small part of an election."""
+
+DELETED_POLL_S: Final = 0.1
+"""Between two looks at whether a topic that is waited for was deleted."""
+
+REGISTER_PAUSE_S_MAX: Final = 30.0
+"""A controller of an older version knows no listeners, and is asked until it is upgraded."""
+
+_DEFAULT: Final = -1
+
+_log = structlog.get_logger()
+
+PassOn = Callable[[Forward, float], Awaitable[bytes | memoryview]]
+"""Passes a request on to the controller, and returns the response frame; the last argument is for how long that may
+take (s).
+
+Raises:
+    KafkaError: NOT_CONTROLLER: there is none, and nothing was done. REQUEST_TIMED_OUT: it did not answer, and nobody
+        knows what it did.
+"""
+
+
+class ControllerLink:
+    """Owned by a node; `controller` is its own, which most of the time is not the active one."""
+
+    def __init__(self, controller: Controller, leaders: LeaderDirectory, pass_on: PassOn) -> None:
+        self._controller = controller
+        self._leaders = leaders
+        self._pass_on = pass_on
+
+    async def ask(self, request: Forward, timeout_s: float) -> bytes | memoryview | None:
+        """The controller's answer to a request; None if this node is the controller, and has to answer.
+
+        Waits up to `timeout_s` for a controller, and as long for its answer, but at least CONTROLLER_WAIT_S.
+
+        Raises:
+            KafkaError: NOT_CONTROLLER, REQUEST_TIMED_OUT: as `PassOn`.
+        """
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + min(timeout_s, CONTROLLER_WAIT_S)
+        while not self._controller.is_active:
+            try:
+                return await self._pass_on(request, max(timeout_s, CONTROLLER_WAIT_S))
+            except KafkaError as error:
+                if error.code is not ErrorCode.not_controller or loop.time() >= deadline_s:
+                    raise
+            await asyncio.sleep(RETRY_S)
+        return None
+
+    async def create_topic(self, wanted: NewTopic) -> None:
+        """Make a topic that something on this node needs; it is in the image, and has leaders, when this returns.
+
+        That somebody else makes it at the same time is no error.
+
+        Raises:
+            KafkaError, InvalidLogConfig: it can't be made.
+            PartitionError: the controller's disk failed.
+        """
+        assert wanted.assignment is None
+        topic = {
+            "name": wanted.name,
+            "num_partitions": wanted.partition_count,
+            "replication_factor": _DEFAULT if wanted.replication_factor is None else wanted.replication_factor,
+            "assignments": [],
+            "configs": [{"name": name, "value": value} for name, value in wanted.settings.items()],
+        }
+        topic_id: UUID | None = None
+        try:
+            response = await self._request(Api.CREATE_TOPICS, {"topics": [topic]})
+            if response is None:
+                topic_id = (await self._controller.create_topic(wanted)).topic_id
+            else:
+                _check(response.topics[0].error_code, response.topics[0].error_message)
+                topic_id = response.topics[0].topic_id
+        except KafkaError as error:
+            if error.code is not ErrorCode.topic_already_exists:
+                raise
+        if not await self.is_usable(wanted.name, topic_id, LEADERS_WAIT_S):
+            raise KafkaError(ErrorCode.leader_not_available, f"topic {wanted.name!r} has no leaders yet")
+
+    async def allocate_producer_ids(self) -> range:
+        """A block of producer ids that nobody was ever given.
+
+        Raises:
+            KafkaError, PartitionError: there is no controller, or it could not write that.
+        """
+        response = await self._request(Api.ALLOCATE_PRODUCER_IDS, {"broker_id": _DEFAULT})
+        if response is None:
+            return await self._controller.allocate_producer_ids()
+        _check(response.error_code, None)
+        return range(response.producer_id_start, response.producer_id_start + response.producer_id_len)
+
+    async def register_listeners(self, node_id: NodeId, listeners: Mapping[str, Address]) -> None:
+        """Return when the metadata has a node's further listeners; nothing is asked where it has them already."""
+        told = [{"name": name, "host": address.host, "port": address.port} for name, address in listeners.items()]
+        pause_s = RETRY_S
+        while self._controller.image.listeners.get(node_id, {}) != listeners:
+            try:
+                response = await self._request(Api.BROKER_REGISTRATION, {"broker_id": node_id, "listeners": told})
+                if response is None:
+                    await self._controller.register_listeners(node_id, listeners)
+                else:
+                    _check(response.error_code, None)
+            except (KafkaError, PartitionError) as error:
+                _log.warning("listeners_not_registered_yet", reason=str(error), hint="are all nodes of this version?")
+            await asyncio.sleep(pause_s)
+            pause_s = min(4 * pause_s, REGISTER_PAUSE_S_MAX)
+
+    async def _request(self, api: Api, fields: Mapping[str, Any]) -> Any:
+        answer = await self.ask(Forward(request_frame(api, fields), THIS_NODE), CONTROLLER_WAIT_S)
+        return None if answer is None else read_answer(api, answer)
+
+    async def is_usable(self, name: str, topic_id: UUID | None, timeout_s: float) -> bool:
+        """Whether this node knows a topic, and who leads its partitions; waits for that up to `timeout_s`.
+
+        It does not wait for a topic that was deleted meanwhile. `topic_id` is None where it is not known.
+        """
+        image = self._controller.image
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        while (topic := image.topics.get(name)) is None:
+            if loop.time() >= deadline_s or (topic_id is not None and image.is_deleted(topic_id)):
+                return False
+            await asyncio.sleep(RETRY_S)
+        keys = [topic.key(index) for index in range(topic.partition_count)]
+        while image.topic_by_id(topic.topic_id) is not None:
+            left_s = deadline_s - loop.time()
+            if await leaders_known(self._leaders, keys, min(left_s, DELETED_POLL_S)):
+                return True
+            if left_s <= DELETED_POLL_S:
+                break
+        return False
+
+
+def _check(code: ErrorCode, message: str | None) -> None:
+    if code is not ErrorCode.none:
+        raise KafkaError(code, message or f"the controller says {code.name}")
+
+
+async def leaders_known(leaders: LeaderDirectory, keys: Iterable[ReplicaKey], timeout_s: float) -> bool:
+    """Return when all these partitions have a leader, or after `timeout_s`; says which."""
+    missing = {key for key in keys if leaders.get(key) is None}
+    if not missing:
+        return True
+    done = asyncio.get_running_loop().create_future()
+
+    def changed(key: ReplicaKey) -> None:
+        if key in missing and leaders.get(key) is not None:
+            missing.discard(key)
+            if not missing and not done.done():
+                done.set_result(None)
+
+    leaders.on_change.append(changed)
+    try:
+        async with asyncio.timeout(timeout_s):
+            await done
+    except TimeoutError:
+        return False
+    finally:
+        leaders.on_change.remove(changed)
+    return True

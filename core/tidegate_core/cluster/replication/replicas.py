@@ -1,0 +1,650 @@
+"""All replicas of this node at work: joins each one's Raft state with its log, and this node with the others.
+
+Everything happens on the event loop's thread. News comes up from the partitions (`LogManager.news`), messages come from
+other nodes. After each step of a replica comes `settle`, the one place that carries out its `Ready`: in the log, the
+fetchers, the sessions and the directory of leaders. What the floors above have to know is left in `changes`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from random import Random
+from uuid import UUID
+
+import structlog
+
+from tidegate_core.cluster.replication.elections import Elections
+from tidegate_core.cluster.replication.fetcher import LeaderFetcher
+from tidegate_core.cluster.replication.hosted import NOTHING_COMMITTED, Committed, Deadlines, HostedReplica
+from tidegate_core.cluster.replication.leaders import Announcer, LeaderDirectory
+from tidegate_core.cluster.replication.messages import (
+    HIDES_CONTROL_RECORDS,
+    METADATA_KEY,
+    BeginEpochs,
+    Done,
+    EndEpochs,
+    Leadership,
+    Leaderships,
+    PeerRequest,
+    PeerResponse,
+    Refused,
+    ReplicaFetch,
+    SnapshotFetch,
+    Votes,
+)
+from tidegate_core.cluster.replication.peers import PeerNetwork
+from tidegate_core.cluster.replication.seal import Seal, Sealer, keep_diverged
+from tidegate_core.cluster.replication.sessions import FollowerSessions, Snapshots, Throttle
+from tidegate_core.cluster.replication.vote_store import VoteStore
+from tidegate_core.cluster.replication.watch import Followers, Room, Watch
+from tidegate_core.errors import DiskFull, PartitionDamaged, PartitionError, StorageError
+from tidegate_core.log.control import leader_change, voters_record
+from tidegate_core.partition.log_manager import LogManager
+from tidegate_core.partition.partition import Partition
+from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteState
+from tidegate_core.raft.replica import Replica, Role, Standing, Timing
+from tidegate_wire.address import Address
+from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.kafka.messages import ErrorCode
+
+_log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicationRules:
+    """How replication behaves; times in milliseconds."""
+
+    timing: Timing
+    fetch_wait_ms: int
+    """How long an idle fetch waits at the leader: the heartbeat."""
+    request_timeout_ms: int
+    recovery_bytes_per_s: int
+
+
+class Change(Enum):
+    """Of a partition, for those who build on it."""
+
+    SETTLED = auto()
+    """This node leads it, and knows what is committed."""
+    UNSETTLED = auto()
+    """That is over."""
+    METADATA_COMMITTED = auto()
+    """It is the metadata, and more of it can be applied."""
+
+
+class ReplicaManager:
+    """Owns the replicas. `start` begins with those on the disk; `replication.reconciler` brings them in line."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        logs: LogManager,
+        votes: VoteStore,
+        network: PeerNetwork,
+        *,
+        rules: ReplicationRules,
+        room: Room,
+        seal: Seal,
+        random: Random,
+        wall_clock_ms: Callable[[], int],
+        address: Address | None = None,
+    ) -> None:
+        self.node_id = node_id
+        self.leaders = LeaderDirectory()
+        self.elections_won = 0
+        """By this node, of all partitions, since the start."""
+        self.times_from_the_past = 0
+        """How often this node's disk was found to be a copy, or to lack what it had confirmed, since the start."""
+        self.records_diverged = 0
+        """Committed here, missing at a later leader, and put into files of their own, since the start."""
+        self.changes: asyncio.Queue[tuple[Change, Partition]] = asyncio.Queue()
+        """For one reader, who never waits for anything else."""
+        self._logs = logs
+        self._votes = votes
+        self._network = network
+        self._rules = rules
+        self._room = room
+        self._seal = seal
+        self._random = random
+        self._wall_clock_ms = wall_clock_ms
+        self._loop = asyncio.get_running_loop()
+        self._hosted: dict[ReplicaKey, HostedReplica] = {}
+        self._partitions: dict[tuple[str, int], Partition] = {}
+        self._fetchers: dict[NodeId, LeaderFetcher] = {}
+        self._told_by: set[NodeId] = set()
+        """Nodes that said all they lead, and were not thought gone since."""
+        self.sessions = FollowerSessions(
+            self._hosted,
+            settle=self.settle,
+            damaged=self._damaged,
+            now_ms=self.now_ms,
+            throttle=Throttle(rules.recovery_bytes_per_s),
+        )
+        self._elections = Elections(
+            self._hosted,
+            votes,
+            network,
+            settle=self.settle,
+            votes_failed=self._votes_failed,
+            begin_heard=self._begin_heard,
+            now_ms=self.now_ms,
+            timeout_ms=rules.request_timeout_ms,
+        )
+        self._announcer = Announcer(network, self._leaderships, rules.request_timeout_ms, address)
+        self._deadlines = Deadlines(self._due)
+        self._watch = Watch(
+            node_id,
+            self._hosted,
+            self._fetchers,
+            self.sessions.last_fetch_ms,
+            self._elections,
+            settle=self.settle,
+            now_ms=self.now_ms,
+            timing=rules.timing,
+        )
+        self.followers = Followers(self.sessions, self._watch, self._announcer, self.now_ms)
+        self._reading: asyncio.Task[None] | None = None
+        self._sealer = Sealer(node_id, seal, self._hosted, votes)
+        self._snapshots = Snapshots(self._hosted)
+
+    # --- what others ask
+
+    @property
+    def partitions(self) -> Mapping[tuple[str, int], Partition]:
+        """Those that the metadata knows, by topic and index."""
+        return self._partitions
+
+    def hosted(self, key: ReplicaKey) -> HostedReplica | None:
+        """A replica of this node."""
+        return self._hosted.get(key)
+
+    def is_settled(self, partition: Partition) -> bool:
+        """Whether this node leads the partition and knows what is committed."""
+        hosted = self._hosted.get(partition.key)
+        return hosted is not None and hosted.replica.is_settled
+
+    def is_controller(self) -> bool:
+        """Whether this node leads the metadata and knows what of it is committed; never once it is closed."""
+        hosted = self._hosted.get(METADATA_KEY)
+        return hosted is not None and hosted.replica.is_settled and not hosted.partition.is_closed
+
+    @property
+    def hosted_replicas(self) -> Iterable[HostedReplica]:
+        """All of this node."""
+        return self._hosted.values()
+
+    @property
+    def is_short(self) -> bool:
+        """Whether this node's disk has no room to lead, or is stuck."""
+        return self._watch.is_disk_stuck or self._room.is_short
+
+    def now_ms(self) -> int:
+        """The loop's clock."""
+        return int(self._loop.time() * 1000)
+
+    def wall_clock_ms(self) -> int:
+        """Unix time."""
+        return self._wall_clock_ms()
+
+    # --- life
+
+    def start(self, *, lost: Collection[Partition] = ()) -> None:
+        """Host what is on the disk, and begin to look after it; of `lost` the records were there once, and are not."""
+        partitions = list(self._logs.partitions.values())
+        if self._seal.is_broken:
+            self._report_past("the data directory is a copy")
+        for partition in partitions:
+            sealed = self._seal.committed.get(partition.key, NOTHING_COMMITTED)
+            is_lost = self._votes.is_damaged or self._seal.is_broken or partition in lost
+            is_shorter = partition.log_end_offset < sealed.offset
+            if is_shorter and not (is_lost or partition.is_damaged or partition.identity.stands_in):
+                self._report_past(f"{partition.topic}-{partition.index} had {sealed.offset} records, and has fewer")
+                is_lost = True
+            hosted = self.host(partition, is_new=not is_lost and partition.key == METADATA_KEY, is_lost=is_lost)
+            hosted.stands_in = partition.identity.stands_in
+            hosted.sealed = NOTHING_COMMITTED if is_shorter else sealed
+        self._watch.start()
+        self._reading = asyncio.create_task(self._read_news(), name="news of partitions")
+        self._sealer.start()
+
+    async def close(self) -> None:
+        """Stop at once; `replication.caretaker` is how to leave politely before."""
+        self._deadlines.close()
+        await self._watch.close()
+        await self._announcer.close()
+        await self._elections.close()
+        for fetcher in self._fetchers.values():
+            await fetcher.close()
+        if self._reading is not None:
+            self._reading.cancel()
+            await asyncio.gather(self._reading, return_exceptions=True)
+        await self._sealer.close()
+
+    def forget_topics(self, topic_ids: Collection[UUID]) -> None:
+        """These topics are deleted, and this node has no replica of them any more."""
+        if topic_ids:
+            self._votes.forget_topics(topic_ids)
+            self.leaders.forget_topics(topic_ids)
+
+    def set_nodes(self, nodes: Iterable[NodeId]) -> None:
+        """The nodes of the cluster, to be told who leads."""
+        self._announcer.set_nodes(node for node in nodes if node != self.node_id)
+
+    def host(self, partition: Partition, *, is_new: bool, is_lost: bool) -> HostedReplica:
+        """Let a replica take part. `is_new`: it never did; `is_lost`: it may have, and its records are gone."""
+        key = partition.key
+        state = self._votes.get(key) or VoteState(LeaderEpoch(0))
+        replica = Replica(
+            self.node_id,
+            partition,
+            state,
+            random=self._random,
+            timing=self._rules.timing,
+            high_watermark=partition.high_watermark,
+            is_partial=partition.identity.stands_in,
+        )
+        hosted = self._hosted[key] = HostedReplica(key, partition, replica)
+        if self._is_alone(partition):
+            replica.lead_alone()
+        elif partition.failure is not None:
+            self._mark_failed(hosted)
+        else:
+            if is_lost:
+                replica.forget_log()
+            replica.start(self.now_ms(), is_new=is_new)
+        self.settle(hosted)
+        return hosted
+
+    def drop(self, hosted: HostedReplica) -> None:
+        """Forget a replica, whose log is or will be closed."""
+        hosted.replica.halt()
+        self.settle(hosted)
+        self.sessions.removed(hosted)
+        del self._hosted[hosted.key]
+        partition = hosted.partition
+        if self._partitions.get((partition.topic, partition.index)) is partition:
+            del self._partitions[partition.topic, partition.index]
+
+    def adopt(self, topic: str, index: int, partition: Partition) -> None:
+        """The metadata knows a partition by this name."""
+        self._partitions[topic, index] = partition
+
+    # --- settling
+
+    def settle(self, hosted: HostedReplica) -> None:
+        """End a replica's step, and do what it says."""
+        ready, partition = hosted.replica.ready(), hosted.partition
+        if ready.standing != hosted.standing:
+            self._stand(hosted, ready.standing)
+        if ready.high_watermark > partition.high_watermark:
+            partition.set_high_watermark(ready.high_watermark)
+            if hosted.sessions:
+                self.sessions.watermark_moved(hosted)
+            if hosted.key == METADATA_KEY:
+                self.changes.put_nowait((Change.METADATA_COMMITTED, partition))
+        if ready.is_settled != hosted.was_settled:
+            hosted.was_settled = ready.is_settled
+            self.changes.put_nowait((Change.SETTLED if ready.is_settled else Change.UNSETTLED, partition))
+        if ready.vote is not None or ready.requests:
+            self._elections.attend(hosted, ready)
+        if ready.deadline_ms is not None:
+            self._deadlines.add(ready.deadline_ms, hosted)
+
+    def _stand(self, hosted: HostedReplica, standing: Standing) -> None:
+        was_leader, old_epoch, old_leader = hosted.standing
+        is_leader, epoch, leader = hosted.standing = standing
+        hosted.term += 1
+        partition, key = hosted.partition, hosted.key
+        if old_leader is not None and old_leader != self.node_id:
+            self._fetchers[old_leader].leave(hosted)
+        if was_leader:
+            self.sessions.stopped(hosted)
+            if hosted.was_settled:
+                hosted.was_settled = False
+                self.changes.put_nowait((Change.UNSETTLED, partition))
+        if is_leader:
+            self._begin_leading(hosted)
+            return
+        partition.follow(epoch)
+        if leader is None:
+            self.leaders.lost(key, old_epoch if old_leader is not None else LeaderEpoch(epoch - 1))
+            if old_leader is not None:
+                self._told_by.discard(old_leader)  # if it leads after all, it has to say so again
+            return
+        self.leaders.found_again(key, epoch)
+        self.leaders.followed(Leadership(key, epoch, leader, partition.voters, (leader,)))
+        if hosted.awaits_leader:
+            self._loop.call_soon(self._fetch_anew, hosted)
+        elif hosted.replica.role is Role.FOLLOWER:
+            self._fetcher(leader).follow(hosted)
+
+    def _begin_leading(self, hosted: HostedReplica) -> None:
+        partition, replica = hosted.partition, hosted.replica
+        hosted.led_since_ms = self.now_ms()
+        partition.lead(replica.epoch)
+        if not self._is_alone(partition):
+            self.elections_won += 1
+            _log.info("leader_elected", topic=partition.topic, partition=partition.index, epoch=replica.epoch)
+            try:
+                self.begin_epoch(hosted)
+            except PartitionError as error:
+                _log.warning("epoch_not_begun", topic=partition.topic, partition=partition.index, error=str(error))
+                if not isinstance(error, DiskFull):  # with that it leads, and the caretaker sees to it
+                    self._loop.call_soon(self.resign, hosted, None)
+                    return
+            self._elections.begin_epoch(hosted, partition.voters)
+        self.leaders.found_again(hosted.key, replica.epoch)
+        self._announce(hosted)
+
+    def begin_epoch(self, hosted: HostedReplica) -> None:
+        """Write the first record of the epoch that this node leads, unless one is there: appends wait for that.
+
+        Raises:
+            DiskFull: a later time may work.
+            PartitionError: as `Partition.append_control`.
+        """
+        partition, replica = hosted.partition, hosted.replica
+        if 0 < replica.epoch_start == partition.log_end_offset and not self._is_alone(partition):
+            partition.is_epoch_begun = False
+            record = leader_change(self.node_id, partition.voters)
+            partition.append_control(record, self._wall_clock_ms(), may_hide=self._may_hide(hosted, ()))
+        partition.is_epoch_begun = True
+
+    def _may_hide(self, hosted: HostedReplica, voters: Iterable[NodeId]) -> bool:
+        """Whether a control record may be left out of the clients' offsets: all who could lead would count alike."""
+        levels = (self._sealer.feature_levels.get(voter, 0) for voter in {*voters, *hosted.partition.voters})
+        return hosted.key != METADATA_KEY and min(levels) >= HIDES_CONTROL_RECORDS
+
+    def _fetcher(self, leader: NodeId) -> LeaderFetcher:
+        fetcher = self._fetchers.get(leader)
+        if fetcher is None:
+            rules = self._rules
+            fetcher = self._fetchers[leader] = LeaderFetcher(
+                self, self._network, leader, self._random, rules.request_timeout_ms, rules.fetch_wait_ms
+            )
+        return fetcher
+
+    # --- who leads
+
+    def _announce(self, hosted: HostedReplica) -> None:
+        self.leaders.heard(self._leadership(hosted))
+        self._announcer.changed(hosted.key)
+
+    def _leadership(self, hosted: HostedReplica) -> Leadership:
+        voters = hosted.partition.voters
+        in_step = tuple(voter for voter in voters if voter == self.node_id or self.followers.is_in_step(hosted, voter))
+        return Leadership(hosted.key, hosted.replica.epoch, self.node_id, voters, in_step)
+
+    def is_alive(self, node: NodeId) -> bool:
+        """Whether a node, which may be this one, answers what it is told, or did some seconds ago."""
+        return not self._announcer.is_silent(node)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether other nodes know better than this one who leads what (docs/adr/0010)."""
+        return self._watch.is_cut_off
+
+    @property
+    def hears_controller(self) -> bool:
+        """Whether the node that leads the metadata is known, and answers; or is this one."""
+        metadata = self._hosted.get(METADATA_KEY)
+        return metadata is not None and self._watch.hears_leader(metadata)
+
+    @property
+    def leads_any(self) -> bool:
+        """Whether this node leads a partition."""
+        return any(hosted.replica.is_leader for hosted in self._hosted.values())
+
+    def announce_changes(self) -> None:
+        """Tell the nodes where followers fell out of step or came back."""
+        for hosted in self._hosted.values():
+            if hosted.replica.is_leader and self.leaders.get(hosted.key) != self._leadership(hosted):
+                self._announce(hosted)
+
+    def _leaderships(self, keys: Iterable[ReplicaKey] | None) -> list[Leadership]:
+        wanted = self._hosted if keys is None else keys
+        return [
+            self._leadership(hosted)
+            for key in wanted
+            if (hosted := self._hosted.get(key)) is not None and hosted.replica.is_leader
+        ]
+
+    def _on_leaderships(self, sender: NodeId, message: Leaderships) -> PeerResponse:
+        if message.begins:
+            self._told_by.add(sender)
+            self._sealer.note_level(sender, message.feature_level)
+        elif sender not in self._told_by:
+            return Refused(ErrorCode.fetch_session_id_not_found, f"node {self.node_id} has not heard all of it")
+        now_ms = self.now_ms()
+        for leadership in message.leaderships:
+            self.leaders.heard(leadership)
+            if leadership.leader == sender:  # a replica here that is gone, or damaged, would not find it again
+                self.leaders.found_again(leadership.key, leadership.epoch)
+            hosted = self._hosted.get(leadership.key)
+            if hosted is not None:
+                hosted.replica.on_begin_epoch(BeginEpoch(leadership.leader, leadership.epoch), now_ms)
+                self.settle(hosted)
+                if hosted.awaits_leader:
+                    self._fetch_anew(hosted)
+        return Done()
+
+    def _begin_heard(self, voter: NodeId) -> None:
+        """A voter knows by now that this node leads: let it say from where it wants to fetch."""
+        self.sessions.wake(voter)
+
+    # --- what partitions tell
+
+    async def _read_news(self) -> None:
+        while True:
+            news = await self._logs.news.take()
+            for partitions, take in (
+                (news.failed, self._on_failed),
+                (news.appended, self.sessions.appended),
+                (news.synced, self._on_synced),
+            ):
+                for partition in partitions:
+                    hosted = self._hosted.get(partition.key)
+                    try:
+                        if hosted is not None and hosted.partition is partition and not partition.is_closed:
+                            take(hosted)
+                    except Exception:  # all other partitions go on
+                        _log.exception("news_not_taken", topic=partition.topic, partition=partition.index)
+
+    def _on_synced(self, hosted: HostedReplica) -> None:
+        replica, partition = hosted.replica, hosted.partition
+        replica.on_synced()
+        self.settle(hosted)
+        if replica.leader in self._fetchers:
+            self._fetchers[replica.leader].synced(hosted)
+        if hosted.stands_in and replica.may_vote:
+            with contextlib.suppress(StorageError):  # tried again after the next sync
+                self._logs.discard_damaged(partition.topic, partition.index)
+                hosted.stands_in = False
+
+    def _on_failed(self, hosted: HostedReplica) -> None:
+        if hosted.partition.had_one_voter_only and not hosted.partition.is_damaged:
+            return  # nobody else could lead: it takes nothing more, and what is committed can be read
+        self._mark_failed(hosted)
+        self.settle(hosted)
+
+    def _mark_failed(self, hosted: HostedReplica) -> None:
+        """The disk failed under a replica, or its log is damaged: it has no say until it has a whole log again.
+
+        A replica that is the only one goes on to be read: appends are refused by its partition.
+        """
+        replica, partition = hosted.replica, hosted.partition
+        if self._is_alone(partition):
+            return
+        ended = replica.resign(self.now_ms())
+        if ended is not None:
+            self._elections.end_epoch(hosted.key, ended, partition.voters)
+        replica.halt()
+        hosted.awaits_leader = partition.is_damaged and len(partition.voters) > 1
+
+    def _is_alone(self, partition: Partition) -> bool:
+        return partition.had_one_voter_only and partition.voters == (self.node_id,)
+
+    def on_damage(self, partition: Partition, damage: PartitionDamaged) -> None:
+        """A scrub found damage: repair it from the others, as soon as they can do without this replica.
+
+        While they can't, the next pass finds it again, and whoever reads there is refused.
+        """
+        hosted = self._hosted.get(partition.key)
+        others = [voter for voter in partition.voters if voter != self.node_id]
+        if hosted is None or not others:
+            partition.log.damage = partition.log.damage or damage
+            return
+        if hosted.replica.is_leader:
+            can_leave = all(self.followers.is_in_step(hosted, voter) for voter in others)
+        else:
+            can_leave = self._watch.hears_leader(hosted)
+        if can_leave:
+            partition.log.damage = partition.log.damage or damage  # which the scrub has said already
+            partition.found_damaged(damage)
+
+    def _damaged(self, hosted: HostedReplica) -> None:
+        """Bytes that were on disk are not what was written: found while reading."""
+        if hosted.replica.role is not Role.HALTED and len(hosted.partition.voters) > 1:
+            self._loop.call_soon(self._repair, hosted)
+
+    def _repair(self, hosted: HostedReplica) -> None:
+        if self._hosted.get(hosted.key) is hosted and hosted.replica.role is not Role.HALTED:
+            self._mark_failed(hosted)
+            hosted.awaits_leader = True
+            self.settle(hosted)
+
+    def _fetch_anew(self, hosted: HostedReplica) -> None:
+        """A leader is known: set the damaged log aside, and fetch the partition from its first record."""
+        partition, key = hosted.partition, hosted.key
+        leadership = self.leaders.get(key)
+        if self._hosted.get(key) is not hosted or leadership is None or leadership.leader == self.node_id:
+            return
+        self.drop(hosted)
+        try:
+            anew = self._logs.set_aside_damaged(partition.topic, partition.index)
+        except (StorageError, OSError) as error:
+            _log.error("replica_not_repaired", topic=partition.topic, partition=partition.index, error=str(error))
+            return
+        _log.warning("replica_fetched_anew", topic=partition.topic, partition=partition.index, leader=leadership.leader)
+        self._partitions[partition.topic, partition.index] = anew
+        hosted = self.host(anew, is_new=False, is_lost=True)
+        hosted.stands_in = True
+        hosted.replica.on_begin_epoch(BeginEpoch(leadership.leader, leadership.epoch), self.now_ms())
+        self.settle(hosted)
+
+    def _votes_failed(self, error: StorageError) -> None:
+        _log.error("votes_not_saved", error=str(error), hint="this node stops taking part; replace its disk")
+        for hosted in list(self._hosted.values()):
+            if not hosted.partition.had_one_voter_only:
+                self._mark_failed(hosted)
+                self.settle(hosted)
+
+    # --- a disk from the past
+
+    def _report_past(self, evidence: str) -> None:
+        self.times_from_the_past += 1
+        _log.warning(
+            "disk_from_the_past",
+            evidence=evidence,
+            hint="until it has caught up, this node helps to elect a leader only if all replicas agree: start them all",
+        )
+
+    def found_behind(self, hosted: HostedReplica) -> None:
+        """The leader says that a replica has less than it had confirmed: so may the others, whose leaders are gone."""
+        if not hosted.replica.may_vote:
+            return
+        partition = hosted.partition
+        self._report_past(f"it had confirmed more of {partition.topic}-{partition.index} to its leader than it has")
+        for one in list(self._hosted.values()):
+            if one.replica.role not in (Role.LEADER, Role.HALTED):
+                one.replica.forget_log()
+                one.replica.on_synced()  # it may have caught up already
+                self.settle(one)
+
+    def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
+        """Whether a log may be cut where its leader's leaves it. Before what is committed, other disks lost something.
+
+        Raises:
+            PartitionError: what would be cut has to be kept, and can't be.
+        """
+        partition, sealed = hosted.partition, hosted.sealed
+        where = {"topic": partition.topic, "partition": partition.index, "leader": hosted.replica.leader}
+        if offset < partition.high_watermark:
+            _log.error("committed_records_differ", **where, diverges_at=offset, high_watermark=partition.high_watermark)
+            self._mark_failed(hosted)
+            self.settle(hosted)
+            return False
+        if offset < sealed.offset and hosted.replica.epoch >= sealed.epoch:
+            path = keep_diverged(partition, offset)
+            hosted.sealed = Committed(sealed.epoch, offset)
+            self.records_diverged += sealed.offset - offset
+            _log.error(
+                "committed_records_diverged",
+                **where,
+                diverges_at=offset,
+                records=sealed.offset - offset,
+                kept_in=str(path),
+                hint="another node's disk was put back; docs/cluster.md says how to produce these records again",
+            )
+        return True
+
+    # --- time
+
+    def _due(self, hosted: HostedReplica) -> None:
+        if self._hosted.get(hosted.key) is hosted:
+            hosted.replica.tick(self.now_ms())
+            self.settle(hosted)
+
+    # --- from other nodes
+
+    async def handle(self, sender: NodeId, message: PeerRequest) -> PeerResponse:
+        """Answer another node."""
+        match message:
+            case ReplicaFetch():
+                return await self.sessions.fetch(sender, message)
+            case Votes():
+                return await self._elections.on_votes(message, self._watch.hears_leader)
+            case BeginEpochs():
+                self._elections.on_begin_epochs(message)
+            case EndEpochs():
+                self._elections.on_end_epochs(message)
+            case Leaderships():
+                return self._on_leaderships(sender, message)
+            case SnapshotFetch():
+                return self._snapshots.piece(message)
+            case _:
+                return Refused(ErrorCode.invalid_request, f"{type(message).__name__} is not for replicas")
+        return Done()
+
+    # --- voters and successors
+
+    def set_voters(self, hosted: HostedReplica, voters: tuple[NodeId, ...]) -> None:
+        """Append a new voter set, which differs by one voter; only while `replica.can_change_voters`.
+
+        Raises:
+            PartitionError: it can't be written.
+        """
+        assert hosted.replica.can_change_voters
+        before = hosted.partition.voters
+        hosted.partition.append_control(
+            voters_record(voters), self._wall_clock_ms(), may_hide=self._may_hide(hosted, voters)
+        )
+        _log.info("voters_changed", topic=hosted.partition.topic, partition=hosted.partition.index, voters=voters)
+        hosted.replica.on_synced()
+        self.settle(hosted)
+        self._elections.begin_epoch(hosted, set(voters) - set(before))
+        self._announce(hosted)
+
+    def resign(self, hosted: HostedReplica, to: NodeId | None) -> None:
+        """Lead no more; `to` is to stand first, or, where it is None, the follower that has most."""
+        message = hosted.replica.resign(self.now_ms())
+        if message is not None:
+            if to is not None:
+                others = tuple(node for node in message.successors if node != to)
+                message = EndEpoch(message.leader, message.epoch, (to, *others))
+            self._elections.end_epoch(hosted.key, message, hosted.partition.voters)
+        self.settle(hosted)

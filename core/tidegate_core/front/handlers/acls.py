@@ -1,0 +1,172 @@
+"""ACLs: DescribeAcls, CreateAcls, DeleteAcls (KIP-140, KIP-290). The controller answers."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate_core.front.node import Client, Node
+from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
+from tidegate_core.protocol.translate import Fields
+from tidegate_wire.kafka.acls import (
+    ANY_HOST,
+    CLUSTER,
+    NAME_CHARS_MAX,
+    OPERATIONS,
+    Acl,
+    AclFilter,
+    Operation,
+    PatternType,
+    Permission,
+    ResourceType,
+)
+from tidegate_wire.kafka.messages import ErrorCode
+
+if TYPE_CHECKING:
+    from kio.schema.create_acls.v3.request import AclCreation, CreateAclsRequest
+    from kio.schema.delete_acls.v3.request import DeleteAclsFilter, DeleteAclsRequest
+    from kio.schema.describe_acls.v3.request import DescribeAclsRequest
+
+_USER: Final = "User:"
+
+
+async def describe_acls(node: Node, request: DescribeAclsRequest, client: Client) -> Fields:
+    """The ACLs that a filter takes, together with those for the same resources."""
+    try:
+        _check(node, client)
+    except KafkaError as error:
+        return {"error_code": error.code, "error_message": str(error), "resources": []}
+    wanted = _filter(request)
+    found = sorted(acl for acl in node.image.acls if wanted.takes(acl))
+    return {
+        "error_code": ErrorCode.none,
+        "error_message": None,
+        "resources": [
+            {
+                "resource_type": resource,
+                "pattern_type": pattern,
+                "resource_name": name,
+                "acls": [_entry(acl) for acl in acls],
+            }
+            for (resource, pattern, name), acls in groupby(found, key=lambda acl: acl[:3])
+        ],
+    }
+
+
+async def create_acls(node: Node, request: CreateAclsRequest, client: Client) -> Fields:
+    """Put ACLs in force; one that can't be one keeps the others from nothing."""
+    results: list[Refusal] = []
+    acls: list[Acl] = []
+    for creation in request.creations:
+        try:
+            _check(node, client)
+            acls.append(acl_of(creation))
+            results.append(ACCEPTED)
+        except KafkaError as error:
+            results.append(refusal_of(error))
+    try:
+        if acls:
+            await node.controller.add_acls(acls)
+    except Exception as error:  # becomes the answer for all of them
+        refusal = refusal_of(error)
+        results = [refusal if result is ACCEPTED else result for result in results]
+    return {"results": [{"error_code": result.code, "error_message": result.message} for result in results]}
+
+
+async def delete_acls(node: Node, request: DeleteAclsRequest, client: Client) -> Fields:
+    """Take back the ACLs that each filter takes."""
+    results = []
+    for wanted in request.filters:
+        refusal, removed = ACCEPTED, list[Acl]()
+        try:
+            _check(node, client)
+            removed = await node.controller.remove_acls(_filter(wanted))
+        except Exception as error:  # becomes this filter's answer
+            refusal = refusal_of(error)
+        results.append(
+            {
+                "error_code": refusal.code,
+                "error_message": refusal.message,
+                "matching_acls": [
+                    {
+                        "error_code": ErrorCode.none,
+                        "error_message": None,
+                        "resource_type": acl.resource,
+                        "pattern_type": acl.pattern,
+                        "resource_name": acl.name,
+                        **_entry(acl),
+                    }
+                    for acl in removed
+                ],
+            }
+        )
+    return {"filter_results": results}
+
+
+def _check(node: Node, client: Client) -> None:
+    client.check_cluster()
+    client.check_controller()
+    if not node.settings.superusers:
+        raise KafkaError(
+            ErrorCode.security_disabled, "everybody may do everything here; ACLs are in force once superusers is set"
+        )
+
+
+def _entry(acl: Acl) -> Fields:
+    return {
+        "principal": acl.principal,
+        "host": acl.host,
+        "operation": acl.operation,
+        "permission_type": acl.permission,
+    }
+
+
+def _filter(asked: DescribeAclsRequest | DeleteAclsFilter) -> AclFilter:
+    return AclFilter(
+        asked.resource_type_filter,
+        asked.pattern_type_filter,
+        asked.resource_name_filter,
+        asked.principal_filter,
+        asked.host_filter,
+        asked.operation,
+        asked.permission_type,
+    )
+
+
+def acl_of(creation: AclCreation) -> Acl:
+    """The ACL that somebody wants; raises KafkaError INVALID_REQUEST where there can't be one."""
+    resource = _member(ResourceType, creation.resource_type, "ACLs are for topics, groups and the cluster")
+    pattern = _member(PatternType, creation.resource_pattern_type, "a pattern is literal or prefixed")
+    operation = _member(Operation, creation.operation, "there is no such operation")
+    permission = _member(Permission, creation.permission_type, "an ACL allows or denies")
+    name, principal, host = creation.resource_name, creation.principal, creation.host
+    if operation is Operation.CLUSTER_ACTION:
+        raise _invalid("ClusterAction is for core nodes, and those are named in superusers")
+    if operation not in (Operation.ALL, *OPERATIONS[resource]):
+        raise _invalid(f"{operation.name} can't be done to a {resource.name.lower()}")
+    if resource is ResourceType.CLUSTER and name != CLUSTER:
+        raise _invalid(f"the cluster is called {CLUSTER}, not {name!r}")
+    if not 0 < len(name) <= NAME_CHARS_MAX:
+        raise _invalid(f"a name has 1 to {NAME_CHARS_MAX} characters; longer ones can be named by their beginning")
+    if not principal.startswith(_USER) or not 0 < len(principal) - len(_USER) <= NAME_CHARS_MAX:
+        raise _invalid(
+            f"{principal[:100]!r} is nobody: write User:NAME, with a user's or a certificate's name, or User:*"
+        )
+    if host != ANY_HOST:
+        try:
+            host = str(ip_address(host))
+        except ValueError:
+            raise _invalid(f"{host[:100]!r} is no IP address, by which clients are known, nor *") from None
+    return Acl(resource, pattern, name, principal, host, operation, permission)
+
+
+def _member(kind: Any, number: int, otherwise: str) -> Any:
+    try:
+        return kind(number)
+    except ValueError:
+        raise _invalid(f"{otherwise}; the request says {number}") from None
+
+
+def _invalid(message: str) -> KafkaError:
+    return KafkaError(ErrorCode.invalid_request, message)

@@ -1,0 +1,223 @@
+"""Metadata and DescribeTopicPartitions: the cluster as this node knows it; topics are made on demand."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+
+from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC
+from tidegate_core.cluster.metadata.controller import NewTopic
+from tidegate_core.cluster.metadata.controller_link import leaders_known
+from tidegate_core.cluster.metadata.image import Topic
+from tidegate_core.cluster.metadata.names import INTERNAL_TOPICS, check_topic_name
+from tidegate_core.cluster.replication.messages import METADATA_KEY
+from tidegate_core.front.node import Client, Node
+from tidegate_core.protocol.error_codes import KafkaError, refusal_of
+from tidegate_core.protocol.translate import Fields
+from tidegate_wire.address import Address
+from tidegate_wire.identifiers import NodeId
+from tidegate_wire.kafka.acls import ResourceType
+from tidegate_wire.kafka.messages import ErrorCode
+
+if TYPE_CHECKING:
+    from kio.schema.describe_topic_partitions.v0.request import DescribeTopicPartitionsRequest
+    from kio.schema.metadata.v12.request import MetadataRequest, MetadataRequestTopic
+
+ELECTION_WAIT_S: Final = 0.5
+"""How long an answer waits for leaders that are being elected, once for each; an election takes a part of it."""
+
+PARTITIONS_DESCRIBED_MAX: Final = 2000
+"""In one answer, whatever the client would take, as in Kafka (max.request.partition.size.limit)."""
+
+NOBODY: Final = NodeId(-1)
+
+_TELL_CLUSTER_OPERATIONS: Final = range(8, 11)
+"""Versions of Metadata that say what may be done to the cluster; later ones leave it to DescribeCluster."""
+
+_NO_ELIGIBLE_REPLICAS: Final[Fields] = {"eligible_leader_replicas": (), "last_known_elr": ()}
+"""A majority elects; nobody else may lead. The protocol lets both be null, at which Apache Kafka's client fails."""
+
+
+async def metadata(node: Node, request: MetadataRequest, client: Client) -> Fields:
+    """The nodes, and topics by name or all of them; a topic that is missing is made, if the client lets us.
+
+    Of all topics a client sees those that it may know of.
+    """
+    if request.topics is None:
+        topics = [
+            _whole_topic(node, topic) for name, topic in sorted(node.image.topics.items()) if client.may_topic(name)
+        ]
+    else:
+        creates = request.allow_auto_topic_creation and node.settings.auto_create_topics
+        topics = [await _topic_or_error(node, asked, client, creates=creates) for asked in request.topics]
+    if request.include_topic_authorized_operations:
+        for topic in topics:
+            if topic["error_code"] is ErrorCode.none:
+                topic["topic_authorized_operations"] = client.operations(ResourceType.TOPIC, topic["name"])
+    return {
+        **({"cluster_authorized_operations": cluster_operations(client)} if _tells_operations(client) else {}),
+        "brokers": [
+            {"node_id": node_id, "host": address.host, "port": address.port}
+            for node_id, address in live_addresses(node, client.listener).items()
+        ],
+        "cluster_id": node.cluster_id,
+        "controller_id": controller_id(node),
+        "topics": topics,
+    }
+
+
+def can_be_shared(request: MetadataRequest, client: Client) -> bool:
+    """Whether everybody who is shown the same topics gets the same answer, whatever else they may do."""
+    if client.rights is None:
+        return True
+    if request.include_topic_authorized_operations or _tells_operations(client):
+        return False
+    return all(topic.name is not None and client.may_topic(topic.name) for topic in request.topics or ())
+
+
+def topics_shown(
+    node: Node, request: MetadataRequest, client: Client
+) -> tuple[tuple[str | None, UUID | None], ...] | None:
+    """Names and ids of the topics that are asked for, or of which a client may know; None: all there are."""
+    if request.topics is not None:
+        return tuple((topic.name, topic.topic_id) for topic in request.topics)
+    if client.rights is None:
+        return None
+    return tuple((name, None) for name in sorted(node.image.topics) if client.may_topic(name))
+
+
+def _tells_operations(client: Client) -> bool:
+    return client.api_version in _TELL_CLUSTER_OPERATIONS
+
+
+def cluster_operations(client: Client) -> int:
+    """What a client may do to the cluster; nothing, if it may not even know."""
+    return client.operations(ResourceType.CLUSTER) if client.may_cluster() else 0
+
+
+def live_addresses(node: Node, listener: str) -> dict[NodeId, Address]:
+    """Where clients reach the nodes that are there, as far as this one can tell; Kafka leaves fenced ones out too."""
+    addresses = client_addresses(node, listener)
+    return {node_id: address for node_id, address in addresses.items() if node.replicas.is_alive(node_id)}
+
+
+def client_addresses(node: Node, listener: str = "") -> dict[NodeId, Address]:
+    """Where the clients of a listener reach the nodes that have it."""
+    addresses = {node_id: node.address_of(node_id, listener) for node_id in sorted({*node.image.nodes, node.node_id})}
+    return {node_id: address for node_id, address in addresses.items() if address is not None}
+
+
+def controller_id(node: Node) -> NodeId:
+    """Who leads the metadata, as far as this node knows."""
+    leadership = node.leaders.get(METADATA_KEY)
+    return NOBODY if leadership is None else leadership.leader
+
+
+async def _topic_or_error(node: Node, asked: MetadataRequestTopic, client: Client, *, creates: bool) -> dict[str, Any]:
+    if asked.name is None:
+        topic = None if asked.topic_id is None else node.image.topic_by_id(asked.topic_id)
+        if topic is None:
+            return _unknown_topic(ErrorCode.unknown_topic_id, topic_id=asked.topic_id)
+        if not client.may_topic(topic.name):
+            return _unknown_topic(ErrorCode.topic_authorization_failed, topic_id=asked.topic_id)
+        await _await_elections(node, topic)
+        return _whole_topic(node, topic)
+    try:
+        client.check_topic(asked.name)
+        if asked.name not in node.image.topics:
+            await _create_on_demand(node, asked.name, client, creates=creates)
+        await _await_elections(node, _known_topic(node, asked.name))
+        return _whole_topic(node, _known_topic(node, asked.name))  # it may be gone by now
+    except Exception as error:  # becomes this topic's answer
+        return _unknown_topic(refusal_of(error).code, name=asked.name)
+
+
+def _known_topic(node: Node, name: str) -> Topic:
+    topic = node.image.topics.get(name)
+    if topic is None:
+        raise KafkaError(ErrorCode.unknown_topic_or_partition, f"there is no topic {name!r}")
+    return topic
+
+
+async def _await_elections(node: Node, topic: Topic) -> None:
+    """Clients ask at once when a leader dies, and then more and more rarely: let the first answer be of use."""
+    keys = [key for index in range(topic.partition_count) if node.leaders.is_being_elected(key := topic.key(index))]
+    if keys and not await leaders_known(node.leaders, keys, ELECTION_WAIT_S):
+        node.leaders.give_up(keys)
+
+
+async def _create_on_demand(node: Node, name: str, client: Client, *, creates: bool) -> None:
+    check_topic_name(name)
+    if not creates:
+        raise KafkaError(ErrorCode.unknown_topic_or_partition, f"there is no topic {name!r}")
+    if not client.may_new_topic(name) and await node.link.is_usable(name, None, ELECTION_WAIT_S):
+        return  # somebody else had made it, and this node had not heard of it
+    client.check_new_topic(name)
+    if name == OFFSETS_TOPIC:
+        await node.groups.make_topic()
+    else:
+        await node.link.create_topic(NewTopic(name=name, partition_count=node.settings.default_partitions))
+
+
+def _unknown_topic(error: ErrorCode, *, name: str | None = None, topic_id: Any = None) -> dict[str, Any]:
+    return {"error_code": error, "name": name, "topic_id": topic_id, "is_internal": name in INTERNAL_TOPICS}
+
+
+def _whole_topic(node: Node, topic: Topic) -> dict[str, Any]:
+    return _topic_fields(topic, [_partition_fields(node, topic, index) for index in range(topic.partition_count)])
+
+
+def _topic_fields(topic: Topic, partitions: Sequence[Fields]) -> dict[str, Any]:
+    return {
+        "error_code": ErrorCode.none,
+        "name": topic.name,
+        "topic_id": topic.topic_id,
+        "is_internal": topic.name in INTERNAL_TOPICS,
+        "partitions": partitions,
+    }
+
+
+def _is_there(node: Node, leader: NodeId) -> bool:
+    return leader == node.node_id or (leader in node.image.nodes and node.replicas.is_alive(leader))
+
+
+def _partition_fields(node: Node, topic: Topic, index: int) -> Fields:
+    replicas = topic.hosts(index)
+    leadership = node.leaders.get(topic.key(index))
+    fields = {"partition_index": index, "replica_nodes": replicas, "error_code": ErrorCode.none}
+    if leadership is None or not _is_there(node, leadership.leader):
+        return fields | {"error_code": ErrorCode.leader_not_available, "leader_id": NOBODY}
+    return fields | {
+        "leader_id": leadership.leader,
+        "leader_epoch": leadership.epoch,
+        "isr_nodes": tuple(leadership.in_step),
+        "offline_replicas": tuple(replica for replica in replicas if replica not in leadership.in_step),
+    }
+
+
+async def describe_topic_partitions(node: Node, request: DescribeTopicPartitionsRequest, client: Client) -> Fields:
+    """The partitions of topics, by name, so many at once (KIP-966); the cursor says where the next answer begins."""
+    names = sorted({topic.name for topic in request.topics} or filter(client.may_topic, node.image.topics))
+    first = ("", 0) if request.cursor is None else (request.cursor.topic_name, int(request.cursor.partition_index))
+    room = max(1, min(request.response_partition_limit, PARTITIONS_DESCRIBED_MAX))
+    topics: list[Fields] = []
+    for name in names:
+        topic = node.image.topics.get(name)
+        if name < first[0]:
+            continue
+        error = client.topic_error(name) or (ErrorCode.unknown_topic_or_partition if topic is None else ErrorCode.none)
+        if topic is None or error:
+            topics.append(_unknown_topic(error, name=name))
+            continue
+        begin = first[1] if name == first[0] else 0
+        if not room:
+            return {"topics": topics, "next_cursor": {"topic_name": name, "partition_index": begin}}
+        end = min(topic.partition_count, begin + room)
+        room -= max(end - begin, 0)
+        parts = [{**_partition_fields(node, topic, index), **_NO_ELIGIBLE_REPLICAS} for index in range(begin, end)]
+        operations = client.operations(ResourceType.TOPIC, name)
+        topics.append({**_topic_fields(topic, parts), "topic_authorized_operations": operations})
+        if end < topic.partition_count:
+            return {"topics": topics, "next_cursor": {"topic_name": name, "partition_index": end}}
+    return {"topics": topics, "next_cursor": None}

@@ -1,0 +1,102 @@
+"""A node learns who is revoked: it reads `tidegate.sites` as any client would, since it need not hold a replica of it.
+
+What it learned is written into its data directory, and holds from the first connection of the next start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+import structlog
+
+from tidegate_core.front.node import Node
+from tidegate_core.settings import CoreSettings
+from tidegate_wire.address import Address
+from tidegate_wire.certificates import REVOKED
+from tidegate_wire.errors import TidegateError, UnreachableError
+from tidegate_wire.kafka.connection import ClientOptions, KafkaConnection
+from tidegate_wire.kafka.login import Login
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.sites import FOLLOW_INTERVAL_S, SITES_STREAM
+from tidegate_wire.tls import TlsIdentity
+
+_FETCH_BYTES_MAX: Final = 64 * 1024
+"""A hundred signatures: checking them holds the event loop up for some 10 ms."""
+_TIMEOUT_MS: Final = 3_000
+
+_log = structlog.get_logger()
+
+
+@contextmanager
+def revocations_followed(settings: CoreSettings, node: Callable[[], Node | None]) -> Iterator[None]:
+    """Around a node's life, from before it listens; `node` gives None until it has found its cluster.
+
+    Raises:
+        ConfigError: the list in the data directory can't be read.
+    """
+    with ExitStack() as stack:
+        if identity := settings.tls_identity:
+            REVOKED.load(settings.data_dir)
+            stack.callback(asyncio.create_task(_follow(node, identity, settings.data_dir)).cancel)
+        yield
+
+
+async def _follow(node: Callable[[], Node | None], identity: TlsIdentity, data_dir: Path) -> None:
+    """Until cancelled. A gateway without that stream pays one look into the metadata a second."""
+    register, saved, has_failed = None, REVOKED.version, False
+    options = ClientOptions(
+        client_id="tidegate-revocations",
+        login=Login(identity=identity),
+        connect_timeout_ms=_TIMEOUT_MS,
+        request_timeout_ms=_TIMEOUT_MS,
+    )
+    while True:
+        await asyncio.sleep(FOLLOW_INTERVAL_S)
+        if (leader := _leader(node())) is None:
+            continue
+        try:
+            if register is None:  # loading `cryptography` on the event loop would hold up heartbeats
+                module = await asyncio.to_thread(importlib.import_module, "tidegate_wire.sites.register")
+                register = module.Register(identity.authorities, REVOKED)
+            with closing(await KafkaConnection.open(leader, options)) as connection:
+                while _leader(node()) == leader:
+                    await _read_to_end(connection, register)
+                    if (version := REVOKED.version) != saved:
+                        await asyncio.to_thread(REVOKED.save, data_dir)
+                        saved = version
+                    has_failed = False
+                    await asyncio.sleep(FOLLOW_INTERVAL_S)
+        except (TidegateError, OSError, ImportError) as error:
+            if not has_failed:
+                _log.warning("sites_not_read", reason=str(error))
+            has_failed = True
+
+
+def _leader(node: Node | None) -> Address | None:
+    if node is None:
+        return None
+    topic = node.image.topics.get(SITES_STREAM)
+    leadership = None if topic is None else node.leaders.get(topic.key(0))
+    leader = None if leadership is None else node.image.nodes.get(leadership.leader)
+    return None if leader is None else leader.peer_address
+
+
+async def _read_to_end(connection: KafkaConnection, register: Any) -> None:
+    fetch = importlib.import_module("kio.schema.fetch.v11.request")  # the core's own Fetch does without kio
+    while True:
+        asked = fetch.FetchPartition(partition=0, fetch_offset=register.position, partition_max_bytes=_FETCH_BYTES_MAX)
+        topics = (fetch.FetchTopic(topic=SITES_STREAM, partitions=(asked,)),)
+        request = fetch.FetchRequest(max_wait=timedelta(0), min_bytes=1, topics=topics, forgotten_topics_data=())
+        answer = (await connection.call(request)).responses[0].partitions[0]
+        if answer.error_code is ErrorCode.offset_out_of_range:
+            register.position = max(answer.log_start_offset, 0)
+        if answer.error_code is not ErrorCode.none:
+            raise UnreachableError(f"{SITES_STREAM} can't be read at {connection.address}: {answer.error_code.name}")
+        if not register.read(answer.records or b""):
+            return

@@ -1,0 +1,243 @@
+"""Listens for Kafka clients, and keeps their connections within bounds."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from functools import partial
+from typing import Final
+
+import structlog
+
+from tidegate_core.front.connection import Connection
+from tidegate_core.front.dispatch import Dispatcher
+from tidegate_core.front.handlers.peer import PeerServer
+from tidegate_core.front.memory import HalfRead, InFlight
+from tidegate_core.front.node import Node
+from tidegate_core.front.watchdog import Watchdog
+from tidegate_core.settings import CoreSettings, Listener
+from tidegate_wire.address import Address
+from tidegate_wire.errors import ConfigError
+from tidegate_wire.tls import TlsCertificate, TlsIdentity
+from tidegate_wire.tls_server import TlsAcceptor
+
+LANDING_BYTES: Final = 256 * 1024
+"""What one read takes at most: the size of asyncio's own reads, and larger ones measure no faster."""
+
+BACKLOG: Final = 1024
+"""Connections that wait to be accepted: a fleet that reconnects at once."""
+
+REFUSALS_LOGGED_MAX: Final = 20
+"""Refused connections that are logged between two sweeps; more are only counted, or a scan would fill the log."""
+
+STRANGERS_MAX: Final = 256
+"""Connections beyond `connections_max` that have asked nothing yet. What a new one is, a client or a node, its first
+request shows; when more come, the oldest is closed. A node asks as soon as it is connected, so a flood would have to
+bring so many connections in a few milliseconds to keep it out."""
+
+NODE_CONNECTIONS_MAX: Final = 1024
+"""Connections of other nodes: a node has at most seven to another one."""
+
+SWEEP_S: Final = 4.0
+"""How often connections are looked at for stalled peers and removed users, at least."""
+
+_log = structlog.get_logger()
+
+
+class KafkaServer:
+    """The connections of a node. Clients wait until it is known what they are served with (`serve`); nodes don't."""
+
+    def __init__(self, settings: CoreSettings, peers: PeerServer) -> None:
+        self.node: Node | None = None
+        self.dispatcher: asyncio.Future[Dispatcher] = asyncio.get_running_loop().create_future()
+        self.peers = peers
+        self.settings = settings
+        self.watchdog = Watchdog(settings.election_timeout_ms / 1000)
+        self.half_read = HalfRead(settings.memory_bytes_max // 4)
+        self.requests = InFlight(settings.memory_bytes_max // 4)
+        self.answers = InFlight(settings.memory_bytes_max // 2)
+        self.landing = memoryview(bytearray(LANDING_BYTES))
+        """Where reads land; the loop reads one socket at a time and hands the bytes over before the next."""
+        self.connections_refused = 0
+        """Closed for what they sent, or because there were too many, since the start."""
+        self._strangers: dict[Connection, None] = {}
+        """Those that have asked nothing yet, the oldest first."""
+        self._clients: set[Connection] = set()
+        self._nodes: set[Connection] = set()
+        self._too_many = 0
+        self._refused = 0
+        self.advertised: dict[str, Address] = {}
+        """What the clients of each further listener are told, once it is bound."""
+        self.decoy_key = os.urandom(32)
+        self.checking_password = asyncio.Lock()
+        """One at a time, on a thread: whoever tries many takes neither the loop nor all threads."""
+        self._acceptors: list[TlsAcceptor] = []
+        self._servers: list[asyncio.Server] = []
+        self._sweeper: asyncio.Task[None] | None = None
+
+    @property
+    def connections_open(self) -> dict[str, int]:
+        """By whose they are, as far as they have shown it."""
+        return {"client": len(self._clients), "node": len(self._nodes), "unknown": len(self._strangers)}
+
+    async def bind(self, address: Address) -> Address:
+        """Take the address and those of `listeners`; returns the real one. Nobody is served before `start`.
+
+        Raises:
+            ConfigError: the address can't be had, a file of the node's TLS identity can't be used, or the node is no
+                superuser.
+        """
+        identity = self.settings.tls_identity
+        if identity is not None:
+            self._check_superusers(identity)
+        bound = await self._bind(Listener("", address, address, identity is not None, has_login=False))
+        for listener in self.settings.further_listeners:
+            port = (await self._bind(listener)).port
+            self.advertised[listener.name] = Address(listener.advertised.host, listener.advertised.port or port)
+            if listener.has_login and identity is None and not bound.host.startswith(("127.", "::1")):
+                hint = "whoever reaches it may do everything: let only the nodes reach it, or set tls_certificate"
+                _log.warning("listen_has_no_login", listen=str(bound), hint=hint)
+        return bound
+
+    async def _bind(self, listener: Listener) -> Address:
+        address, identity = listener.address, self.settings.tls_identity
+        make, tls = partial(Connection, self, listener), None
+        if listener.is_tls:
+            assert identity is not None, "the settings check it"
+            shown = TlsCertificate(identity.certificate, identity.key) if listener.has_login else identity
+            tls = TlsAcceptor(
+                shown.server_context(), make, handshakes_max=self.settings.connections_max, on_refused=self.refused
+            )
+            self._acceptors.append(tls)
+        try:
+            server = await asyncio.get_running_loop().create_server(
+                tls or make, address.host, address.port, backlog=BACKLOG, start_serving=False
+            )
+        except OSError as error:
+            hint = (
+                f"choose another port for {listener.name} in --listeners"
+                if listener.name
+                else "choose another --listen"
+            )
+            raise ConfigError(f"can't listen on {address}: {error.strerror}", hint=hint) from error
+        self._servers.append(server)
+        for listening in server.sockets:
+            self.watchdog.hold(listening, listening)
+        host, port = server.sockets[0].getsockname()[:2]
+        return Address(host, port)
+
+    def _check_superusers(self, identity: TlsIdentity) -> None:
+        superusers, name = self.settings.superusers, identity.name()
+        if superusers and name not in superusers:
+            raise ConfigError(
+                f"superusers lacks {name!r}, as this node's certificate names it: the other nodes would refuse it",
+                hint="name all core nodes there, the same on each",
+            )
+
+    def serve(self, node: Node) -> None:
+        """Answer clients from now on."""
+        self.node = node
+        node.listeners = self.advertised
+        self.dispatcher.set_result(Dispatcher(node))
+        if self.settings.watchdog:
+            self.watchdog.start(lambda: len(node.image.nodes) > 1)
+
+    async def start(self) -> None:
+        """Accept connections.
+
+        Raises:
+            ConfigError: two listeners have the same port, which binding does not show.
+        """
+        for server in self._servers:
+            try:
+                await server.start_serving()
+            except OSError as error:
+                address = Address(*server.sockets[0].getsockname()[:2])
+                raise ConfigError(f"can't listen on {address}: {error.strerror}", hint="choose another port") from error
+        self._sweeper = asyncio.create_task(self._sweep(), name="kafka-sweep")
+
+    async def close(self) -> None:
+        """Stop listening, close all connections, and wait for what they were doing."""
+        await self.watchdog.close()
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+            await asyncio.gather(self._sweeper, return_exceptions=True)
+        for server in self._servers:
+            server.close()
+        for acceptor in self._acceptors:
+            acceptor.close()
+        connections = [*self._strangers, *self._clients, *self._nodes]
+        workers = [connection.worker for connection in connections if connection.worker is not None]
+        for connection in connections:
+            connection.close()
+        await asyncio.sleep(0)  # lets the loop tell the connections
+        await asyncio.gather(*workers, return_exceptions=True)
+
+    def principal_of(self, listener: Listener, name: str | None) -> str | None:
+        """Whose ACLs count for a client, as its certificate or login names it; None if it may do everything.
+
+        At `listen` without TLS nobody can be told from a node.
+        """
+        superusers = self.settings.superusers
+        if not superusers or not (listener.name or listener.is_tls):
+            return None
+        return None if name in superusers else f"User:{name or 'ANONYMOUS'}"
+
+    def meet(self, connection: Connection) -> None:
+        """There is a new connection; its first request will show whose."""
+        self._strangers[connection] = None
+        if len(self._clients) + len(self._strangers) > self.settings.connections_max + STRANGERS_MAX:
+            self._too_many += 1
+            self.connections_refused += 1
+            oldest = next(iter(self._strangers))
+            del self._strangers[oldest]
+            oldest.close()
+
+    def admit(self, connection: Connection, *, is_node: bool) -> bool:
+        """Whether a connection that asks for the first time may stay."""
+        self._strangers.pop(connection, None)
+        admitted = self._nodes if is_node else self._clients
+        if len(admitted) >= (NODE_CONNECTIONS_MAX if is_node else self.settings.connections_max):
+            self._too_many += 1
+            self.connections_refused += 1
+            return False
+        admitted.add(connection)
+        return True
+
+    def dismiss(self, connection: Connection) -> None:
+        """A connection is gone."""
+        self.watchdog.release(connection)
+        self._strangers.pop(connection, None)
+        self._clients.discard(connection)
+        self._nodes.discard(connection)
+
+    def refused(self, host: str, reason: str) -> None:
+        """A connection was closed for what it sent."""
+        self._refused += 1
+        self.connections_refused += 1
+        if self._refused <= REFUSALS_LOGGED_MAX:
+            _log.warning("connection_refused", host=host, reason=reason)
+
+    async def _sweep(self) -> None:
+        loop = asyncio.get_running_loop()
+        pause_s = min(SWEEP_S, self.settings.connection_stall_s / 2, self.settings.connection_idle_s / 2)
+        while True:
+            await asyncio.sleep(pause_s)
+            now = loop.time()
+            open_ones = [*self._strangers, *self._clients, *self._nodes]
+            for connection in [one for one in open_ones if one.is_stalled(now)]:
+                _log.info("connection_timed_out", host=connection.host)
+                connection.close()
+            for connection in open_ones:
+                if (
+                    connection.user is not None
+                    and self.node is not None
+                    and connection.user not in self.node.image.users
+                ):
+                    self.refused(connection.host, f"user {connection.user!r} was removed")
+                    connection.close()
+            if self._too_many:
+                _log.warning("too_many_connections", count=self._too_many, limit=self.settings.connections_max)
+            if self._refused > REFUSALS_LOGGED_MAX:
+                _log.warning("more_connections_refused", count=self._refused - REFUSALS_LOGGED_MAX)
+            self._too_many = self._refused = 0

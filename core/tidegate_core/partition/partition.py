@@ -1,0 +1,653 @@
+"""One partition on this node: its log, high watermark, producers, and everyone who waits for it.
+
+It stores, and is told what to do: who leads, what is committed and what must be cut is decided by `raft.replica`, whose
+owner (`replication.replicas`) calls `lead`, `follow`, `set_high_watermark`, `truncate` and `reset`.
+It calls nobody back: what happens to it is left in `news`, for that owner to take.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+
+import structlog
+
+from tidegate_core.errors import (
+    CorruptBatchRefused,
+    DiskFull,
+    NotLeader,
+    OffsetOutOfRange,
+    PartitionClosed,
+    PartitionDamaged,
+    PartitionError,
+    StorageError,
+    StorageFailed,
+)
+from tidegate_core.log.admission import check_new_batch, check_replicated_batches
+from tidegate_core.log.client_offsets import ClientOffsets, empty_batches
+from tidegate_core.log.control import ControlRecord, read_voters
+from tidegate_core.log.damage import SetAside, find_set_aside
+from tidegate_core.log.files import storage_error
+from tidegate_core.log.history import offset_for_time, offset_of_latest_time, rebuild_producers, take_snapshot
+from tidegate_core.log.identity import PartitionIdentity, write_identity
+from tidegate_core.log.log import Log
+from tidegate_core.log.producers import ProducerStates
+from tidegate_core.log.segment import Segment
+from tidegate_core.log.snapshots import PartitionSnapshot, decide_reset, snapshot_offset, write_snapshot
+from tidegate_core.partition.results import AppendResult, ReadResult, duplicate_of
+from tidegate_core.partition.storage import Storage
+from tidegate_core.partition.watermarks import HighWatermark, OffsetWaits, ReadWait, ReadWaits, Syncing
+from tidegate_core.raft.messages import ReplicaKey
+from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.records import BatchHeader, stamp, stamp_log_append_time
+
+_logger = structlog.get_logger()
+
+
+class Partition:
+    """Owned by the event loop's thread: every method is called there."""
+
+    __slots__ = (
+        "_committed_waits",
+        "_high_watermark",
+        "_lost_to",
+        "_read_waits",
+        "_running_ms",
+        "_storage",
+        "_syncing",
+        "failure",
+        "identity",
+        "index",
+        "is_closed",
+        "is_draining",
+        "is_epoch_begun",
+        "is_leader",
+        "key",
+        "leader_epoch",
+        "log",
+        "news",
+        "producers",
+        "set_aside",
+        "topic",
+    )
+
+    def __init__(  # noqa: PLR0917  # its parts, each of its own type
+        self,
+        topic: str,
+        index: int,
+        identity: PartitionIdentity,
+        log: Log,
+        producers: ProducerStates,
+        storage: Storage[Partition],
+    ) -> None:
+        self.topic = topic
+        self.index = index
+        self.identity = identity
+        self.key = ReplicaKey(identity.topic_id, index)
+        self.leader_epoch = log.epochs.latest or LeaderEpoch(0)
+        """The epoch in which this node leads or follows."""
+        self.is_leader = False
+        self.is_draining = False
+        """About to lead no more: appends are refused, so that those before are committed and answered."""
+        self.is_epoch_begun = False
+        """Whether the record that begins the epoch that this node leads is written: appends come behind it."""
+        self.log = log
+        self.producers = producers
+        self.failure: PartitionError | None = log.failure
+        """Why appends are refused, if they are."""
+        self.set_aside: list[SetAside] = []
+        """Damage that was mended, until somebody removes its files."""
+        self._lost_to = 0
+        self.note_set_aside()
+        self.news = storage.news
+        self._storage = storage
+        self._running_ms = storage.running_ms
+        self._high_watermark = HighWatermark(log)
+        self._syncing = Syncing(
+            log, storage.flusher, take_snapshot=self._take_snapshot, on_synced=self._synced, on_failed=self._fail
+        )
+        self._committed_waits = OffsetWaits()
+        self._read_waits = ReadWaits()
+        self.is_closed = False
+        """Deleted, or shutting down."""
+
+    @property
+    def log_start_offset(self) -> Offset:
+        """The first offset that can be read."""
+        return self.log.log_start_offset
+
+    @property
+    def log_end_offset(self) -> Offset:
+        """One after the last record written, synced or not."""
+        return self.log.log_end_offset
+
+    @property
+    def high_watermark(self) -> Offset:
+        """One after the last record that is safe; what a consumer may read is below."""
+        return self._high_watermark.offset
+
+    @property
+    def client_offsets(self) -> ClientOffsets:
+        """Between the log's offsets, which all here are unless it is said, and those that clients know."""
+        return self.log.client_offsets
+
+    @property
+    def client_span(self) -> tuple[Offset, Offset]:
+        """The log's start and the high watermark, as clients are told them."""
+        return self.log.client_offsets.span(self.log.log_start_offset, self._high_watermark.offset)
+
+    @property
+    def synced_offset(self) -> Offset:
+        """One after the last record that is on this disk."""
+        return self._syncing.synced_offset
+
+    @property
+    def last_epoch(self) -> LeaderEpoch:
+        """Of the last batch; -1 if there never was one."""
+        latest = self.log.epochs.latest
+        return LeaderEpoch(-1) if latest is None else latest
+
+    @property
+    def voters(self) -> tuple[NodeId, ...]:
+        """The newest voters in the log, committed or not; the first is the preferred leader."""
+        return self.log.voter_sets.latest[1]
+
+    @property
+    def voters_offset(self) -> Offset:
+        """Where those voters stand in the log; -1 for those that the partition was made with."""
+        return Offset(self.log.voter_sets.latest[0])
+
+    @property
+    def former_voters(self) -> tuple[NodeId, ...]:
+        """The voters before the newest; nobody, if the log does not know them any more."""
+        return self.log.voter_sets.former
+
+    @property
+    def had_one_voter_only(self) -> bool:
+        """Whether it never had another voter than the one it was made with."""
+        return len(self.voters) == 1 and not self.identity.is_shared
+
+    @property
+    def is_only_copy(self) -> bool:
+        """Whether no other node can give back what is damaged here."""
+        offset, voters = self.log.voter_sets.latest
+        if voters != (self._storage.node_id,):
+            return False
+        return not self.identity.is_shared or (self.is_leader and offset < self._high_watermark.offset)
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether bytes that were on disk are gone or changed."""
+        return self.log.damage is not None
+
+    @property
+    def size_bytes(self) -> int:
+        """Of all segments (DescribeLogDirs)."""
+        return self.log.size_bytes
+
+    # --- appending
+
+    def append_as_leader(self, batch: memoryview, now_ms: int, *, may_resume: bool = False) -> AppendResult:
+        """Check, deduplicate, stamp and write one record batch (Kafka allows one a partition in a Produce request).
+
+        A writable `batch` is stamped in place; a read-only one is copied first. The append is synced in the
+        background with all others made meanwhile: await `committed(result.end_offset)`, also for a duplicate, whose
+        first copy may still be on its way to the disk. Appends to many partitions may be made first and awaited then.
+        `now_ms` is Unix time; for `may_resume` see `log.producers`.
+
+        Raises:
+            AppendRefused: a subclass says why; nothing was written.
+            DiskFull: nothing was written, and a later append may work.
+            StorageFailed: the disk failed under this partition.
+            PartitionDamaged: the end of the log is not known.
+            PartitionClosed: deleted, or shutting down.
+        """
+        if self.failure is not None:
+            raise self.failure.with_traceback(None)
+        if not self.is_leader or self.is_draining or not self.is_epoch_begun:
+            raise self._not_leader()
+        log = self.log
+        header = check_new_batch(batch, log.config, now_ms)
+        running_ms = self._running_ms()
+        if header.producer_id >= 0:
+            written = self.producers.check(header, running_ms, may_resume=may_resume, lost_to=self._lost_to)
+            if written is not None:
+                return duplicate_of(written, self.leader_epoch, log)
+        base_offset = log.log_end_offset
+        if batch.readonly:
+            batch = memoryview(bytearray(batch))
+        stamp(batch, base_offset, self.leader_epoch)
+        append_time_ms = -1
+        if log.config.message_timestamp_type == "LogAppendTime":
+            stamp_log_append_time(batch, now_ms)
+            append_time_ms = now_ms
+        header = BatchHeader.parse(batch)
+        try:
+            self._write(batch, (header,), running_ms)
+        except DiskFull:
+            if header.producer_id >= 0:
+                self.producers.not_written(header, running_ms)
+            raise
+        if header.producer_id >= 0:
+            self.producers.record(header, running_ms)
+        self.news.appended(self)
+        told = log.client_offsets.from_log
+        return AppendResult(
+            told(base_offset), log.log_end_offset, self.leader_epoch, append_time_ms, told(log.log_start_offset), False
+        )
+
+    def append_control(self, record: ControlRecord, now_ms: int, *, may_hide: bool = False) -> Offset:
+        """Write a control record in the epoch that this node leads; returns the offset after it.
+
+        `may_hide`: all voters know `log.client_offsets`, so that it need not take one. Once so, always so.
+
+        Raises:
+            DiskFull, StorageFailed, PartitionDamaged, PartitionClosed: as `append_as_leader`.
+        """
+        assert self.is_leader
+        if self.failure is not None:
+            raise self.failure.with_traceback(None)
+        base_offset = self.log.log_end_offset
+        hidden = self.client_offsets.hidden
+        if may_hide or hidden:
+            hidden += 1
+        batch = memoryview(record.to_batch(now_ms, hidden))
+        voters = read_voters(batch)
+        if voters is not None:
+            self._share()
+        stamp(batch, base_offset, self.leader_epoch)
+        self._write(batch, (BatchHeader.parse(batch),), self._running_ms())
+        self.client_offsets.note(base_offset, hidden)
+        if voters is not None:
+            self.log.voter_sets.note(base_offset, voters)
+        self.news.appended(self)
+        return self.log.log_end_offset
+
+    def append_as_follower(self, batches: memoryview) -> None:
+        """Write what the leader has next: whole batches with their offsets and epochs; synced in the background.
+
+        Raises:
+            CorruptBatchRefused: a CRC is wrong, or a batch does not follow the log; nothing was written.
+            DiskFull: some whole batches may have been written, and a later append may work.
+            StorageFailed, PartitionDamaged, PartitionClosed: as `append_as_leader`.
+        """
+        assert not self.is_leader
+        if self.failure is not None:
+            raise self.failure.with_traceback(None)
+        log = self.log
+        try:
+            checked = check_replicated_batches(batches, log.log_end_offset, self.last_epoch, self.leader_epoch)
+        except CorruptBatchRefused as error:
+            raise CorruptBatchRefused(f"{self.topic}-{self.index}: from the leader: {error}") from error
+        if not checked.headers:
+            return
+        if checked.compacted_to is not None:
+            log.allow_gaps()
+            log.compacted_to = checked.compacted_to
+        if checked.voter_sets:
+            self._share()
+        at, running_ms = 0, self._running_ms()
+        for headers in log.runs(checked.headers):
+            end = at + sum(header.size_bytes for header in headers)
+            self._write(batches[at:end], headers, running_ms)
+            at = end
+            for header in headers:
+                if header.producer_id >= 0:
+                    self.producers.record(header, running_ms)
+            checked.note_controls(log.voter_sets, log.client_offsets, log.log_end_offset)
+
+    def _share(self) -> None:
+        """Other nodes have a say from here on: written down before, since the records that say so may be deleted."""
+        try:
+            self.log.synced_end.remove()
+            if not self.identity.is_shared:
+                identity = replace(self.identity, was_shared=True)
+                write_identity(self.log.directory, identity)
+                self.identity = identity
+        except OSError as error:
+            raise storage_error(error, f"{self.log.directory} can't be written") from error
+
+    def _write(self, batches: memoryview, headers: Sequence[BatchHeader], running_ms: int) -> None:
+        log = self.log
+        before = log.end if len(headers) > 1 else None
+        try:
+            log.append(batches, headers, running_ms)
+        except StorageFailed as error:
+            self._fail(error)
+            raise
+        if before is None:
+            self._high_watermark.ends.append(log.end)
+        else:
+            self._high_watermark.wrote(before, headers)
+        self._syncing.flusher.request(self._syncing)
+
+    def has_committed(self, offset: Offset, in_epoch: LeaderEpoch) -> bool:
+        """Whether what this node wrote before `offset`, leading in `in_epoch`, is committed, as far as it knows."""
+        return self.is_leader and self.leader_epoch == in_epoch and self._high_watermark.offset >= offset
+
+    async def committed(self, offset: Offset, in_epoch: LeaderEpoch | None = None) -> None:
+        """Return when `high_watermark >= offset`.
+
+        Raises:
+            NotLeader: this node does not lead (any more), or not in `in_epoch` if that is given, so it can't know.
+            StorageFailed: it can't, because the disk failed.
+            PartitionClosed: the partition was deleted or closed before.
+        """
+        if self.failure is not None and self._high_watermark.offset < offset:
+            raise self.failure.with_traceback(None)
+        if not self.is_leader or (in_epoch is not None and in_epoch != self.leader_epoch):
+            raise self._not_leader()
+        if self._high_watermark.offset >= offset:
+            return
+        await self._committed_waits.add(offset)
+
+    async def synced(self, offset: Offset) -> None:
+        """Return when everything before `offset`, which was written, is on this disk, or was cut.
+
+        Raises:
+            StorageFailed: it can't, because the disk failed.
+            PartitionClosed: the partition was deleted or closed before.
+        """
+        if self.synced_offset >= offset:
+            return
+        if self.failure is not None:
+            raise self.failure.with_traceback(None)
+        assert offset <= self.log.log_end_offset
+        await self._syncing.waits.add(offset)
+
+    # --- what replication decides
+
+    def lead(self, epoch: LeaderEpoch) -> None:
+        """This node leads from now on: appends are taken, and get `epoch`."""
+        self.leader_epoch = epoch
+        self.is_leader, self.is_draining, self.is_epoch_begun = True, False, True
+
+    def follow(self, epoch: LeaderEpoch) -> None:
+        """This node does not lead, or no more: who waits for a commit or for records is told."""
+        self.leader_epoch = epoch
+        if not self.is_leader:
+            return
+        self.is_leader = False
+        self._tell_all(self._not_leader())
+
+    def set_high_watermark(self, offset: Offset) -> None:
+        """Everything before `offset` is committed: answer who waits for it. Never falls."""
+        if offset <= self._high_watermark.offset:
+            return
+        self._high_watermark.advance(offset)
+        self._committed_waits.reached(offset)
+        if self._read_waits:
+            self._read_waits.reached(offset)
+
+    def truncate(self, offset: Offset) -> None:
+        """Remove the batches that end after `offset`, which are not committed; they are gone for good on return.
+
+        Raises:
+            DiskFull, StorageError: nothing was done, and a later time may work.
+            StorageFailed, PartitionDamaged: it could not be done; the partition takes nothing more.
+        """
+        assert not self.is_leader
+        assert offset >= self._high_watermark.offset, "what is committed is never cut"
+        if self.failure is not None:
+            raise self.failure.with_traceback(None)
+        log = self.log
+        if offset >= log.log_end_offset:
+            return
+        try:
+            log.truncate_to(offset)
+        except (StorageFailed, PartitionDamaged) as error:
+            raise self._failed(error) from error
+        try:
+            self.producers = rebuild_producers(log, log.log_end_offset, self._running_ms())
+        except (OSError, StorageError) as error:
+            raise self._failed(StorageFailed(f"{log.directory} can't be read after it was cut: {error}")) from error
+        self._high_watermark.truncated()
+        self._syncing.cut(min(self.synced_offset, log.log_end_offset))
+
+    def reset(self, snapshot: PartitionSnapshot) -> None:
+        """Remove every record and begin where the leader's log does; on disk when this returns.
+
+        A crash leaves all as it was, or as the snapshot says.
+
+        Raises:
+            DiskFull: nothing was done, and a later time may work.
+            StorageFailed, StorageError: it could not be done; the partition takes nothing more.
+        """
+        assert not self.is_leader
+        if self.failure is not None:
+            raise self.failure.with_traceback(None)
+        log = self.log
+        self._share()
+        now_ms = self._running_ms()
+        snapshot.producers.limit_times(now_ms, now_ms)
+        try:
+            decide_reset(log.directory, snapshot)
+        except OSError as error:
+            refused = storage_error(error, f"{log.directory} can't begin anew")
+            raise (self._failed(refused) if isinstance(refused, StorageFailed) else refused) from error
+        try:
+            log.reset(snapshot, now_ms)
+        except StorageError as error:
+            raise self._failed(error) from error
+        self.producers = snapshot.producers
+        self._high_watermark.begin_anew()
+        self._syncing.cut(snapshot.offset)
+
+    def snapshot(self) -> bytes:
+        """What a follower needs that is behind the log's start: who wrote, who votes, what the app made of it.
+
+        Raises:
+            PartitionDamaged, StorageFailed, StorageError: the log can't be read.
+            OSError: a state beside it can't be.
+        """
+        with self._watched():
+            return take_snapshot(self.log, self.producers, self.high_watermark, self._running_ms())
+
+    # --- reading
+
+    def read(self, offset: Offset, bytes_max: int) -> ReadResult:
+        """Whole batches from the one that holds `offset` on, up to `bytes_max` bytes but at least one (KIP-74).
+
+        Empty at and above the high watermark.
+
+        Raises:
+            OffsetOutOfRange: below the log's start or above its end.
+            PartitionDamaged: the bytes there are not what was written.
+            StorageFailed, PartitionClosed: the disk can't be read there; deleted, or shutting down.
+        """
+        self._check_open()
+        with self._watched():
+            buffers = tuple(self.log.read(offset, bytes_max, self._high_watermark.position))
+        return ReadResult(buffers, sum(map(len, buffers)), self.high_watermark, self.log.log_start_offset)
+
+    def read_for_client(self, offset: Offset, bytes_max: int) -> ReadResult:
+        """As `read`, without control records, and with all offsets as clients know them.
+
+        Raises:
+            OffsetOutOfRange, PartitionDamaged, StorageFailed, PartitionClosed: as `read`.
+        """
+        offsets, high_watermark = self.client_offsets, self.high_watermark
+        start, end = self.client_span
+        if offset < start and offset < offsets.end_at(self.log_start_offset):
+            raise OffsetOutOfRange(f"offset {offset} is not in {self.topic}-{self.index}: {start} to {end}")
+        first = offsets.to_log(offset)
+        if first >= high_watermark and self.log.failure is not None:  # this is not where it ends
+            raise self.log.failure.with_traceback(None)
+        buffers, read_to = self.read(first, bytes_max).buffers, high_watermark
+        if buffers and not offsets.is_same_from(first):
+            batches, read_to = offsets.translate(buffers)
+            buffers = (batches,) if batches else ()
+        if not buffers and offset < end:  # no record is left there, and the reader has to get past that
+            epoch = self.log.epochs.at(first) or LeaderEpoch(0)
+            buffers = (empty_batches(offset, min(offsets.from_log(read_to), end), epoch),)
+        if end < offset <= offsets.from_log(high_watermark):  # it was once given a control record: it is at the end
+            end = offset
+        return ReadResult(buffers, sum(map(len, buffers)), end, start)
+
+    def read_for_replica(self, offset: Offset, bytes_max: int) -> tuple[bytes, ...]:
+        """As `read`, but up to the log's end: a follower may have what is not committed yet.
+
+        Raises:
+            OffsetOutOfRange, PartitionDamaged, StorageFailed, PartitionClosed: as `read`.
+        """
+        self._check_open()
+        with self._watched():
+            return tuple(self.log.read(offset, bytes_max, self.log.end))
+
+    def when_readable(self, offset: Offset, callback: Callable[[], None]) -> ReadWait:
+        """Call `callback` once when `high_watermark > offset`, or when the partition failed or was closed.
+
+        If that is so already, it is called before this returns. It must not block and must not raise.
+        """
+        is_due = self.high_watermark > offset or self.failure is not None or not self.is_leader
+        return self._read_waits.new(offset, callback, is_due=is_due)
+
+    def offset_for_time(self, time_ms: int) -> tuple[Offset, int] | None:
+        """The first record with a timestamp at or after `time_ms`, below the high watermark: its offset and time.
+
+        Raises:
+            PartitionDamaged: a batch on the way can't be read.
+            StorageFailed: the disk can't be read there.
+            PartitionClosed: deleted, or shutting down.
+        """
+        self._check_open()
+        with self._watched():
+            return offset_for_time(self.log, time_ms, self._high_watermark.position)
+
+    def offset_of_latest_time(self) -> tuple[Offset, int] | None:
+        """The record with the largest timestamp (ListOffsets -3, KIP-734): its offset and time.
+
+        Raises:
+            PartitionDamaged: a batch on the way can't be read.
+            StorageFailed: the disk can't be read there.
+            PartitionClosed: deleted, or shutting down.
+        """
+        self._check_open()
+        with self._watched():
+            return offset_of_latest_time(self.log, self._high_watermark.position)
+
+    @contextmanager
+    def _watched(self) -> Iterator[None]:
+        """What can't be read here is fetched from another node, or mended: tell those who see to that."""
+        try:
+            yield
+        except (PartitionDamaged, StorageFailed) as error:
+            if self.identity.is_shared or isinstance(error, PartitionDamaged):
+                self.found_damaged(error)
+            raise
+
+    def found_damaged(self, error: StorageError) -> None:
+        """Somebody who looked did not find what was written; another node may have it."""
+        segment = error.segment if isinstance(error, PartitionDamaged) else None
+        self.log.note_damage(PartitionDamaged(str(error), hint=error.hint, segment=segment))
+        if self.is_only_copy:
+            self._storage.needs_mending.set()
+        elif self.identity.is_shared:
+            self.news.failed(self)
+
+    def note_set_aside(self) -> None:
+        """Look at what is set aside now."""
+        self.set_aside = find_set_aside(self.log.directory)
+        for first_offset, lost_records, _ in self.set_aside:
+            if lost_records:
+                self._lost_to = max(self._lost_to, self.client_offsets.to_log(first_offset + lost_records))
+
+    def end_offset_for_epoch(self, epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset]:
+        """The largest epoch at or below `epoch` and where it ends (KIP-101, KIP-279); (-1, -1) if there is none."""
+        if epoch == self.leader_epoch:
+            return epoch, self.log_end_offset
+        return self.log.end_offset_for_epoch(epoch)
+
+    # --- removing
+
+    def delete_before(self, offset: Offset) -> Offset:
+        """Raise the log's start to `offset` (DeleteRecords), on disk when this returns; returns the new start.
+
+        Raises:
+            OffsetOutOfRange: above the high watermark, or negative.
+            DiskFull, StorageFailed, PartitionClosed: it was not done.
+        """
+        self._check_open()
+        if not 0 <= offset <= self.high_watermark:
+            raise OffsetOutOfRange(f"offset {offset} is not between 0 and the high watermark, {self.high_watermark}")
+        if offset > self.synced_offset:  # committed by others: a start that is behind the log's end is no log
+            try:
+                self.log.sync_from(self.synced_offset)
+            except StorageFailed as error:
+                raise self._failed(error) from error
+        self.log.delete_before(offset)
+        self.remove_deleted()
+        return self.log.log_start_offset
+
+    def remove_deleted(self) -> None:
+        """Free what lies before the log's start, as far as no cut of the log can need it to know its producers.
+
+        Raises:
+            DiskFull, StorageFailed, StorageError: a file can't be renamed.
+        """
+        if self.log.has_deleted:
+            self.log.remove_deleted(self.safe_snapshot_offset)
+
+    @property
+    def safe_snapshot_offset(self) -> Offset:
+        """Of the newest snapshot of the producers that no cut removes."""
+        return snapshot_offset(self.log.directory, self.high_watermark)
+
+    def close(self) -> None:
+        """Answer everyone who waits, and close the files; what was not synced stays unacknowledged."""
+        self.is_closed = True
+        self._fail(PartitionClosed(f"{self.topic}-{self.index} is closed", hint="ask for the partition's leader again"))
+        self.log.close()
+
+    def swap_in(self, new: Segment, bases: Sequence[Offset]) -> bool:
+        """Let a compacted or mended segment take the place of others; see `Log.swap_in`."""
+        self._high_watermark.forget_position()
+        return self.log.swap_in(new, bases)
+
+    def _check_open(self) -> None:
+        if self.is_closed:
+            assert self.failure is not None
+            raise self.failure.with_traceback(None)
+
+    # --- syncing
+
+    def request_checkpoint(self) -> None:
+        """Write a checkpoint soon, so that the next start has nothing to scan."""
+        self._syncing.request_checkpoint()
+
+    def _take_snapshot(self) -> Callable[[], None]:
+        directory, end = self.log.directory, self.log.log_end_offset
+        return partial(write_snapshot, directory, end, self.producers.copy(), committed=self.high_watermark)
+
+    def _synced(self) -> None:
+        if self.is_only_copy:
+            self.log.synced_end.note(self.synced_offset)
+        self.news.synced(self)
+
+    def _fail(self, error: PartitionError) -> None:
+        """Refuse appends from now on and tell everyone who waits; never undone, not even by a sync that works."""
+        if self.failure is not None and not isinstance(error, PartitionClosed):
+            return
+        self.failure = error
+        self._syncing.is_stopped = True
+        if isinstance(error, StorageFailed):
+            _logger.error("partition_failed", topic=self.topic, partition=self.index, error=str(error))
+        self._tell_all(error)
+        self._syncing.waits.reject(error)
+        self.news.failed(self)
+
+    def _failed(self, error: StorageError) -> StorageError:
+        """`error`, to be raised, after which nothing is taken."""
+        self._fail(error)
+        return error
+
+    def _tell_all(self, error: PartitionError) -> None:
+        self._committed_waits.reject(error)
+        self._read_waits.call_all()
+
+    def _not_leader(self) -> NotLeader:
+        return NotLeader(
+            f"{self.topic}-{self.index} is led by another node, or by nobody just now", hint="ask who leads it"
+        )

@@ -1,0 +1,166 @@
+"""What is done to a partition now and then: roll, let go what is old, forget producers, compact, mend."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Final
+
+import structlog
+
+from tidegate_core.errors import PartitionDamaged, StorageError
+from tidegate_core.log.compaction import CompactionStopped, Compactor, plan_compaction
+from tidegate_core.log.damage import Mending
+from tidegate_core.log.files import OpenFiles
+from tidegate_core.log.history import retention_start
+from tidegate_core.log.identity import METADATA_TOPIC
+from tidegate_core.log.segment import Segment, segment_path
+from tidegate_core.log.swap import CleanedSegment, load_state, save_state
+from tidegate_core.partition.partition import Partition
+
+CHECKPOINT_POLL_S: Final = 0.05
+CHECKPOINT_WAIT_S: Final = 30.0
+"""How a mending waits for the checkpoint behind its segment; a full disk may never write it."""
+
+_logger = structlog.get_logger()
+
+
+def keep_in_bounds(partition: Partition, now_ms: int, producer_expiration_ms: int) -> None:
+    """Apply `segment.ms`, `retention.ms`, `retention.bytes` and the producers' expiration.
+
+    Raises:
+        StorageError: the disk refused; the next time may do.
+    """
+    log = partition.log
+    log.roll_if_old(now_ms)
+    start = retention_start(log, partition.high_watermark, now_ms) if partition.is_leader else None  # followers follow
+    if start is not None:
+        partition.delete_before(start)
+        _logger.info("retention_applied", topic=partition.topic, partition=partition.index, log_start_offset=start)
+    partition.remove_deleted()
+    if partition.set_aside:
+        partition.note_set_aside()
+    partition.producers.expire(now_ms - producer_expiration_ms)
+
+
+async def compact_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
+    """Do one round of compaction in a thread, if the topic asks for it and enough is dirty.
+
+    Raises:
+        PartitionDamaged: a segment is not what was written; the round is given up.
+        OSError: a file can't be read or written; the round is given up.
+    """
+    log = partition.log
+    if not log.config.compacts or partition.failure is not None:
+        return
+    last_offsets = {
+        producer_id: producer.batches[-1].last_offset for producer_id, producer in partition.producers.items()
+    }
+    plan = plan_compaction(log, last_offsets, partition.safe_snapshot_offset, now_ms)
+    if plan is None:
+        return
+    compactor = Compactor(plan)
+    generation = log.generation
+    try:
+        cleaned = await _run(compactor)
+    except CompactionStopped:
+        return
+    except (PartitionDamaged, OSError) as error:
+        if not partition.is_closed and log.generation == generation:
+            if isinstance(error, PartitionDamaged):
+                partition.found_damaged(error)
+            raise
+        cleaned = []
+    if partition.is_closed or log.generation != generation:  # what stands under these names now is something else
+        return
+    # From here on the log may have gaps, and lack tombstones, and says so.
+    state = replace(load_state(log.directory), tombstones_removed_to=compactor.tombstones_removed_to)
+    save_state(log.directory, state)
+    for new in cleaned:
+        if not _swap_in(partition, files, new, is_dense=False):
+            return
+    save_state(log.directory, state.after_round(compactor.cleaned_to, log.config.delete_retention_ms, now_ms))
+    _logger.info(
+        "compacted",
+        topic=partition.topic,
+        partition=partition.index,
+        cleaned_to=compactor.cleaned_to,
+        removed_records=sum(new.removed_records for new in cleaned),
+    )
+
+
+async def _run(compactor: Compactor) -> list[CleanedSegment]:
+    """In a thread; whoever cancels this waits until the thread stopped."""
+    round_task = asyncio.create_task(asyncio.to_thread(compactor.run))
+    try:
+        return await asyncio.shield(round_task)
+    except asyncio.CancelledError:
+        compactor.stop()
+        await asyncio.wait([round_task])
+        if not round_task.cancelled():
+            round_task.exception()  # CompactionStopped, or whatever: the round is given up
+        raise
+
+
+async def mend_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
+    """Mend the segment of an only copy in which damage was found, in a thread; appends and other reads go on.
+
+    Raises:
+        PartitionError, OSError: it was not done; the next time may do.
+    """
+    log = partition.log
+    if log.damage is None or log.damage.segment is None or partition.failure is not None or not partition.is_only_copy:
+        return
+    segment = next((one for one in log.segments if one.path == log.damage.segment), None)
+    if segment is not None and segment.size_bytes:
+        if not segment.is_sealed:
+            log.roll(now_ms)
+        await _settled(partition, segment)
+        end = next(one.base_offset for one in log.segments if one.base_offset > segment.base_offset)
+        mending = Mending(
+            directory=log.directory,
+            base_offset=segment.base_offset,
+            end_offset=end,
+            is_last=False,
+            is_dense=segment.is_dense,
+            epochs=log.epochs.before(end),
+            client_offsets=log.client_offsets.before(end),
+            may_lose=partition.topic != METADATA_TOPIC,
+        )
+        new = await asyncio.to_thread(mending.run, segment.last_append_ms) if segment in log.segments else None
+        if partition.is_closed or not partition.is_only_copy:
+            return
+        if new is not None:
+            _swap_in(partition, files, new, is_dense=segment.is_dense)
+        partition.note_set_aside()
+    log.damage = None
+
+
+async def _settled(partition: Partition, segment: Segment) -> None:
+    for _ in range(int(CHECKPOINT_WAIT_S / CHECKPOINT_POLL_S)):
+        if partition.failure is not None:
+            raise partition.failure.with_traceback(None)
+        if partition.log.is_settled(segment):
+            return
+        partition.request_checkpoint()
+        await asyncio.sleep(CHECKPOINT_POLL_S)
+    raise StorageError(f"{partition.log.directory}: no checkpoint can be written")
+
+
+def _swap_in(partition: Partition, files: OpenFiles, new: CleanedSegment, *, is_dense: bool) -> bool:
+    segment = Segment(
+        segment_path(partition.log.directory, new.bases[0]),
+        files,
+        base_offset=new.bases[0],
+        end_offset=new.end_offset,
+        size_bytes=new.size_bytes,
+        index=new.index,
+        last_append_ms=new.last_append_ms,
+        trusted_from=0,
+        is_dense=is_dense,
+    )
+    try:
+        return partition.swap_in(segment, new.bases)
+    except OSError:
+        partition.close()  # which files stand where is not known; the next start finishes the swap
+        raise
