@@ -12,7 +12,7 @@ from pathlib import Path
 from bench import facts
 from bench.report import Skipped, print_table
 from bench.suite import BENCHMARKS, RESULTS
-from tidegate_cli.commands.progress import progress_shown
+from tidegate_cli.commands.terminal import progress_shown
 
 
 def main() -> None:

@@ -15,12 +15,11 @@ from typing import Final
 import structlog
 
 from tidegate_bridge.backoff import Backoff, Chance
-from tidegate_bridge.batch_checks import CheckedBatch, check_partition, check_stream, refuse
+from tidegate_bridge.batch_checks import CheckedBatch, StreamPolicy, check_partition, check_stream, refuse
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.lane import Settled
 from tidegate_bridge.producers import Producers
-from tidegate_bridge.streams import StreamPolicy
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.messages import AckError

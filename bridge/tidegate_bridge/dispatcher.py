@@ -15,11 +15,19 @@ from tidegate_bridge.journeys import Journeys
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.connection import ProducerConnection
 from tidegate_bridge.kafka.produce import ProduceResult
-from tidegate_bridge.lane import Answer, Lane, LaneBatch, Settled
-from tidegate_bridge.verdicts import Verdict, is_refused_after_retries, tells_of_another_leader, verdict_of
+from tidegate_bridge.lane import (
+    Answer,
+    Lane,
+    LaneBatch,
+    Settled,
+    Verdict,
+    is_refused_after_retries,
+    tells_of_another_leader,
+    verdict_of,
+)
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.observability.histogram import Histogram
+from tidegate_wire.observability.metric import Histogram
 from tidegate_wire.uplink.messages import AckError
 
 _log = structlog.get_logger()

@@ -22,8 +22,7 @@ from tidegate_bridge.uplink_service import UplinkService
 from tidegate_wire.address import Address
 from tidegate_wire.mqtt import EndpointLimits, MqttEndpoint, PublishRefused, ReceivedMessage
 from tidegate_wire.mqtt.access import Client, Login
-from tidegate_wire.mqtt.errors import ProtocolViolationError
-from tidegate_wire.mqtt.reason_codes import ReasonCode
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.tls import TlsIdentity
 from tidegate_wire.uplink.topics import FROM_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic
 

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from importlib.metadata import version
 from typing import Final
 
-from tidegate_wire.observability.histogram import Distribution
+from tidegate_wire.observability.metric import Distribution
 from tidegate_wire.uplink.json_fields import to_json
 
 INTERVAL_S: Final = 5.0

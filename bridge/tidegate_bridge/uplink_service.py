@@ -22,7 +22,7 @@ import structlog
 
 from tidegate_bridge.admission import Admission
 from tidegate_bridge.backoff import Chance
-from tidegate_bridge.batch_checks import CheckedBatch, check_form, make_ack, try_parse_header
+from tidegate_bridge.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
 from tidegate_bridge.compacted import CompactedWriter
 from tidegate_bridge.dispatcher import Dispatcher
 from tidegate_bridge.hellos import Hellos
@@ -32,12 +32,11 @@ from tidegate_bridge.presences import Presences
 from tidegate_bridge.producers import Producers
 from tidegate_bridge.report import INTERVAL_S, SOFTWARE, BridgeReport, quantile_ms
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.streams import StreamPolicy
 from tidegate_bridge.window import InFlightWindow
 from tidegate_wire.address import Address
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.observability.histogram import Distribution
+from tidegate_wire.observability.metric import Distribution
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Presence

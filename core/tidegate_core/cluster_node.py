@@ -17,10 +17,9 @@ from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.membership import ClusterOffsetsTopic, Membership
 from tidegate_core.cluster.metadata.assignments import METADATA_CONFIG, config_before_metadata
 from tidegate_core.cluster.metadata.controller import Controller, ControllerRules
-from tidegate_core.cluster.metadata.controller_link import ControllerLink
+from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
 from tidegate_core.cluster.metadata.image import NodeInfo
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
-from tidegate_core.cluster.metadata.producer_ids import ProducerIds
 from tidegate_core.cluster.replication.caretaker import Caretaker, leave_politely
 from tidegate_core.cluster.replication.messages import (
     METADATA_KEY,

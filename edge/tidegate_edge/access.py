@@ -19,9 +19,8 @@ from tidegate_edge.acl_file import Right, parse_acl
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.files import decode_text, file_stamp
 from tidegate_wire.mqtt.access import Client, Login
-from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.password_file import PasswordHash, parse_passwords
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 
 LOOK_INTERVAL_S: Final = 1.0
 """How often the files are looked at: a device whose account is gone is cut off after two looks."""

@@ -14,11 +14,10 @@ import structlog
 from tidegate_sim.connection import DeviceLink, Network
 from tidegate_sim.errors import FleetFilesError, NoTargetAnsweredError
 from tidegate_sim.flash import Flash
-from tidegate_sim.fleet import DeviceSetup, Fleet, set_up_devices
+from tidegate_sim.fleet import DeviceSetup, Fleet, FleetStatus, set_up_devices, write_status
 from tidegate_sim.ledger_file import LedgerFile
 from tidegate_sim.settings import SimSettings
-from tidegate_sim.status import FleetStatus, write_status
-from tidegate_sim.traces import Trace, bundled_traces, read_trace
+from tidegate_sim.signals import Trace, bundled_traces, read_trace
 from tidegate_wire.address import MqttUrl
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.packets import ProtocolVersion

@@ -7,13 +7,13 @@ import pytest
 from tests.bridge.batches import SENT_MS, cut
 from tidegate_bridge.batch_checks import (
     CheckedBatch,
+    StreamPolicy,
     check_form,
     check_partition,
     check_stream,
     make_ack,
     try_parse_header,
 )
-from tidegate_bridge.streams import StreamPolicy
 from tidegate_wire.records import Compression, stamp_log_append_time
 from tidegate_wire.uplink.messages import AckError, Batch
 

@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.bridge.batches import checked
-from tidegate_bridge.lane import IN_FLIGHT_MAX, OUT_OF_ORDER_MS, Answer, Lane, LaneBatch
-from tidegate_bridge.verdicts import Verdict
+from tidegate_bridge.lane import IN_FLIGHT_MAX, OUT_OF_ORDER_MS, Answer, Lane, LaneBatch, Verdict
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import AckError
 

@@ -21,7 +21,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.report import quantile_ms
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.observability.histogram import Histogram
+from tidegate_wire.observability.metric import Histogram
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM
 
 

@@ -13,7 +13,8 @@ import pytest
 
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
-from tidegate_bridge import compacted, journeys, presences, producers, streams
+from tidegate_bridge import batch_checks as streams
+from tidegate_bridge import compacted, journeys, presences, producers
 from tidegate_bridge.journeys import Journey
 from tidegate_bridge.report import BridgeReport
 from tidegate_edge.event_log import EventLog, LogLimits, Rows

@@ -15,8 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import wait_until
-from tidegate_cli.demo.counts import GroupCounts
-from tidegate_cli.demo.proof import Proof
+from tidegate_cli.demo.counts import GroupCounts, Proof
 from tidegate_cli.local.relay import Relay
 from tidegate_wire.address import Address
 

@@ -14,9 +14,8 @@ from tidegate_edge import access as access_module
 from tidegate_edge.access import DeviceAccess
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.access import Client, Login
-from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.password_file import ITERATIONS_MAX, PasswordHash, with_password
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 
 SALT = bytes(12)
 ANN = PasswordHash.of(b"ann's", SALT, 2)

@@ -17,6 +17,7 @@ from tidegate_edge.access import DeviceAccess
 from tidegate_wire.address import Address
 from tidegate_wire.mqtt import Decoder, MqttEndpoint, ProtocolVersion, ReceivedMessage, encode
 from tidegate_wire.mqtt.access import Client, Login
+from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.packets import (
     Connack,
     Connect,
@@ -29,7 +30,6 @@ from tidegate_wire.mqtt.packets import (
     Subscribe,
     Subscription,
 )
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 
 V5 = ProtocolVersion.V5
 FILES = 12

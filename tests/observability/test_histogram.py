@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 
 from tests.observability.scrape import metrics_in, values_in
 from tidegate_wire.observability.exposition import render, wants_openmetrics
-from tidegate_wire.observability.histogram import LATENCY_BOUNDS_S, Histogram
-from tidegate_wire.observability.metric import gauge, histogram
+from tidegate_wire.observability.metric import LATENCY_BOUNDS_S, Histogram, gauge, histogram
 
 SECONDS = histogram("tidegate_test_seconds", "Of a test.")
 

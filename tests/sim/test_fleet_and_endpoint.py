@@ -16,8 +16,7 @@ from tidegate_wire.address import Address
 from tidegate_wire.ledger import read_ledger
 from tidegate_wire.mqtt import MqttEndpoint, ReceivedMessage
 from tidegate_wire.mqtt.access import Client, Login
-from tidegate_wire.mqtt.errors import ProtocolViolationError
-from tidegate_wire.mqtt.reason_codes import ReasonCode
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 
 
 class FleetOnly:

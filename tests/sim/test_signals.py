@@ -9,8 +9,7 @@ from random import Random
 import pytest
 
 from tidegate_sim.errors import TraceError
-from tidegate_sim.signals import CLOCK_DRIFT_PPM_MAX, DriftingClock, SignalKind, synthesize
-from tidegate_sim.traces import bundled_traces, read_trace
+from tidegate_sim.signals import CLOCK_DRIFT_PPM_MAX, DriftingClock, SignalKind, bundled_traces, read_trace, synthesize
 
 
 @pytest.mark.parametrize("kind", SignalKind)

@@ -7,8 +7,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tests.simulator.invariants import Batch
-from tidegate_core.raft.log import is_unsure
-from tidegate_core.raft.messages import BeginEpoch, EndEpoch, VoteRequest, VoteResponse, VoteState
+from tidegate_core.raft.messages import BeginEpoch, EndEpoch, VoteRequest, VoteResponse, VoteState, is_unsure
 from tidegate_core.raft.replica import FetchVerdict, Replica, Role, Timing
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode

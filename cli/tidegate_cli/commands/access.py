@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import failures_reported, say
+from tidegate_cli.commands.failures import extra_required, failures_reported, say
 from tidegate_cli.commands.parts import command_group
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
 

@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import failures_reported
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.failures import extra_required, failures_reported
+from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
 from tidegate_wire.address import Address
 from tidegate_wire.errors import RefusedError, UnreachableError

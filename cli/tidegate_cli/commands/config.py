@@ -12,8 +12,7 @@ import typer
 
 from tidegate_cli.commands.failures import failures_reported, say
 from tidegate_cli.commands.parts import PARTS, Part, PartName, add_part_command, command_group, part_named
-from tidegate_cli.commands.terminal import styled
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.terminal import printable, styled
 from tidegate_wire.address import hide_password
 from tidegate_wire.errors import ConfigError
 

@@ -6,9 +6,7 @@ from typing import Annotated
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import EXIT_INTERRUPTED, failures_reported
-from tidegate_cli.commands.running import run_until_stopped
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, extra_required, failures_reported, run_until_stopped
 
 HELP = """\b
 Examples:

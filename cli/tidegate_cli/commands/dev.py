@@ -9,9 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import EXIT_INTERRUPTED, failures_reported, say
-from tidegate_cli.commands.running import run_until_stopped
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, extra_required, failures_reported, run_until_stopped, say
 from tidegate_wire.errors import ConfigError
 
 HELP = """\b

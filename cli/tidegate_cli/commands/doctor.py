@@ -15,8 +15,7 @@ import typer
 
 from tidegate_cli.commands.failures import failures_reported, say
 from tidegate_cli.commands.parts import PartName, part_named
-from tidegate_cli.commands.terminal import is_live, styled
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.terminal import is_live, printable, styled
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError
 

@@ -1,20 +1,23 @@
-"""How a command ends: exit codes, and one line of what happened and one of what to do, on stderr.
+"""How a command runs and ends: signals, exit codes, one line of what happened and one of what to do.
 
 0 ok   1 our own bug   2 usage   3 unreachable   4 refused   5 integrity failure   130 interrupted
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
+import signal
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any, Final
+from types import FrameType
+from typing import Annotated, Any, Final, TypeVar
 
 import typer
 
-from tidegate_wire.errors import TidegateError
+from tidegate_wire.errors import ConfigError, TidegateError
 
 EXIT_INTERRUPTED: Final = 130
 """What a shell reports for a program that Ctrl-C ended."""
@@ -91,3 +94,78 @@ def _first_failure(error: BaseException) -> TidegateError | None:
 def _silence_stdout() -> None:
     """What is still buffered can't be written either, and must not raise again when Python exits."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+# Telling people which extra to install where an import fails.
+
+
+@contextmanager
+def extra_required(command: str, extra: str) -> Iterator[None]:
+    """Around an import: another project's package that is missing is said in one line; ours missing is a bug.
+
+    Raises:
+        ConfigError: a package of the extra is not installed.
+    """
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        package = (error.name or "").partition(".")[0]
+        if package.startswith("tidegate"):
+            raise
+        raise ConfigError(
+            f"tidegate {command} needs the package {package}, which is not installed: pip install 'tidegate[{extra}]'"
+        ) from error
+
+
+# Imports without the optional packages that libraries load wherever they find them: half of a part's start.
+
+
+@contextmanager
+def left_out(*packages: str) -> Iterator[None]:
+    """What is imported in here finds `packages` not installed, unless they are loaded already."""
+    absent = [package for package in packages if package not in sys.modules]
+    for package in absent:
+        sys.modules[package] = None  # type: ignore[assignment] # how the import system is told that there is none
+    try:
+        yield
+    finally:
+        for package in absent:
+            del sys.modules[package]
+
+
+T = TypeVar("T")
+
+
+def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
+    """Run `job` to its end; SIGTERM and Ctrl-C cancel it, so that it shuts down cleanly.
+
+    A second Ctrl-C ends the process at once; a second SIGTERM changes nothing, as init systems and impatient scripts
+    may send several.
+
+    Returns:
+        What `job` returned; None where a signal ended it.
+    """
+    return asyncio.run(_run_until_stopped(job))
+
+
+async def _run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
+    loop = asyncio.get_running_loop()
+    task = loop.create_task(job)
+    stopping = False
+
+    # Plain signal handlers, not the loop's: they also run while the loop is blocked in a write to a stalled pipe.
+    def stop(_number: int, _frame: FrameType | None) -> None:
+        nonlocal stopping
+        if not stopping:
+            stopping = True
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            loop.call_soon_threadsafe(task.cancel)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, stop)
+    try:
+        return await task
+    except asyncio.CancelledError:
+        if not stopping:
+            raise
+        return None

@@ -10,7 +10,7 @@ from typing import Literal, TextIO
 
 from pydantic import BaseModel, Field
 
-from tidegate_cli.commands.extras import left_out
+from tidegate_cli.commands.failures import left_out
 
 with left_out("rich"):  # for tracebacks with the values of variables, which no log of ours shows
     import structlog

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import Debug, failures_reported, say
+from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
 from tidegate_cli.commands.parts import PartName, part_named
 from tidegate_wire.errors import ConfigError
 

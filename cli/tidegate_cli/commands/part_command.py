@@ -21,11 +21,9 @@ import typer
 from pydantic import BaseModel, create_model
 from pydantic.fields import FieldInfo
 
-from tidegate_cli.commands.extras import extra_required, left_out
-from tidegate_cli.commands.failures import failures_reported
+from tidegate_cli.commands.failures import extra_required, failures_reported, left_out, run_until_stopped
 from tidegate_cli.commands.logs import LogSettings, configure_logs
 from tidegate_cli.commands.parts import Part
-from tidegate_cli.commands.running import run_until_stopped
 from tidegate_cli.configuration.loading import GatheredSettings, flag_for, gather_settings, load_settings, variable_for
 from tidegate_cli.configuration.shapes import SettingKind, shape_of
 from tidegate_wire.errors import ConfigError

@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import Debug, failures_reported, say
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_cli.commands.terminal import printable
 
 if TYPE_CHECKING:
     from tidegate_cli.pki import CertificateFacts

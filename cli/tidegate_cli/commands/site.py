@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import Debug, failures_reported, say
+from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
 from tidegate_cli.commands.parts import command_group
 
 if TYPE_CHECKING:

@@ -15,10 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import failures_reported
-from tidegate_cli.commands.running import run_until_stopped
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped
+from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError
 

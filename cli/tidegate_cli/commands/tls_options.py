@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
-from tidegate_cli.commands.failures import failures_reported
-from tidegate_cli.commands.running import run_until_stopped
+from tidegate_cli.commands.failures import failures_reported, run_until_stopped
 from tidegate_wire.address import Address, AddressError
 from tidegate_wire.errors import ConfigError
 

@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import failures_reported, say
-from tidegate_cli.commands.running import run_until_stopped
+from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
 from tidegate_wire.address import Address, AddressError
 from tidegate_wire.errors import ConfigError

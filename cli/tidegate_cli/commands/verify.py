@@ -9,11 +9,8 @@ import typer
 
 from tidegate.damage import Damage, read_damage
 from tidegate.verification import Verdict, Verification
-from tidegate_cli.commands.extras import extra_required
-from tidegate_cli.commands.failures import failures_reported, say
-from tidegate_cli.commands.progress import Show, progress_shown
-from tidegate_cli.commands.running import run_until_stopped
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
+from tidegate_cli.commands.terminal import Show, printable, progress_shown
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 from tidegate_wire.ledger import LedgerError, read_ledger

@@ -9,10 +9,9 @@ import tempfile
 import time
 from pathlib import Path
 
+from tidegate_cli.demo.counts import INTEGRITY_EXIT_CODE
 from tidegate_cli.demo.display import Display
-from tidegate_cli.demo.options import DemoOptions
-from tidegate_cli.demo.proof import INTEGRITY_EXIT_CODE
-from tidegate_cli.demo.story import Story
+from tidegate_cli.demo.story import DemoOptions, Story
 from tidegate_cli.local.processes import Processes
 from tidegate_cli.local.relay import Relay
 

@@ -11,8 +11,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from tidegate_cli.demo.counts import Counts
-from tidegate_cli.demo.proof import Proof
+from tidegate_cli.demo.counts import Counts, Proof
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 
 PICTURE_WIDTH: Final = 80

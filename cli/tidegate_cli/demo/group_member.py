@@ -13,7 +13,7 @@ from typing import Final
 
 from tidegate import Consumer
 from tidegate.errors import CommitRefusedError, UnknownStreamError
-from tidegate_cli.commands.running import run_until_stopped
+from tidegate_cli.commands.failures import run_until_stopped
 
 _RETRY_INTERVAL_S: Final = 0.2
 

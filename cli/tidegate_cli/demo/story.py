@@ -8,19 +8,32 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tidegate_cli.demo.counts import Counts, FleetCounts, GroupCounts, acknowledged_events
+from tidegate_cli.demo.counts import Counts, FleetCounts, GroupCounts, Proof, acknowledged_events, prove
 from tidegate_cli.demo.display import Display
-from tidegate_cli.demo.options import DemoOptions
-from tidegate_cli.demo.proof import Proof, prove
 from tidegate_cli.local import topology
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_leader
 from tidegate_cli.local.processes import Part, PartFailedError, Process, Processes, free_ports
 from tidegate_cli.local.relay import Relay
 from tidegate_cli.local.topology import NODES, STREAM
 from tidegate_wire.address import Address
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DemoOptions:
+    """How long, how many, and how the result is printed."""
+
+    seconds: int = 20
+    """How long the devices publish."""
+    devices: int = 50
+    outage_s: int = 6
+    """For how long the uplink is cut; 0 leaves it."""
+    json_output: bool = False
+    """Print the six counts as one JSON object on stdout, and the story on stderr."""
+
 
 RATE_HZ: Final = 20.0
 """Of each device: with 50 devices a thousand events a second, which two small cores carry with all parts beside."""

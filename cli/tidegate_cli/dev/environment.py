@@ -3,23 +3,136 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import sys
+import termios
 import time
-from collections.abc import Coroutine
+from collections import deque
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
+from rich.text import Text
+
 from tidegate_cli.dev.data_dir import DataDir
-from tidegate_cli.dev.edge_log import EdgeLog
-from tidegate_cli.dev.log_files import bound_log
-from tidegate_cli.dev.monitor import require_terminal, run_monitor
+from tidegate_cli.dev.edge_log import EdgeLog, Stored
+from tidegate_cli.dev.keeper import bound_log
 from tidegate_cli.dev.options import DevOptions
 from tidegate_cli.dev.ports import choose_ports, is_free
 from tidegate_cli.dev.state import DevState, Ports
-from tidegate_cli.dev.status_line import StatusLine
 from tidegate_cli.dev.supervisor import Supervisor
 from tidegate_cli.dev.welcome import Welcome
-from tidegate_cli.local.narrator import Narrator
+from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 from tidegate_cli.local.process_identity import end_all, own_age_s, own_identity
+from tidegate_cli.local.processes import die_with
+from tidegate_wire.errors import ConfigError
+
+RATE_WINDOW_S: Final = 5.0
+"""Over which rates are taken."""
+
+
+class StatusLine:
+    """Takes counts with their times; says rates."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, Stored]] = deque()
+        self._down: Sequence[str] = ()
+        self._cut = False
+
+    def take(self, stored: Stored, now_s: float, *, down: Sequence[str], cut: bool) -> None:
+        """The counts at `now_s`; which parts are down; whether the uplink is cut."""
+        self._samples.append((now_s, stored))
+        while len(self._samples) > 2 and self._samples[1][0] <= now_s - RATE_WINDOW_S:
+            self._samples.popleft()
+        self._down, self._cut = down, cut
+
+    def rates(self) -> tuple[float, float]:
+        """Events a second that the edge stores, and that the core commits."""
+        if len(self._samples) < 2:
+            return 0.0, 0.0
+        (first_s, first), (last_s, last) = self._samples[0], self._samples[-1]
+        span_s = last_s - first_s
+        return (
+            (last.last_sequence - first.last_sequence) / span_s,
+            (last.committed - first.committed) / span_s,
+        )
+
+    def text(self) -> Text:
+        """The line."""
+        if not self._samples:
+            return Text()
+        stored = self._samples[-1][1]
+        into_edge, into_core = self.rates()
+        pipe = ("  ━━✂━━▶  ", f"bold {TROUBLE}") if self._cut else ("  ━━━━━▶  ", WATER)
+        line = Text.assemble(
+            ("\ndevices ", "dim"),
+            ("━━▶  ", WATER),
+            (f"{into_edge:,.0f}/s", "bold"),
+            (" edge", "dim"),
+            (f"  {stored.buffered:,} waiting", "bold yellow" if self._cut else "dim"),
+            pipe,
+            (f"{into_core:,.0f}/s", "bold"),
+            (" core", "dim"),
+            (f"   {stored.last_sequence:,} events", "dim"),
+        )
+        if self._down:
+            line.append(f"   down: {', '.join(self._down)}", f"bold {TROUBLE}")
+        return line
+
+
+STOP_TIMEOUT_S: Final = 3.0
+
+_RESET: Final = "\x1b[?1000l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1049l\x1b[?25h\x1b[0m"
+"""No mouse reports, no bracketed paste, the usual screen, a cursor, no colour: for a monitor that could not tidy up."""
+
+
+def require_terminal() -> None:
+    """Raise ConfigError where the monitor has no terminal to draw on."""
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        raise ConfigError("--tui needs a terminal", hint="leave --tui away, and use `tidegate tui --web PORT`")
+
+
+async def run_monitor(core: str) -> None:
+    """Show the monitor until it is left, or until cancelled.
+
+    Raises:
+        ConfigError: it did not start, or ended with an error.
+    """
+    with _terminal_kept():
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "tidegate", "tui", "--core", core),
+            preexec_fn=partial(die_with, os.getpid(), signal.SIGTERM),
+        )
+        try:
+            code = await process.wait()
+        except asyncio.CancelledError:
+            process.terminate()
+            try:
+                async with asyncio.timeout(STOP_TIMEOUT_S):
+                    await process.wait()
+            except TimeoutError:
+                process.kill()
+                await process.wait()
+            raise
+    if code != 0:
+        raise ConfigError(
+            f"the monitor ended with exit code {code}", hint=f"try `tidegate tui --core {core}` by itself"
+        )
+
+
+@contextmanager
+def _terminal_kept() -> Iterator[None]:
+    descriptor = sys.stdin.fileno()
+    attributes = termios.tcgetattr(descriptor)
+    try:
+        yield
+    finally:
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, attributes)
+        sys.stdout.write(_RESET)
+        sys.stdout.flush()
+
 
 _TICK_S: Final = 0.5
 

@@ -3,15 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
 import time
 from collections.abc import Callable
 from enum import StrEnum
+from pathlib import Path
+from typing import Final
 
-from tidegate_cli.dev.log_files import bound_log
-from tidegate_cli.dev.restarts import Restarts
 from tidegate_cli.local.process_identity import ProcessIdentity, identify
 from tidegate_cli.local.processes import Part, PartFailedError, Process
 from tidegate_wire.address import Address
+
+FIRST_S: Final = 0.5
+LONGEST_S: Final = 30.0
+STEADY_S: Final = 60.0
+"""A part that ran this long has recovered: what ended it then is something new."""
+
+
+class Restarts:
+    """The pauses of one part: each twice as long as the one before, until it runs steadily again."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        """How often it was started again."""
+        self._pause_s = FIRST_S
+
+    def after(self, ran_s: float) -> float:
+        """The pause after it ended, having run for `ran_s`."""
+        self.count += 1
+        if ran_s >= STEADY_S:
+            self._pause_s = FIRST_S
+        pause_s = self._pause_s
+        self._pause_s = min(LONGEST_S, 2 * pause_s)
+        return pause_s
+
+
+LOG_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Weeks of a healthy part; with the one before, two such files a part."""
+
+
+def bound_log(path: Path) -> None:
+    """Begin a log anew that has grown too long; what it held is kept as PATH.1 until the next time."""
+    if not path.exists() or path.stat().st_size <= LOG_BYTES_MAX:
+        return
+    shutil.copyfile(path, path.with_name(f"{path.name}.1"))
+    os.truncate(path, 0)
+
 
 Tell = Callable[[str], None]
 

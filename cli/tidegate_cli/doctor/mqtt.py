@@ -16,9 +16,8 @@ from tidegate_cli.doctor.tls import tls_remedy
 from tidegate_wire.address import Address, MqttUrl
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
-from tidegate_wire.mqtt.errors import MqttError
+from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError
 from tidegate_wire.mqtt.packets import Connack, Connect, Disconnect, ProtocolVersion, Publish
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode
 from tidegate_wire.tls import ClientTls, tls_failure
 
 TIMEOUT_S: Final = 5.0

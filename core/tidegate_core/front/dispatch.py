@@ -11,8 +11,7 @@ from typing import Any, Final
 from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.cluster.replication.messages import Forward
 from tidegate_core.errors import CutOff
-from tidegate_core.front.access.needs import NEEDS
-from tidegate_core.front.access.rights import Rights
+from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.handlers import (
     acls,
     cluster,

@@ -2,32 +2,64 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from tidegate_core.cluster.groups.coordinator_link import CoordinatorLink
 from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.metadata.controller import Controller
-from tidegate_core.cluster.metadata.controller_link import ControllerLink
+from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
 from tidegate_core.cluster.metadata.image import MetadataImage
-from tidegate_core.cluster.metadata.producer_ids import ProducerIds
 from tidegate_core.cluster.replication.caretaker import Caretaker
 from tidegate_core.cluster.replication.leaders import LeaderDirectory
 from tidegate_core.cluster.replication.quorum import VoterChanges
 from tidegate_core.cluster.replication.replicas import ReplicaManager
-from tidegate_core.front.access.needs import Needs
-from tidegate_core.front.access.rights import RefusalLog, Rights, all_operations
-from tidegate_core.front.request_stats import RequestStats
+from tidegate_core.front.access.rights import Needs, RefusalLog, Rights, all_operations
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.scrubber import ScrubStats
-from tidegate_core.protocol.between_nodes import THIS_NODE
 from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_core.protocol.translate import THIS_NODE
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import CLUSTER, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.observability.metric import Histogram
+
+
+@dataclass(slots=True)
+class ApiStats:
+    """The requests of one API, by its key."""
+
+    seconds: Histogram = field(default_factory=Histogram)
+    """From a request's last byte to its answer; a Fetch that waits for records waits in here. Its count is the number
+    of requests that were answered."""
+    request_bytes: int = 0
+    response_bytes: int = 0
+
+    def answered(self, seconds: float, request_bytes: int, response_bytes: int) -> None:
+        """Count a request."""
+        self.seconds.observe(seconds)
+        self.request_bytes += request_bytes
+        self.response_bytes += response_bytes
+
+
+@dataclass(slots=True)
+class RequestStats:
+    """Since the start. Only APIs that are served get in, so there are no more of them than the core has."""
+
+    by_api: dict[int, ApiStats] = field(default_factory=dict)
+    errors: Counter[tuple[int, int]] = field(default_factory=Counter)
+    """Answers that hold an error, by API key and the first error's code."""
+
+    def of(self, api_key: int) -> ApiStats:
+        """The requests of one API."""
+        found = self.by_api.get(api_key)
+        if found is None:
+            found = self.by_api[api_key] = ApiStats()
+        return found
 
 
 @dataclass(slots=True, kw_only=True)

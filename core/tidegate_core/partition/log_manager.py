@@ -40,7 +40,7 @@ from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.storage import Storage
 from tidegate_core.partition.upkeep import compact_partition, keep_in_bounds, mend_partition
 from tidegate_wire.identifiers import NodeId
-from tidegate_wire.observability.histogram import Distribution
+from tidegate_wire.observability.metric import Distribution
 
 OPEN_THREADS: Final = 4
 """Partitions opened at once: one waits for the disk while another checks what it read."""

@@ -36,8 +36,7 @@ from tidegate_core.log.log import Log
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.log.segment import Segment
 from tidegate_core.log.snapshots import PartitionSnapshot, decide_reset, snapshot_offset, write_snapshot
-from tidegate_core.partition.results import AppendResult, ReadResult, duplicate_of
-from tidegate_core.partition.storage import Storage
+from tidegate_core.partition.storage import AppendResult, ReadResult, Storage, duplicate_of
 from tidegate_core.partition.watermarks import HighWatermark, OffsetWaits, ReadWait, ReadWaits, Syncing
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset

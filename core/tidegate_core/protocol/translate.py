@@ -17,7 +17,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, cast
 
 from tidegate_core.protocol.versions import Api, newest
-from tidegate_wire.kafka.messages import ErrorCode, request_type, response_type
+from tidegate_wire.kafka.messages import ErrorCode, decode_response, encode_request, request_type, response_type
 
 Fields = Mapping[str, Any]
 """A response as handlers write it."""
@@ -170,3 +170,25 @@ def compose(schema: Any, source: Mapping[str, Any], *, checked: bool = False) ->
         values[name] = value
     assert not checked or source.keys() <= values.keys(), source.keys() - values.keys()
     return schema(**values)
+
+
+THIS_NODE: Final = ""
+"""In place of a client's host; no client has it."""
+
+_LENGTH_BYTES: Final = 4
+
+
+def request_frame(api: Api, fields: Mapping[str, Any]) -> memoryview:
+    """A request in the newest version, without its length."""
+    request = compose(request_type(api, newest(api)), fields)
+    return memoryview(encode_request(request, 0, None))[_LENGTH_BYTES:]
+
+
+def read_answer(api: Api, frame: bytes | memoryview) -> Any:
+    """The response to `request_frame`, in the newest version's dataclass.
+
+    Raises:
+        MessageError: it is none.
+    """
+    _, response = decode_response(response_type(api, newest(api)), memoryview(frame)[_LENGTH_BYTES:])
+    return response

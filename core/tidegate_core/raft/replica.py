@@ -17,8 +17,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
-from tidegate_core.raft.log import Log, is_unsure
-from tidegate_core.raft.messages import BeginEpoch, EndEpoch, VoteRequest, VoteResponse, VoteState
+from tidegate_core.raft.messages import BeginEpoch, EndEpoch, Log, VoteRequest, VoteResponse, VoteState, is_unsure
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 

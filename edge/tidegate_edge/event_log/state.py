@@ -13,7 +13,7 @@ from crc32c import crc32c
 from tidegate_edge.event_log.cuts import BATCH_FIELDS, CutBatch, CutPlan
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
-from tidegate_wire.observability.histogram import COUNT_BOUNDS, Histogram
+from tidegate_wire.observability.metric import COUNT_BOUNDS, Histogram
 
 WhenFull = Literal["refuse", "drop_oldest"]
 LossReason = Literal["backlog_full", "refused", "too_large", "damaged"]

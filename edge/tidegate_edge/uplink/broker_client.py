@@ -20,7 +20,7 @@ from tidegate_edge.uplink.link import Liveness, TcpState
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.encode import encode
-from tidegate_wire.mqtt.errors import MqttError
+from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError, ReasonCode
 from tidegate_wire.mqtt.packets import (
     PACKET_ID_MAX,
     Connack,
@@ -36,7 +36,6 @@ from tidegate_wire.mqtt.packets import (
     Subscribe,
     Subscription,
 )
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.states import ClientConnection, State
 from tidegate_wire.tls import ClientTls, tls_failure
 

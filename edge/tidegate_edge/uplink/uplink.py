@@ -51,8 +51,8 @@ from tidegate_edge.uplink.outputs import (
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_edge.uplink.window import SizeLimit, Window
 from tidegate_wire.address import Address
+from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 from tidegate_wire.tls import ClientTls
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Presence

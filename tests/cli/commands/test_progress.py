@@ -14,7 +14,7 @@ import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tests.sdk.streams import Core
-from tidegate_cli.commands import progress
+from tidegate_cli.commands import terminal as progress
 
 
 def test_elsewhere_a_line_comes_every_few_seconds(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_cli.commands.text import printable
+from tidegate_cli.commands.terminal import printable
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate_cli.dev.edge_log import Stored
-from tidegate_cli.dev.restarts import FIRST_S, LONGEST_S, STEADY_S, Restarts
-from tidegate_cli.dev.sequence_check import SequenceCheck
-from tidegate_cli.dev.status_line import StatusLine
+from tidegate_cli.dev.environment import StatusLine
+from tidegate_cli.dev.keeper import FIRST_S, LONGEST_S, STEADY_S, Restarts
+from tidegate_cli.dev.witness import SequenceCheck
 
 
 def test_pauses_double_up_to_a_limit_and_start_over_after_a_steady_run() -> None:

@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import wait_until
-from tidegate_cli.dev.keeper import Keeper, PartState
-from tidegate_cli.dev.log_files import LOG_BYTES_MAX, bound_log
+from tidegate_cli.dev.keeper import LOG_BYTES_MAX, Keeper, PartState, bound_log
 from tidegate_cli.local.process_identity import end_all, identify, is_running, own_age_s, own_identity, wait_for_end
 from tidegate_cli.local.processes import Part, PartFailedError, Process
 

@@ -12,13 +12,11 @@ import pytest
 from tests.core.metadata.support import ONE, TWO, Majority, metadata_of
 from tidegate_core.cluster.metadata import controller_link
 from tidegate_core.cluster.metadata.controller import NewTopic
-from tidegate_core.cluster.metadata.controller_link import ControllerLink, leaders_known
-from tidegate_core.cluster.metadata.producer_ids import ProducerIds
+from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds, leaders_known
 from tidegate_core.cluster.replication.leaders import LeaderDirectory
 from tidegate_core.cluster.replication.messages import Forward, Leadership
-from tidegate_core.protocol.between_nodes import THIS_NODE
 from tidegate_core.protocol.error_codes import KafkaError
-from tidegate_core.protocol.translate import compose
+from tidegate_core.protocol.translate import THIS_NODE, compose
 from tidegate_core.protocol.versions import VERSIONS, Api, is_served
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import LeaderEpoch

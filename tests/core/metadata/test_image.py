@@ -21,7 +21,7 @@ from tidegate_core.cluster.metadata.image import (
     producer_ids_taken,
     topic_deleted,
 )
-from tidegate_core.cluster.metadata.snapshot import decode_snapshot, encode_snapshot
+from tidegate_core.cluster.metadata.metadata_log import decode_snapshot, encode_snapshot
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.identity import id_of_old_topic
 from tidegate_wire.identifiers import NodeId, ProducerId

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tidegate_core.cluster.metadata.assignments import check_assignment, check_count, check_room, place_partitions
 from tidegate_core.cluster.metadata.image import Replicas
-from tidegate_core.cluster.metadata.placement import check_assignment, check_count, check_room, place_partitions
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode

@@ -31,7 +31,7 @@ from tidegate_core.cluster.metadata import controller
 from tidegate_core.cluster.replication.codec import decode, encode
 from tidegate_core.cluster.replication.messages import PEER_API, Forward, Refused
 from tidegate_core.front import connection
-from tidegate_core.front.access.needs import NEEDS
+from tidegate_core.front.access.rights import NEEDS
 from tidegate_core.front.handlers import metadata
 from tidegate_core.front.handlers.acls import acl_of
 from tidegate_core.protocol.error_codes import KafkaError

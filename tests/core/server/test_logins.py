@@ -17,7 +17,7 @@ from tidegate.kafka_admin import KafkaAdmin, Place, RequestRefused
 from tidegate.kafka_admin.access import add_acls, list_users, remove_user, set_password
 from tidegate.kafka_settings import login_settings
 from tidegate_core.cluster.metadata.image import MetadataImage, listeners_registered, node_unregistered, user_changed
-from tidegate_core.cluster.metadata.snapshot import decode_snapshot, encode_snapshot
+from tidegate_core.cluster.metadata.metadata_log import decode_snapshot, encode_snapshot
 from tidegate_core.cluster.replication.messages import PEER_API
 from tidegate_core.protocol.versions import Api
 from tidegate_core.settings import CoreSettings

@@ -22,7 +22,7 @@ from tidegate_tui.events.filter import (
     quoted,
     topic_matches,
 )
-from tidegate_wire.mqtt.topic_tree import TopicTree
+from tidegate_wire.mqtt.topics import TopicTree
 
 WARM = event(
     {"temperature": 71.5, "status": "ok", "a": {"b": None, "list": [4, 5]}, "on": True, "device": "inner", "n": 3},

@@ -8,6 +8,7 @@ from tidegate_wire.mqtt.access import Access, Login
 from tidegate_wire.mqtt.connection import ServerConnection
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
+from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.intake import Group
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import MemoryHost, ReceivedMessage
@@ -25,7 +26,6 @@ from tidegate_wire.mqtt.packets import (
     Will,
 )
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 from tidegate_wire.mqtt.server import Server
 from tidegate_wire.mqtt.stats import EndpointStats
 

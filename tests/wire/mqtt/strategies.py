@@ -6,6 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.packets import (
     Auth,
     Connack,
@@ -28,7 +29,6 @@ from tidegate_wire.mqtt.packets import (
     Will,
 )
 from tidegate_wire.mqtt.properties import _PROPERTIES, NO_PROPERTIES, WILL, PacketType, Properties, _Kind
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 
 texts = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=20)
 topic_names = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0+#"), min_size=1, max_size=20)

@@ -9,7 +9,7 @@ from tests.wire.mqtt.bench import V5, V311, Bench, Client
 from tidegate_wire.mqtt import access as access_module
 from tidegate_wire.mqtt import stats
 from tidegate_wire.mqtt.access import Login
-from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.packets import (
     Connack,
     Connect,
@@ -25,7 +25,6 @@ from tidegate_wire.mqtt.packets import (
     Pubrel,
     Will,
 )
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 
 BOTH = pytest.mark.parametrize("version", list(ProtocolVersion))
 WRONG = ProtocolViolationError("wrong", ReasonCode.BAD_USER_NAME_OR_PASSWORD)

@@ -13,10 +13,12 @@ from tests.wire.mqtt.strategies import connects, packets, publishes
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import (
+    ConnectReturnCode,
     MalformedPacketError,
     MqttError,
     PacketTooLargeError,
     ProtocolViolationError,
+    ReasonCode,
     UnsupportedVersionError,
 )
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -31,7 +33,6 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.properties import Properties
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.topics import TopicNames
 
 V311, V5 = ProtocolVersion.V311, ProtocolVersion.V5

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.wire.mqtt.bench import V5, V311, Bench
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.packets import (
     Auth,
@@ -21,7 +22,6 @@ from tidegate_wire.mqtt.packets import (
     Will,
 )
 from tidegate_wire.mqtt.properties import Properties
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 
 BOTH = pytest.mark.parametrize("version", list(ProtocolVersion))
 

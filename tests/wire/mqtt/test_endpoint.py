@@ -13,6 +13,7 @@ from tidegate_wire.address import Address
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.endpoint import MqttEndpoint
+from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import Append, PublishRefused, ReceivedMessage
 from tidegate_wire.mqtt.packets import (
@@ -29,7 +30,6 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
     Will,
 )
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 
 V311, V5 = ProtocolVersion.V311, ProtocolVersion.V5
 

@@ -6,9 +6,9 @@ from structlog.testing import capture_logs
 from tests.wire.mqtt.bench import V5, V311
 from tests.wire.mqtt.durable import Site
 from tidegate_wire.mqtt import EndpointLimits, encode
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel, Will
 from tidegate_wire.mqtt.properties import Properties
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 
 SMALL = EndpointLimits(payload_bytes_max=100, packet_bytes_max=3_000)
 TOO_MUCH = pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.wire.mqtt.bench import V5, V311, Bench, Client
+from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import (
@@ -23,7 +24,6 @@ from tidegate_wire.mqtt.packets import (
     Unsubscribe,
 )
 from tidegate_wire.mqtt.properties import Properties
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 
 BOTH = pytest.mark.parametrize("version", list(ProtocolVersion))
 

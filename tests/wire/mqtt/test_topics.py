@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_wire.mqtt.topic_tree import TopicTree
-from tidegate_wire.mqtt.topics import SharedFilter, filter_matches, split_shared
+from tidegate_wire.mqtt.topics import SharedFilter, TopicTree, filter_matches, split_shared
 
 _level = st.sampled_from(["a", "b", "", "$s"])
 names = st.lists(_level, min_size=1, max_size=4).map("/".join).filter(bool)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from tidegate_wire.mqtt.errors import ProtocolViolationError
-from tidegate_wire.mqtt.reason_codes import ReasonCode
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.topics import TopicNames
 
 PERMITTED_TOPICS_MAX: Final = 256

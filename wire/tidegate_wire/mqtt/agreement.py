@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.packets import Connack, Connect, ProtocolVersion
 from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
 from tidegate_wire.mqtt.properties import Properties
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.topics import TopicNames
 from tidegate_wire.mqtt.wills import will_message
 

@@ -12,11 +12,10 @@ from operator import attrgetter
 
 from tidegate_wire.mqtt.access import Access, Client
 from tidegate_wire.mqtt.encode import publish_head
-from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.journal import Kept, Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import ProtocolVersion, Subscribe, Subscription
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 from tidegate_wire.mqtt.retained import RetainedMessages
 from tidegate_wire.mqtt.session import Delivery, Qos2, Session, Shared
 from tidegate_wire.mqtt.subscriptions import Grant, Subscriptions

@@ -17,7 +17,13 @@ from tidegate_wire.mqtt.access import Client, Login
 from tidegate_wire.mqtt.agreement import agree, check_will, choose_client_id, session_expiry_s
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import PINGRESP, encode
-from tidegate_wire.mqtt.errors import MqttError, ProtocolViolationError, UnsupportedVersionError
+from tidegate_wire.mqtt.errors import (
+    ConnectReturnCode,
+    MqttError,
+    ProtocolViolationError,
+    ReasonCode,
+    UnsupportedVersionError,
+)
 from tidegate_wire.mqtt.output import Link, Output
 from tidegate_wire.mqtt.packets import (
     Connack,
@@ -39,7 +45,6 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.properties import Properties
 from tidegate_wire.mqtt.publisher import Publisher
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.session import Session
 from tidegate_wire.mqtt.states import SERVER, State, StateMachine
 

@@ -16,11 +16,13 @@ from typing import Final
 
 from tidegate_wire.mqtt.access import PermittedTopics
 from tidegate_wire.mqtt.errors import (
+    ConnectReturnCode,
     MalformedPacketError,
     MqttError,
     OverLimitError,
     PacketTooLargeError,
     ProtocolViolationError,
+    ReasonCode,
     UnsupportedVersionError,
 )
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -49,7 +51,6 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.primitives import VARINT_MAX, Reader
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, WILL, PacketType, Properties, decode_properties
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.topics import TopicNames, check_topic_filter, check_topic_name
 
 _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType.UNSUBSCRIBE: 0x02}

@@ -8,6 +8,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.packets import (
     PACKET_ID_MAX,
     Ack,
@@ -31,7 +32,6 @@ from tidegate_wire.mqtt.packets import (
 from tidegate_wire.mqtt.packets import ProtocolVersion as Version
 from tidegate_wire.mqtt.primitives import encode_binary, encode_string, encode_varint
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, WILL, PacketType, Properties, encode_properties
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 
 PINGREQ: Final = b"\xc0\x00"
 PINGRESP: Final = b"\xd0\x00"

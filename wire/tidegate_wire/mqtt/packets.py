@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
-from tidegate_wire.mqtt.reason_codes import ConnectReturnCode, ReasonCode
 
 PACKET_ID_MAX: Final = 65_535
 

@@ -6,9 +6,8 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Any, Final, NamedTuple
 
-from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError
+from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.primitives import Reader, encode_binary, encode_string, encode_varint
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 
 
 class PacketType(IntEnum):

@@ -16,12 +16,11 @@ from zlib import crc32
 from tidegate_wire.mqtt.access import PermittedTopics
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
-from tidegate_wire.mqtt.errors import MqttError, ProtocolViolationError
+from tidegate_wire.mqtt.errors import MqttError, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.intake import Acks, Group
 from tidegate_wire.mqtt.journal import Loss
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import Oversized, ProtocolVersion, Puback, Pubcomp, Publish, Pubrec
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 from tidegate_wire.mqtt.repeats import WITNESSES, Verdict
 from tidegate_wire.mqtt.session import Qos2, Session
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from tidegate_wire.mqtt.journal import Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.session import Shared
-from tidegate_wire.mqtt.topic_tree import TopicTree
+from tidegate_wire.mqtt.topics import TopicTree
 
 
 class Retained(NamedTuple):

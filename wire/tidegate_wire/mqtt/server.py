@@ -14,13 +14,12 @@ import structlog
 from tidegate_wire.mqtt.access import Access, Login
 from tidegate_wire.mqtt.broker import Broker
 from tidegate_wire.mqtt.connection import ServerConnection
-from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.intake import Group, Intake
 from tidegate_wire.mqtt.journal import NO_ROOM, Journal, Kept, Loss, Losses
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import Host, ReceivedMessage
 from tidegate_wire.mqtt.output import Link, Output
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 from tidegate_wire.mqtt.repeats import Repeats
 from tidegate_wire.mqtt.session import Shared
 from tidegate_wire.mqtt.stats import EndpointStats, Warnings

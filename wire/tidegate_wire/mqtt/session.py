@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from tidegate_wire.mqtt.access import Access, Client
 from tidegate_wire.mqtt.encode import encode, publish_parts
-from tidegate_wire.mqtt.errors import ProtocolViolationError
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.journal import Journal, Row
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -24,7 +24,6 @@ from tidegate_wire.mqtt.output import Output
 from tidegate_wire.mqtt.packets import PACKET_ID_MAX, ProtocolVersion, Pubrel, Will
 from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
-from tidegate_wire.mqtt.reason_codes import ReasonCode
 from tidegate_wire.mqtt.stats import EndpointStats, Warnings
 from tidegate_wire.mqtt.subscriptions import Grant
 

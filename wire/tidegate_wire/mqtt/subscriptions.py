@@ -11,8 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 
 from tidegate_wire.mqtt.packets import Subscription
-from tidegate_wire.mqtt.topic_tree import TopicTree
-from tidegate_wire.mqtt.topics import split_shared
+from tidegate_wire.mqtt.topics import TopicTree, split_shared
 
 _CACHED_ROUTES_MAX: Final = 8_192
 """Routes remembered by topic, as many as topic names are; a change of subscriptions forgets them all."""

@@ -20,8 +20,7 @@ from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from tidegate_wire.observability.histogram import Distribution
-from tidegate_wire.observability.metric import Kind, Metric, Reading, gauge
+from tidegate_wire.observability.metric import Distribution, Kind, Metric, Reading, gauge
 from tidegate_wire.tls import certificates_in_use
 
 BUILD_INFO: Final = gauge(

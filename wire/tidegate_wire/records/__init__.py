@@ -1,7 +1,6 @@
 """Kafka record batches (magic 2): written once, at the edge, and moved unchanged by everyone after it."""
 
-from tidegate_wire.records.body import NO_HEADERS, Header, encode_headers, encode_record_body
-from tidegate_wire.records.builder import RecordBatchBuilder
+from tidegate_wire.records.builder import NO_HEADERS, Header, RecordBatchBuilder, encode_headers, encode_record_body
 from tidegate_wire.records.compression import ZSTD_LEVEL_DEFAULT
 from tidegate_wire.records.errors import (
     BatchError,

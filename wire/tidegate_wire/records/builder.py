@@ -1,4 +1,9 @@
-"""Writes a record batch."""
+"""Writes a record batch.
+
+    key length, key, value length, value, header count, { name length, name, value length, value }
+
+All lengths are zigzag varints; -1 is null. What precedes the body (`RecordBatchBuilder`) depends on the batch.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,6 @@ from typing import Final
 from crc32c import crc32c
 
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
-from tidegate_wire.records.body import Header, encode_headers, encode_record_body
 from tidegate_wire.records.compression import ZSTD_LEVEL_DEFAULT, compress_zstd
 from tidegate_wire.records.header import (
     ATTRIBUTE_CONTROL,
@@ -21,6 +25,29 @@ from tidegate_wire.records.header import (
     Compression,
 )
 from tidegate_wire.records.varint import SMALL_VARINTS, SMALL_VARINTS_COUNT, encode_varint
+
+Header = tuple[bytes, bytes | None]
+
+_NULL: Final = encode_varint(-1)
+NO_HEADERS: Final = encode_varint(0)
+
+
+def encode_headers(headers: Sequence[Header]) -> bytes:
+    """The header section of a record body, count included."""
+    parts = [encode_varint(len(headers))]
+    for name, value in headers:
+        parts += (encode_varint(len(name)), name, _nullable(value))
+    return b"".join(parts)
+
+
+def encode_record_body(key: bytes | None, value: bytes | None, headers: bytes = NO_HEADERS) -> bytes:
+    """A record's body; `headers` comes from `encode_headers`."""
+    return b"".join((_nullable(key), _nullable(value), headers))
+
+
+def _nullable(value: bytes | None) -> bytes:
+    return _NULL if value is None else encode_varint(len(value)) + value
+
 
 _ATTRIBUTES: Final = b"\0"
 """A record's own attributes: none are defined."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from tidegate_wire.identifiers import Offset
-from tidegate_wire.records.body import Header
+from tidegate_wire.records.builder import Header
 from tidegate_wire.records.compression import decompress
 from tidegate_wire.records.errors import MalformedRecords, TornBatch
 from tidegate_wire.records.header import HEADER_BYTES, RECORD_BYTES_MIN, BatchHeader, Buffer

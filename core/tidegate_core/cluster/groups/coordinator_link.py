@@ -15,8 +15,8 @@ import structlog
 from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.replication.messages import Forward, Forwarded, Lane
 from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork
-from tidegate_core.protocol.between_nodes import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_core.protocol.translate import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode

@@ -17,7 +17,13 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.cluster.metadata.assignments import config_of
+from tidegate_core.cluster.metadata.assignments import (
+    check_assignment,
+    check_count,
+    check_room,
+    config_of,
+    place_partitions,
+)
 from tidegate_core.cluster.metadata.image import (
     MetadataImage,
     MetadataRecord,
@@ -34,9 +40,7 @@ from tidegate_core.cluster.metadata.image import (
     user_changed,
 )
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
-from tidegate_core.cluster.metadata.names import check_topic_name
-from tidegate_core.cluster.metadata.placement import check_assignment, check_count, check_room, place_partitions
-from tidegate_core.cluster.metadata.topic_settings import check_min_insync_replicas
+from tidegate_core.cluster.metadata.topic_settings import check_min_insync_replicas, check_topic_name
 from tidegate_core.errors import NotLeader
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.raft.messages import ReplicaKey

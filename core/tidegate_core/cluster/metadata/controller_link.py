@@ -13,12 +13,12 @@ from tidegate_core.cluster.metadata.controller import Controller, NewTopic
 from tidegate_core.cluster.replication.leaders import LeaderDirectory
 from tidegate_core.cluster.replication.messages import Forward
 from tidegate_core.errors import PartitionError
-from tidegate_core.protocol.between_nodes import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_core.protocol.translate import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.address import Address
-from tidegate_wire.identifiers import NodeId
+from tidegate_wire.identifiers import NodeId, ProducerId
 from tidegate_wire.kafka.messages import ErrorCode
 
 CONTROLLER_WAIT_S: Final = 5.0
@@ -189,3 +189,25 @@ async def leaders_known(leaders: LeaderDirectory, keys: Iterable[ReplicaKey], ti
     finally:
         leaders.on_change.remove(changed)
     return True
+
+
+class ProducerIds:
+    """`allocate` takes the next block from the controller, wherever that is."""
+
+    def __init__(self, allocate: Callable[[], Awaitable[range]]) -> None:
+        self._allocate = allocate
+        self._block = iter(range(0))
+        self._taking = asyncio.Lock()
+
+    async def take(self) -> ProducerId:
+        """A producer id that nobody was ever given.
+
+        Raises:
+            KafkaError, PartitionError: no more could be allocated.
+        """
+        async with self._taking:
+            taken = next(self._block, None)
+            if taken is None:
+                self._block = iter(await self._allocate())
+                taken = next(self._block)
+            return ProducerId(taken)

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from typing import Final
 
 import structlog
 
-from tidegate_core.cluster.metadata.image import Changes, MetadataImage, NodeInfo, is_about_node
-from tidegate_core.cluster.metadata.snapshot import decode_snapshot, encode_snapshot
+from tidegate_core.cluster.metadata.image import Changes, MetadataImage, MetadataRecord, NodeInfo, is_about_node
 from tidegate_core.errors import PartitionDamaged, PartitionError
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.snapshots import load_app_state, write_app_state
@@ -23,6 +23,44 @@ from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
 from tidegate_wire.identifiers import NodeId, Offset
 from tidegate_wire.records import BatchError, BatchHeader, iter_batches, read_records
+
+_FORMAT: Final = 1
+
+
+def encode_snapshot(image: MetadataImage) -> bytes:
+    """The whole image."""
+    records = image.to_records()
+    lines = [json.dumps({"format": _FORMAT, "records": len(records)})]
+    for key, value in records:
+        assert value is not None
+        lines.append(json.dumps([key.decode(), json.loads(value)], separators=(",", ":"), sort_keys=True))
+    return "\n".join(lines).encode() + b"\n"
+
+
+def decode_snapshot(data: bytes | memoryview) -> list[MetadataRecord]:
+    """The records that make the image.
+
+    Raises:
+        PartitionDamaged: these are not the bytes of a snapshot, or not all of them.
+    """
+    try:
+        head, *lines = bytes(data).decode().splitlines()
+        fields = json.loads(head)
+        if fields["format"] != _FORMAT:
+            raise PartitionDamaged(
+                f"a snapshot of the metadata has format {fields['format']}, this is {_FORMAT}",
+                hint="run the version that wrote it",
+            )
+        records: list[MetadataRecord] = []
+        for line in lines:
+            key, value = json.loads(line)
+            records.append((str(key).encode(), json.dumps(value, separators=(",", ":"), sort_keys=True).encode()))
+        if len(records) != fields["records"]:
+            raise PartitionDamaged(f"a snapshot of the metadata has {len(records)} of {fields['records']} records")
+    except (ValueError, KeyError, TypeError) as error:
+        raise PartitionDamaged(f"a snapshot of the metadata can't be read: {error!r}") from error
+    return records
+
 
 SNAPSHOT_INTERVAL_RECORDS: Final = 5000
 """Between two snapshots: a start reads at most as many records, in a fraction of a second, and a snapshot, which holds

@@ -20,8 +20,7 @@ from tidegate_core.cluster.replication.messages import METADATA_KEY, ElectPrefer
 from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork, PeerRefused
 from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.errors import DiskFull, PartitionError
-from tidegate_core.raft.log import is_unsure
-from tidegate_core.raft.messages import ReplicaKey
+from tidegate_core.raft.messages import ReplicaKey, is_unsure
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 

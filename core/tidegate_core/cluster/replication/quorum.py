@@ -19,8 +19,7 @@ from tidegate_core.cluster.replication.messages import METADATA_KEY
 from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.errors import NotLeader
 from tidegate_core.protocol.error_codes import KafkaError
-from tidegate_core.raft.log import is_unsure
-from tidegate_core.raft.messages import ReplicaKey
+from tidegate_core.raft.messages import ReplicaKey, is_unsure
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 

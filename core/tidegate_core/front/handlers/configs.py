@@ -7,8 +7,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate_core.cluster.metadata.assignments import config_of
-from tidegate_core.cluster.metadata.names import check_not_internal
-from tidegate_core.cluster.metadata.topic_settings import describe_settings, note_on
+from tidegate_core.cluster.metadata.topic_settings import check_not_internal, describe_settings, note_on
 from tidegate_core.front.node import Client, Node
 from tidegate_core.log.config import LogConfig
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of

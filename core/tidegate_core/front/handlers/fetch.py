@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidegate_core.front.access.needs import NEEDS
-from tidegate_core.front.access.rights import Rights
+from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.node import Node
 from tidegate_core.partition.watermarks import ReadWait
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of

@@ -10,7 +10,7 @@ from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC
 from tidegate_core.cluster.metadata.controller import NewTopic
 from tidegate_core.cluster.metadata.controller_link import leaders_known
 from tidegate_core.cluster.metadata.image import Topic
-from tidegate_core.cluster.metadata.names import INTERNAL_TOPICS, check_topic_name
+from tidegate_core.cluster.metadata.topic_settings import INTERNAL_TOPICS, check_topic_name
 from tidegate_core.cluster.replication.messages import METADATA_KEY
 from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of

@@ -9,13 +9,12 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from tidegate_core.cluster.metadata.names import INTERNAL_TOPICS, check_not_internal
+from tidegate_core.cluster.metadata.topic_settings import INTERNAL_TOPICS, check_not_internal
 from tidegate_core.errors import InvalidRecord
-from tidegate_core.front.access.needs import NEEDS
-from tidegate_core.front.access.rights import Rights
+from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.node import Node
 from tidegate_core.partition.partition import Partition
-from tidegate_core.partition.results import AppendResult
+from tidegate_core.partition.storage import AppendResult
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.produce import (
     ProduceRequest,

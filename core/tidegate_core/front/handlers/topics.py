@@ -12,8 +12,7 @@ from tidegate_core.cluster.metadata.assignments import config_of
 from tidegate_core.cluster.metadata.controller import NewTopic
 from tidegate_core.cluster.metadata.controller_link import LEADERS_WAIT_S
 from tidegate_core.cluster.metadata.image import Replicas, Topic
-from tidegate_core.cluster.metadata.names import check_not_internal
-from tidegate_core.cluster.metadata.topic_settings import describe_settings
+from tidegate_core.cluster.metadata.topic_settings import check_not_internal, describe_settings
 from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
