@@ -17,7 +17,7 @@ STARTS = 7
 
 
 def run(directory: Path) -> list[Measurement]:
-    for package in ("tidegate", "tidegate_wire", "tidegate_edge", "tidegate_bridge", "tidegate_core"):
+    for package in ("tidegate", "tidegate_cli", "tidegate_wire", "tidegate_edge", "tidegate_bridge", "tidegate_core"):
         spec = importlib.util.find_spec(package)
         compileall.compile_dir(Path(str(spec and spec.origin)).parent, quiet=2)
     nobody = f"127.0.0.1:{free_port()}"

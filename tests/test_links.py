@@ -53,7 +53,7 @@ def test_a_link_to_a_file_or_heading_that_is_missing_is_found(tmp_path: Path) ->
     assert broken_links(page) == ["#twice-2", "gone.md", "page.md#gone"]
 
 
-def test_every_page_of_docs_is_in_its_index() -> None:
+def test_every_page_of_docs_is_in_the_readme() -> None:
     docs = ROOT / "docs"
-    listed = {(docs / link).resolve() for link in links_of((docs / "README.md").read_text(encoding="utf-8"))}
-    assert {path for path in docs.glob("*.md") if path.name != "README.md"} <= listed
+    listed = {(ROOT / link).resolve() for link in links_of((ROOT / "README.md").read_text(encoding="utf-8"))}
+    assert set(docs.glob("*.md")) <= listed

@@ -148,7 +148,7 @@ def test_a_missing_package_is_one_line_that_says_what_to_install(command: str) -
 
 def test_a_missing_kafka_client_is_said_by_the_command_and_by_the_import() -> None:
     hide = "import sys\nsys.modules['confluent_kafka'] = None\n"
-    command = [sys.executable, "-c", hide + "import tidegate_cli.commands\ntidegate.cli.main()"]
+    command = [sys.executable, "-c", hide + "import tidegate.cli\ntidegate.cli.main()"]
     result = subprocess.run(
         [*command, "tail", "telemetry", "--core", "127.0.0.1:1"], capture_output=True, text=True, check=False
     )
