@@ -15,7 +15,9 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, pairwise
+from io import BytesIO
+from itertools import accumulate
+from operator import sub
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
@@ -186,7 +188,9 @@ def unpack_runs(stream: str, data: bytes) -> Rows:
         rows.sequences += range(first, first + count)
         rows.event_times_ms += numbers[count + 1 : -count]
         rows.packet_ids += numbers[-count:]
-        rows.bodies += [run[begin:end] for begin, end in pairwise(numbers[: count + 1])]
+        bodies = BytesIO(run)  # read without a step of the interpreter for each
+        bodies.seek(numbers[0])
+        rows.bodies += map(bodies.read, map(sub, numbers[1 : count + 1], numbers))
         start += len(run)
     return rows
 

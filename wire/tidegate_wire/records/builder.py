@@ -1,4 +1,4 @@
-"""Writes a record batch.
+"""Writes a record batch. A record's body stays as it is wherever the record goes:
 
     key length, key, value length, value, header count, { name length, name, value length, value }
 

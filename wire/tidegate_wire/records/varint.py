@@ -27,7 +27,10 @@ def encode_varint(value: int) -> bytes:
     return bytes(encoded)
 
 
-SMALL_VARINTS: Final = tuple(encode_varint(value) for value in range(SMALL_VARINTS_COUNT))
+SMALL_VARINTS: Final = (
+    *map(encode_varint, range(64)),
+    *map(bytes, [(low, high) for high in range(1, 0x80) for low in range(0x80, 0x100, 2)]),  # each start makes them
+)
 """`SMALL_VARINTS[n] == encode_varint(n)`: a look-up is several times as fast."""
 
 
