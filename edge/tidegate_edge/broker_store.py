@@ -7,6 +7,7 @@ a message that its subscriber acknowledged, never reaches them.
 
 from __future__ import annotations
 
+import asyncio
 import io
 import pickle
 import sqlite3
@@ -14,6 +15,7 @@ import time
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from functools import lru_cache
 from itertools import chain
 from typing import Final, NoReturn
@@ -22,7 +24,7 @@ import structlog
 
 from tidegate_edge.devices import DeviceTable
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
-from tidegate_edge.event_log.transaction import Transaction
+from tidegate_edge.event_log.transaction import Transaction, committed_notes
 from tidegate_edge.router import Route, Router
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
 from tidegate_wire.mqtt import ReceivedMessage, journal
@@ -45,6 +47,8 @@ _NOTES_SHARE_OF_BACKLOG: Final = 32
 _ROWS_PER_STATEMENT: Final = 256
 """sqlite3 waits for the interpreter lock after each statement."""
 _TOPICS_REMEMBERED: Final = 8_192
+_LOOK_INTERVAL_S: Final = 0.05
+"""How often a start that waits for its fold looks whether the disk has room for it at all."""
 
 _DEFLATED: Final = b"z"
 _DEFLATED_BYTES_MAX: Final = 512
@@ -80,13 +84,19 @@ class BrokerStore:
         """Until the uplink knows: a bridge's default, unless the operator says that it takes more."""
 
     async def load(self) -> Kept:
-        """What was kept.
+        """What was kept, also on a disk that has no room to fold it.
 
         Raises:
             EventLogFailed: it can't be read.
         """
-        await self._log.change(_Fold())
-        return await self._log.query(read_tables)
+        folding = asyncio.create_task(self._log.change(_Fold(self._log)))
+        try:
+            while not (folding.done() or self._log.out_of_space):
+                await asyncio.wait([folding], timeout=_LOOK_INTERVAL_S)
+            is_folded = folding.done() and folding.result()
+        finally:
+            folding.cancel()
+        return await self._log.query(read_tables if is_folded else _fold_in_memory)
 
     @property
     def has_room(self) -> bool:
@@ -128,13 +138,13 @@ class BrokerStore:
         await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
         self._devices.note(heard)
         if self._is_fold_due():
-            await self._log.change(_Fold())
+            await self._log.change(_Fold(self._log))
 
     async def keep(self, page: Page) -> None:
         """See `Host`."""
         note = self._note(list(page.changes.items()))
-        others: list[Change[None]] = [self._loss_record(loss) for loss in page.losses]
-        await self._log.change(_KeepPage(note, [*others, _Fold()] if self._is_fold_due() else others))
+        others: list[Change[object]] = [self._loss_record(loss) for loss in page.losses]
+        await self._log.change(_KeepPage(note, [*others, _Fold(self._log)] if self._is_fold_due() else others))
 
     def _judge_topic(self, topic: str) -> bool:
         levels = topic.split("/")
@@ -196,7 +206,7 @@ class _PlainUnpickler(pickle.Unpickler):
 
 
 class _KeepPage(Change[None]):
-    def __init__(self, note: bytes, others: Sequence[Change[None]]) -> None:
+    def __init__(self, note: bytes, others: Sequence[Change[object]]) -> None:
         self._note = note
         self._others = others
 
@@ -207,9 +217,30 @@ class _KeepPage(Change[None]):
             change.apply(transaction)
 
 
-class _Fold(Change[None]):
-    def apply(self, transaction: Transaction) -> None:
+class _Fold(Change[bool]):
+    """Gives whether it was done. It is left out on a full disk, where it would hold up the changes that make room."""
+
+    def __init__(self, log: EventLog) -> None:
+        self._log = log
+
+    def apply(self, transaction: Transaction) -> bool:
+        if self._log.out_of_space:
+            return False
         fold(transaction.connection, transaction.take_notes())
+        return True
+
+
+def _fold_in_memory(connection: sqlite3.Connection) -> Kept:
+    """What `read_tables` would give after a fold."""
+    with closing(sqlite3.connect(":memory:")) as copy, connection:
+        connection.execute("BEGIN")
+        for table, statement in connection.execute("SELECT name, sql FROM sqlite_master").fetchall():
+            if table in (*TABLES, "repeat_windows", "repeat_journal"):
+                copy.execute(statement)
+                rows = connection.execute(f"SELECT * FROM {table}")
+                copy.executemany(f"INSERT INTO {table} VALUES ({','.join('?' * len(rows.description))})", rows)
+        fold(copy, committed_notes(connection))
+        return read_tables(copy)
 
 
 def fold(connection: sqlite3.Connection, notes: Iterable[bytes]) -> None:

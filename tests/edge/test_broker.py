@@ -10,6 +10,7 @@ from tests.support.certificates import Authority
 from tests.support.device import Device
 from tests.support.processes import wait_until
 from tests.support.site import DEADLINE_S, Site
+from tests.support.tmpfs import small_disk
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.sys_topics import SysTopics
 from tidegate_wire.mqtt import EndpointStats
@@ -46,6 +47,42 @@ def test_below_the_disks_minimum_the_site_goes_on_and_no_event_is_acknowledged(t
         site.edge.kill()
         site.start()
         assert site.client("later").listen("#").hear() == ("lamp/set", "on")
+
+
+def test_a_stop_without_room_writes_down_what_nobody_sends_again_and_calls_nobody_dead(tmp_path):
+    with Site(tmp_path) as site:
+        site.start("--disk-free-bytes-min", str(1 << 60))
+        meter = site.client("meter", will=("meter/status", "dead")).listen("#")
+        for qos in (0, 1, 0, 0):
+            meter.publish("meter/status", "alive", qos, retain=True)
+            meter.hear()
+        assert site.edge.terminate(DEADLINE_S) == 0
+        ((loss,),) = site.query("SELECT payload FROM all_events")
+        assert json.loads(loss).items() >= {"device": "meter", "count": 3}.items()
+        site.start()
+        assert site.client("later").listen("#").hear() == ("meter/status", "alive")
+
+
+def test_an_edge_starts_and_serves_its_site_on_a_disk_without_a_free_byte(tmp_path):
+    with small_disk(tmp_path, 32 << 20) as disk, Site(tmp_path, 'local = ["lamp/#"]') as site:
+        for topic, payload in (("lamp/folded", "1"), ("lamp/noted", "2" * 100_000)):
+            site.start("--data-dir", str(disk.path))
+            site.client("switch").say(topic, payload, retain=True)
+            site.edge.kill()
+        (disk.path / "event-log.db-reserve").unlink()
+        disk.fill()
+        site.start("--data-dir", str(disk.path))
+        assert "disk_full" in site.edge.output()
+        lamp = site.client("lamp", clean_session=False).listen("lamp/#")
+        assert {lamp.hear(), lamp.hear()} == {("lamp/folded", "1"), ("lamp/noted", "2" * 100_000)}
+        site.client("switch").say("lamp/set", "on", retain=True)
+        assert lamp.hear() == ("lamp/set", "on")
+        disk.make_room()
+        site.client("meter").say("meter", "7")
+        site.edge.kill()
+        site.start("--data-dir", str(disk.path))
+        later = site.client("later").listen("lamp/#")
+        assert {later.hear()[0] for _ in range(3)} == {"lamp/folded", "lamp/noted", "lamp/set"}
 
 
 def test_what_goes_up_what_stays_and_what_is_too_large(tmp_path):

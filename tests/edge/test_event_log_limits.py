@@ -82,16 +82,27 @@ async def test_drop_oldest_takes_from_the_stream_that_has_most(tmp_path: Path) -
         assert {loss["stream"] for loss in await stored(log, LOSS_STREAM)} == {"telemetry"}
 
 
-async def test_drop_oldest_waits_when_everything_is_on_its_way(tmp_path: Path) -> None:
-    limits = small_disk(backlog_events_max=100, when_full="drop_oldest")
-    async with open_log(tmp_path, limits=limits) as log:
-        await log.append([event(number) for number in range(1, 101)])
-        (batch,) = await cut(log, 1, 100)
-        waiting = asyncio.create_task(log.append([event(101)]))
-        await asyncio.sleep(0.05)
-        assert not waiting.done()
-        await log.change(SettleCut(cut=batch.cut))
-        await asyncio.wait_for(waiting, 10)
+@pytest.mark.parametrize("limit", [{"backlog_events_max": 100}, {"backlog_bytes_max": MIB}], ids=["events", "bytes"])
+async def test_drop_oldest_takes_events_when_everything_is_on_its_way(tmp_path, limit):
+    events = [event(number, payload=b"%11000d" % number) for number in range(1, 301)]
+    async with open_log(tmp_path, limits=small_disk(**limit, when_full="drop_oldest")) as log:
+        await log.append(events[:100])
+        await cut(log, 1, 100)
+        for start in range(100, 300, 5):
+            await asyncio.wait_for(log.append(events[start : start + 5]), 10)
+        kept, losses = await stored(log), await stored(log, LOSS_STREAM)
+        assert kept == [*range(1, 101), *range(kept[100], 301)]
+        assert len(kept) <= 130
+        assert sum(loss["count"] for loss in losses) == 300 - len(kept)
+        assert len(losses) < 10
+
+
+async def test_drop_oldest_takes_events_when_a_long_outage_has_filled_the_log_with_loss_records(tmp_path):
+    async with open_log(tmp_path, limits=small_disk(backlog_events_max=20, when_full="drop_oldest")) as log:
+        for group in range(50):
+            await asyncio.wait_for(log.append([event(20 * group + number) for number in range(20)]), 10)
+        assert [item["sequence"] for item in await stored(log)] == list(range(980, 1000))
+        assert sum(loss["count"] for loss in await stored(log, LOSS_STREAM)) == 980
 
 
 async def test_bytes_on_disk_are_limited_too(tmp_path: Path) -> None:

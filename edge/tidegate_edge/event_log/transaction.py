@@ -28,6 +28,10 @@ _DROPPED_PART: Final = 64
 _DROPPED_MIN: Final = 32
 """And no less than this: a loss record is an event too, and dropping one to write one down would make no room."""
 
+_NEWEST_SHARE: Final = 0.25
+"""Of a limit, what `drop_oldest` leaves to the newest events, even beyond it. Batches on their way and loss records
+can't be dropped, and stay for as long as the uplink is away."""
+
 _PAGE_OVERHEAD_BYTES: Final = 40
 _ROW_OVERHEAD_BYTES: Final = 20
 """What SQLite needs of the head's page for itself and the row of notes, and for each further row."""
@@ -113,12 +117,7 @@ class Transaction:
         self._folds_from_bytes = self.state.file_bytes
         data += self.state.notes
         self.state.notes = b""
-        notes, end = [], 0
-        while end < len(data):
-            size, start = decode_varint(data, end)
-            end = start + size
-            notes.append(data[start:end])
-        return notes
+        return _split_notes(data)
 
     def end_change(self) -> None:
         """A change has been applied."""
@@ -144,19 +143,16 @@ class Transaction:
         if not self._is_full():
             return True
         self._free(at_once=True)
+        if self.limits.when_full == "refuse":
+            return not self._is_full()
         dropped: dict[str, tuple[int, int, int]] = {}
-        while self.limits.when_full == "drop_oldest" and self._is_full():
-            streams = (stream for stream in self.state.streams.values() if stream.name != LOSS_STREAM)
-            victim = max(streams, key=lambda stream: stream.uncut)
-            if victim.uncut == 0:  # everything is on its way: acknowledgements will make room
-                break
+        while (victim := self._victim()) is not None:
             first, last, count = self._drop_oldest(self.stream(victim.name))
             known_first, _, known_count = dropped.get(victim.name, (first, last, 0))
             dropped[victim.name] = (known_first, last, known_count + count)
-        has_room = not self._is_full()
         for name, (first, last, count) in dropped.items():
             self.add_loss(name, first, last, count, why="backlog_full", reason="backlog full: oldest events dropped")
-        return has_room
+        return True
 
     def finish(self, *, copies_states: bool = False) -> None:
         """Write the state; the last thing before COMMIT. With `copies_states` it goes to `queues` as well, from where
@@ -252,12 +248,26 @@ class Transaction:
             self.state.file_bytes, self.state.free_bytes = used_bytes(self.connection, self.state.page_bytes)
 
     def _is_full(self) -> bool:
+        events_max = self.limits.backlog_events_max
+        return (events_max is not None and self.state.events >= events_max) or self._is_full_of_bytes()
+
+    def _is_full_of_bytes(self) -> bool:
         limits, state = self.limits, self.state
-        if limits.backlog_events_max is not None and state.events >= limits.backlog_events_max:
-            return True
         self._measure()
         size_bytes = state.used_bytes + max(0, self._appended_bytes - self.spilled_bytes)
         return size_bytes >= limits.backlog_bytes_max and state.events > 0  # or refused batches could block it for good
+
+    def _victim(self) -> StreamState | None:
+        """The stream whose oldest uncut events have to go, if any."""
+        streams = [stream for stream in self.state.streams.values() if stream.uncut and stream.name != LOSS_STREAM]
+        uncut, events_max = sum(stream.uncut for stream in streams), self.limits.backlog_events_max
+        must_drop = events_max is not None and self.state.events >= events_max and uncut >= _NEWEST_SHARE * events_max
+        if not must_drop and self._is_full_of_bytes():
+            must_drop = uncut >= _DROPPED_MIN * _DROPPED_PART or (  # so many are not weighed
+                sum(_uncut_bytes(self.connection, stream) for stream in streams)
+                >= _NEWEST_SHARE * self.limits.backlog_bytes_max
+            )
+        return max(streams, key=lambda stream: stream.uncut, default=None) if must_drop else None
 
     def _drop_oldest(self, stream: StreamState) -> tuple[int, int, int]:
         oldest = self.read(stream, stream.first_uncut, runs.UNLIMITED, rows_max=1)
@@ -269,6 +279,15 @@ class Transaction:
         stream.events -= count
         stream.first_uncut = EventSequence(last + 1)
         return first, last, count
+
+
+def _uncut_bytes(connection: sqlite3.Connection, stream: StreamState) -> int:
+    """About what the uncut events take; looks at each of their runs."""
+    sums = [f"SELECT total(length(run)) FROM runs_{stream.queue} WHERE last_sequence >= ?"]
+    if stream.first_uncut <= stream.format1_last:
+        sums.append(f"SELECT total(length(payload) + length(topic)) FROM format1_{stream.queue} WHERE sequence >= ?")
+    stored_bytes = sum(connection.execute(one, (stream.first_uncut,)).fetchone()[0] for one in sums)
+    return int(stored_bytes) + stream.head.size_bytes
 
 
 def read_notes(connection: sqlite3.Connection) -> bytes:
@@ -287,3 +306,18 @@ def read_notes(connection: sqlite3.Connection) -> bytes:
             raise Damage("the checksum of a note is wrong")
         start += size
     return data or b""
+
+
+def committed_notes(connection: sqlite3.Connection) -> list[bytes]:
+    """What `Transaction.take_notes` would give, for a reader."""
+    newest = connection.execute("SELECT data FROM head WHERE queue = 0").fetchone()
+    return _split_notes(read_notes(connection) + (newest[0] if newest else b""))
+
+
+def _split_notes(data: bytes) -> list[bytes]:
+    notes, end = [], 0
+    while end < len(data):
+        size, start = decode_varint(data, end)
+        end = start + size
+        notes.append(data[start:end])
+    return notes

@@ -157,7 +157,12 @@ class ServerConnection:
                 stats.write_stalls += 1
                 self._finish("the client does not read", now_s)
                 self._link.abort()
-        elif not self._waits_for_intake and not self.output.is_held:
+        elif self._waits_for_intake:
+            # It may last for weeks, in which nobody would see the client die; one that lives gets no PINGRESP either.
+            if not self._server.host.has_room and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
+                stats.keep_alive_timeouts += 1
+                self.disconnect(ReasonCode.SERVER_BUSY, "no room for what it publishes", now_s)
+        elif not self.output.is_held:
             silent_s = now_s - self._last_received_s
             if 0 < self._keep_alive_timeout_s < silent_s:
                 stats.keep_alive_timeouts += 1

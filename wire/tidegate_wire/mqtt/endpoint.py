@@ -184,6 +184,9 @@ class MqttEndpoint:
         await self._drain(deadline_s)
         for protocol in list(self._protocols):
             protocol.connection.shut_down(loop.time())
+        if not self._host.has_room:
+            self._server.shed_waiting(loop.time())
+        await _finish(self._appending, deadline_s)  # only now: a client whose append fails has its will published
         self._server.write_down_shed()
         self._start()
         await _finish(self._keeping, loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else 0.0))
@@ -199,13 +202,12 @@ class MqttEndpoint:
             await listener.wait_closed()
 
     async def _drain(self, deadline_s: float) -> None:
-        """Append what waits; at the deadline give up and cancel."""
+        """Append what waits, until the deadline; then begin no more."""
         loop = asyncio.get_running_loop()
         while (self._appending or not self._server.intake.is_empty) and loop.time() < deadline_s:
             self._start()
             await asyncio.wait(self._appending, timeout=deadline_s - loop.time())
         self._appends_in_flight_max = 0
-        await _finish(self._appending, deadline_s)
 
     # A turn: something happened, then everyone writes once
 

@@ -105,6 +105,11 @@ class Intake:
         """Whether a group waits that will not grow any more."""
         return bool(self._full) or self.is_full
 
+    @property
+    def messages(self) -> list[ReceivedMessage]:
+        """All that are not appended yet."""
+        return [message for group in (*self._appending, *self._full, self._filling) for message in group.messages]
+
     def open_group(self) -> Group:
         """The group that fills, with room for one message at least."""
         group = self._filling

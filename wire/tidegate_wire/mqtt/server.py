@@ -108,6 +108,12 @@ class Server:
             self._shed_due_s = now_s + _SHED_INTERVAL_S
             self.write_down_shed()
 
+    def shed_waiting(self, now_s: float) -> None:
+        """The server ends before there was room: nobody will send wills and messages of QoS 0 again."""
+        for message in self.intake.messages:
+            if not message.packet_id:
+                self.shed(message, now_s)
+
     def write_down_shed(self) -> None:
         """Put into the journal what was shed since the last time."""
         for loss in self._shed.take():
