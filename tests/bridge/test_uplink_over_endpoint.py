@@ -336,7 +336,7 @@ async def test_a_device_that_publishes_to_the_bridge_is_closed_and_edges_notice_
 
 
 def test_with_tls_an_edge_publishes_and_hears_its_own_topics_alone() -> None:
-    access = _EdgesAlone()
+    access = _EdgesAlone(may_admit=lambda: True)
     oslo = Client("tidegate-edge-oslo-3", "oslo-3")
     assert access.may_publish(oslo, "tidegate/v1/oslo-3/batch")
     assert access.may_hear(oslo, "tidegate/v1/oslo-3/ack")
