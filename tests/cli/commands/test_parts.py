@@ -114,5 +114,5 @@ def test_an_edge_takes_as_many_devices_as_it_is_set_to(tmp_path: Path) -> None:
         port = int(edge.wait_ready()["listen"].rpartition(":")[2])
         for number in range(devices_max):
             devices.enter_context(Device(port, f"d{number}")).connect()
-        with pytest.raises(ConnectionError), Device(port, "one too many") as refused:
-            refused.connect()
+        with Device(port, "one too many") as refused:
+            assert refused.connect().reason_code == 3  # MQTT 3.1.1: server unavailable
