@@ -161,6 +161,15 @@ class Decoder:
         """Of the next packet, whole or not; 0 where none is at hand."""
         return self._buffer[self._offset] if self._offset < len(self._buffer) and self._skipped is None else 0
 
+    def peek_topic(self) -> str | None:
+        """The topic of the PUBLISH at the head, unchecked and perhaps empty; None where it has not come whole."""
+        header = _remaining_length(self._buffer, self._offset + 1)
+        if header is None:
+            return None
+        start = header[0] + 2
+        end = start + int.from_bytes(self._buffer[start - 2 : start])
+        return self._buffer[start:end].decode(errors="replace") if end <= len(self._buffer) else None
+
     def next_packet(self) -> Packet | None:
         """The next packet, or None where it is not whole yet.
 

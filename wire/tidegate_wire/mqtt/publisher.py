@@ -73,7 +73,12 @@ class Publisher:
         if server.host.has_room:
             return True
         waiting = self._unacknowledged + self._session.qos2_count
-        return qos > 0 and (waiting >= _STALLED_MESSAGES_MAX or server.intake.is_overfull)
+        return qos > 0 and (waiting >= _STALLED_MESSAGES_MAX or server.intake.is_overfull) and self._needs_intake()
+
+    def _needs_intake(self) -> bool:
+        """Whether the next PUBLISH, or its acknowledgement, may have to be held."""
+        topic = None if self.groups else self._decoder.peek_topic()
+        return not topic or bool(self._server.host.events_among([ReceivedMessage(self.client_id, topic, b"")]))
 
     def take_plain(self, now_s: float) -> bool:
         """Take the plain PUBLISH packets at the decoder's head, all in one go; returns whether there were any."""
