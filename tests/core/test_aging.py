@@ -8,12 +8,24 @@ from dataclasses import replace
 
 import pytest
 
-from tests.core.log.support import ALONE, NODE, NOW_MS, TOPIC_ID, commit, lead_alone, make_batch, opened, values
+from tests.core.log.support import (
+    ALONE,
+    NODE,
+    NOW_MS,
+    TOPIC_ID,
+    checkpoint,
+    commit,
+    lead_alone,
+    make_batch,
+    opened,
+    read_all,
+    values,
+)
 from tidegate_core.log.checkpoint import load_checkpoint
 from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.partition.log_manager import LogManager
-from tidegate_core.partition.upkeep import keep_in_bounds
+from tidegate_core.partition.upkeep import compact_partition, keep_in_bounds
 
 DAY_MS = 86_400_000
 WEEK_MS = 7 * DAY_MS
@@ -68,3 +80,17 @@ async def test_a_small_retention_by_size_needs_no_segment_size(tmp_path):
             await commit(partition, make_batch(values(1, 2**18 - 100)))
         keep_in_bounds(partition, NOW_MS, WEEK_MS)
         assert 16 <= partition.log_end_offset - partition.log_start_offset <= 20
+
+
+@pytest.mark.parametrize("off_days", [-400, 400])
+async def test_a_date_that_is_set_neither_hastens_nor_keeps_a_tombstone(tmp_path, off_days):
+    config = LogConfig(cleanup_policy=frozenset({"compact"}), delete_retention_ms=WEEK_MS, min_cleanable_dirty_ratio=0)
+    for date_ms, days, is_kept in [(NOW_MS + off_days * DAY_MS, 0, True), (NOW_MS, 6, True), (NOW_MS, 2, False)]:
+        async with node(tmp_path, date_ms) as (partition, after_days):
+            partition.log.config = config
+            await commit(partition, make_batch([(b"other", b"v") if days else (b"gone", None)]), date_ms)
+            after_days(days)
+            partition.log.roll(partition._running_ms())
+            await checkpoint(partition)
+            await compact_partition(partition, partition.log._files, partition._running_ms())
+            assert (b"gone" in {record.key for record in read_all(partition)}) == is_kept

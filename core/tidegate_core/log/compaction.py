@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 import cramjam
 from crc32c import crc32c
 
+from tidegate_core.log.config import UNLIMITED
 from tidegate_core.log.control import LeaderEpochs
 from tidegate_core.log.log import Log
 from tidegate_core.log.segment import OFFSET_DELTA_MAX, Segment, crc_fits, read_forward
@@ -62,6 +63,8 @@ class CompactionPlan:
     state: CompactionState
     tombstones_end: Offset
     segment_bytes_max: int
+    period_ms: int | None
+    """Where retention goes by age, only segments of one such period are joined: they get the age of the newest."""
     last_offsets: dict[ProducerId, Offset]
     """Of each producer's last batch."""
     keys_max: int = KEYS_MAX
@@ -98,7 +101,8 @@ def plan_compaction(
         LeaderEpochs(log.epochs.entries),
         state,
         state.tombstones_end(config.delete_retention_ms, now_ms),
-        config.segment_bytes,
+        config.roll_bytes,
+        config.roll_ms if config.deletes and config.retention_ms != UNLIMITED else None,
         last_offsets,
         keys_max,
     )
@@ -156,6 +160,7 @@ class Compactor:
     def _groups(self) -> Iterator[list[Segment]]:
         """Segments in a row that fit into one; nothing to do for those that begin after the keys noted."""
         group: list[Segment] = []
+        period_ms = self._plan.period_ms
         for segment in self._plan.segments:
             if segment.base_offset >= self.cleaned_to:
                 break
@@ -163,6 +168,7 @@ class Compactor:
             if group and (
                 size_bytes > self._plan.segment_bytes_max
                 or segment.end_offset - group[0].base_offset > OFFSET_DELTA_MAX
+                or (period_ms and segment.last_append_ms // period_ms != group[0].last_append_ms // period_ms)
             ):
                 yield group
                 group = []
@@ -225,15 +231,17 @@ class Compactor:
         return True
 
     def _batches(self, segment: Segment) -> Iterator[tuple[BatchHeader, memoryview]]:
-        end, epochs = 0, self._plan.epochs
+        end, last_offset, epochs = 0, segment.base_offset - 1, self._plan.epochs
         descriptor = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             for position, header, batch in read_forward(descriptor, 0, segment.size_bytes):
                 expected = epochs.at(header.base_offset) if segment.epochs is not None else None
                 if not crc_fits(header, batch) or expected not in (None, header.leader_epoch):
                     break
+                if not last_offset < header.base_offset <= header.last_offset < segment.end_offset:
+                    break  # no CRC covers it, and what is written here is trusted
                 yield header, batch
-                end = position + len(batch)
+                end, last_offset = position + len(batch), header.last_offset
                 self._rest()
         finally:
             os.close(descriptor)

@@ -19,8 +19,9 @@ from typing import Final, NamedTuple
 import structlog
 from crc32c import crc32c
 
+from tidegate_core.errors import CorruptBatchRefused
 from tidegate_core.log.client_offsets import ClientOffsets, empty_batches
-from tidegate_core.log.control import LeaderEpochs
+from tidegate_core.log.control import LeaderEpochs, begins_epoch
 from tidegate_core.log.files import DamagedFile, replace_file
 from tidegate_core.log.segment import (
     CHUNK_BYTES,
@@ -209,7 +210,8 @@ class Mending:
                 continue
             if good_to < start or (self.is_dense and base > offset):
                 yield self._lost(good_to, start, offset, base, epoch)
-            epoch = self._epoch_at(base, max(epoch, header.leader_epoch) if header.is_control else epoch)
+            is_election = header.is_control and _is_election(header, batch)
+            epoch = self._epoch_at(base, max(epoch, header.leader_epoch) if is_election else epoch)
             head = HEADER.pack(base, len(batch) - LENGTH_PREFIX_BYTES, epoch, MAGIC, *header[4:])
             batch = head + batch[HEADER_BYTES:]
             if batch != file.read(start, position):
@@ -251,6 +253,8 @@ class Mending:
         if self.is_dense and is_adjacent:
             is_next = after is not None and after.base_offset == offset + span
             return offset if is_next or offset + span <= self.end_offset or _is_one_bit_off(said, offset) else None
+        if is_adjacent and offset + span <= self.end_offset:
+            limit = self.end_offset
         if after is not None and offset + span <= after.base_offset < limit:
             limit = after.base_offset
         if offset <= said <= limit - span:
@@ -282,6 +286,16 @@ class Mending:
         path = self.directory / f"{first:020d}-{lost}{DAMAGED_SUFFIX}"
         replace_file(path, file.read(start, end), durable=True)
         _logger.error("damage_set_aside", path=str(path), first_offset=first, lost_records=lost, hint=DAMAGE_HINT)
+
+
+def _is_election(header: BatchHeader, batch: bytes) -> bool:
+    """Whether a control batch begins an epoch, whatever stands in it where no CRC reaches."""
+    try:
+        return begins_epoch(
+            HEADER.pack(0, len(batch) - LENGTH_PREFIX_BYTES, 0, MAGIC, *header[4:]) + batch[HEADER_BYTES:]
+        )
+    except CorruptBatchRefused:
+        return False
 
 
 def _is_one_bit_off(one: int, other: int) -> bool:

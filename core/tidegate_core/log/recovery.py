@@ -426,6 +426,8 @@ def _check_batches(scan: _Scan, index: SparseIndex, good: LogPosition, next_base
             follows = base_offset == good.offset if scan.is_dense else base_offset >= good.offset
             if not follows or not base_offset <= last_offset < offset_end or not crc_fits(header, batch):
                 break
+            if base_offset != good.offset and _leaps_recovery_point(scan, good, last_offset):
+                break
             if not _take_note(scan, good.segment_base, position, header, batch):
                 break
             index.add(header, position)
@@ -437,6 +439,14 @@ def _check_batches(scan: _Scan, index: SparseIndex, good: LogPosition, next_base
     finally:
         os.close(descriptor)
     return good
+
+
+def _leaps_recovery_point(scan: _Scan, place: LogPosition, last_offset: int) -> bool:
+    """Whether the batch at `place` stands before the recovery point, and claims offsets behind it."""
+    point = scan.checkpoint.recovery_point
+    if point is None or point.segment_base != place.segment_base:
+        return False
+    return place.byte < point.byte and place.offset < point.offset <= last_offset
 
 
 def _take_note(scan: _Scan, base: Offset, position: int, header: BatchHeader, batch: memoryview) -> bool:

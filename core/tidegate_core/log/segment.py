@@ -427,6 +427,8 @@ class Segment:
                 elif after > size and at > 0:
                     break
                 problem = self._problem(header, memoryview(data)[at:after], next_offset, offset)
+                if not problem and not self.is_dense and header.base_offset != next_offset:
+                    problem = self._overlap(header, start + after)
             except BatchError as error:
                 problem = str(error)
             if problem:
@@ -455,6 +457,13 @@ class Segment:
         if expected is None or header.leader_epoch == expected:
             return ""
         return f"a batch of epoch {header.leader_epoch} at offset {base_offset}, which is of epoch {expected}"
+
+    def _overlap(self, header: BatchHeader, after: int) -> str:
+        """Behind a gap only the batch at `after` shows that an offset is too high, at which a reader would go on."""
+        if after >= self.size_bytes:
+            return ""
+        next_base, _, _ = _EXTENT.unpack(self._pread(_EXTENT.size, after))
+        return f"offset {header.last_offset} stands before {next_base}" if next_base <= header.last_offset else ""
 
     def _position_of(self, offset: Offset, end: LogPosition) -> int:
         """Where the first batch begins that ends after `offset`; `end.byte` if none does."""

@@ -138,7 +138,7 @@ class CompactionState:
 
     cleaned_to: Offset = OFFSET_ZERO
     rounds: tuple[tuple[Offset, int], ...] = ()
-    """Up to which offset rounds compacted, and when they ended (Unix time in ms), oldest first."""
+    """Up to which offset rounds compacted, and when they ended (by the node's `RunningClock`), oldest first."""
     tombstones_removed_to: Offset = Offset(-1)  # noqa: RUF009  # a NewType is an int
     """The highest offset of a tombstone that a round removed, or was about to; -1 for none."""
 
@@ -152,7 +152,7 @@ class CompactionState:
         """The state once a round compacted up to `cleaned_to`; forgets rounds that say nothing new."""
         settled = self.tombstones_end(delete_retention_ms, now_ms)
         rounds = [item for item in self.rounds if item[0] >= settled]
-        if rounds and now_ms - rounds[-1][1] < delete_retention_ms // _ROUNDS_KEPT and len(rounds) > 1:
+        if len(rounds) > 1 and rounds[-1][1] - rounds[-2][1] < delete_retention_ms // _ROUNDS_KEPT:
             rounds.pop()  # later for its tombstones, never earlier
         return CompactionState(cleaned_to, (*rounds, (cleaned_to, now_ms)), self.tombstones_removed_to)
 

@@ -281,3 +281,24 @@ def test_rounds_remembered_are_bounded_and_never_early() -> None:
         end = state.tombstones_end(100_000, now_ms)
         assert end <= max(0, number - 10_000)
     assert len(state.rounds) < 200
+
+
+def test_tombstones_go_however_often_rounds_are() -> None:
+    state = CompactionState()
+    for second in range(3000):
+        state = state.after_round(Offset(second), 640_000, second * 1000)
+    assert 2340 <= state.tombstones_end(640_000, 3_000_000) <= 2360
+    assert len(state.rounds) < 70
+
+
+async def test_compaction_does_not_keep_old_keys_from_retention(tmp_path: Path) -> None:
+    config = LogConfig(
+        cleanup_policy=frozenset({"compact", "delete"}), retention_ms=10_000, min_cleanable_dirty_ratio=0.0
+    )
+    async with opened(tmp_path / "p", config) as partition:
+        for second in range(15):
+            now_ms = NOW_MS + second * 1000
+            await commit(partition, make_batch([(b"%d" % second, b"v")]), now_ms)
+            await compact(partition, now_ms)
+            keep_in_bounds(partition, now_ms, 10_000)
+        assert [record.offset for record in read_all(partition)] == list(range(4, 15))

@@ -203,3 +203,45 @@ async def test_a_log_is_mended_only_while_no_other_node_has_it(tmp_path, is_left
     change(path, 70, 1)
     async with opened(tmp_path / "p") as partition:
         assert (partition.failure is None) == bool(partition.set_aside) == is_left_alone
+
+
+@pytest.mark.parametrize("finder", ["reader", "compaction"])
+@pytest.mark.parametrize(("batch", "byte", "mask"), [(1, 7, 8), (4, 7, 8), (4, 7, 1), (8, 2, 1)])
+async def test_a_flipped_offset_in_a_compacted_log_lets_nobody_skip_records(tmp_path, finder, batch, byte, mask):
+    async with opened(tmp_path / "p", COMPACTED) as partition:
+        for one in (*BATCHES, make_batch([(b"again", b"1"), (b"again", b"2")])):
+            await commit(partition, one)
+        partition.log.roll(NOW_MS)
+        await checkpoint(partition)
+    change(partition.log.segments[0].path, batch * SIZE + byte, mask)
+    async with opened(tmp_path / "p", COMPACTED) as partition:
+        if finder == "reader":
+            with pytest.raises(PartitionDamaged):
+                partition.read_for_client(2 * batch, 1)
+        else:
+            with pytest.raises(PartitionDamaged):
+                await compact_partition(partition, partition.log._files, NOW_MS)
+        await mend_partition(partition, partition.log._files, NOW_MS)
+        assert [record.offset for record in read_all(partition)] == list(range(END + 2))
+
+
+@pytest.mark.parametrize("mask", [1, 64])
+async def test_a_flipped_offset_does_not_move_the_end_of_a_compacted_log_that_was_shared(tmp_path, mask):
+    async with opened(tmp_path / "p", COMPACTED) as partition:
+        await partition.committed(partition.append_control(voters_record((NODE,)), NOW_MS, may_hide=True))
+        for batch in BATCHES:
+            await commit(partition, batch)
+        await checkpoint(partition)
+    change(partition.log.segments[0].path, 7 - SIZE, mask)
+    async with opened(tmp_path / "p", COMPACTED) as partition:
+        assert (partition.client_span, len(partition.set_aside)) == ((0, END), 1)
+
+
+async def test_a_flipped_epoch_of_a_change_of_voters_is_put_right(tmp_path):
+    (path,) = await fill(tmp_path / "p")
+    async with opened(tmp_path / "p") as partition:
+        await partition.committed(partition.append_control(voters_record((NODE,)), NOW_MS, may_hide=True))
+        await commit(partition, make_batch(values(1)))
+    change(path, len(BATCHES) * SIZE + 13, 128)
+    async with opened(tmp_path / "p") as partition:
+        assert (partition.failure, partition.last_epoch, partition.client_span) == (None, 0, (0, END + 1))
