@@ -54,6 +54,9 @@ _REFUSED: Final = frozenset(
         KafkaError.UNSUPPORTED_VERSION,
     }
 )
+_LOGIN_CUT_SHORT: Final = ("Local: Broker transport failure", "Local: Timed out")
+"""Only its words tell a link that broke during a login from a login that was refused."""
+
 _MISSING_ACLS: Final = {
     KafkaError.TOPIC_AUTHORIZATION_FAILED: "--allow read --stream STREAM",
     KafkaError.GROUP_AUTHORIZATION_FAILED: "--allow read --group GROUP",
@@ -82,6 +85,8 @@ _DAMAGED: Final = frozenset({KafkaError._BAD_MSG, KafkaError._BAD_COMPRESSION, K
 
 def is_refusal(error: KafkaError) -> bool:
     """Whether trying again is no use: someone must change a right or a setting first."""
+    if error.code() == KafkaError._AUTHENTICATION and any(words in error.str() for words in _LOGIN_CUT_SHORT):
+        return False
     return error.code() in _REFUSED
 
 

@@ -172,6 +172,8 @@ async def test_other_mistakes_are_named(hosted):
 
 async def test_a_busy_connection_and_a_consumer_outlive_their_tokens(hosted, producer, monkeypatch):
     monkeypatch.setattr(hosted.tokens, "life_s", SESSION_S)
+    for share in ("connection.SESSION_SHARE", "oauth.FRESH_SHARE"):  # early, so that a stall has most of a session
+        monkeypatch.setattr(f"tidegate_wire.kafka.{share}", 0.1)
     address, login = hosted.way("OAUTHBEARER")
     connection, sent = await first_record(producer(address, login), "long", b"0"), []
     async with Consumer("long", core=str(address), login=login, timeout_s=60) as consumer:

@@ -13,12 +13,16 @@ from aiokafka import AIOKafkaProducer
 from tests.core.server.harness import RawClient, batch_of, produce_fields, running_cluster, running_core, values_of
 from tests.core.server.test_access import REQUESTS, tls_settings
 from tests.support.certificates import Authority
+from tidegate import Consumer
+from tidegate.errors import RefusedError
 from tidegate.kafka_admin import KafkaAdmin, Place, RequestRefused
 from tidegate.kafka_admin.access import add_acls, list_users, remove_user, set_password
 from tidegate.kafka_settings import login_settings
 from tidegate_core.cluster.metadata.image import MetadataImage, listeners_registered, node_unregistered, user_changed
 from tidegate_core.cluster.metadata.metadata_log import decode_snapshot, encode_snapshot
 from tidegate_core.cluster.replication.messages import PEER_API
+from tidegate_core.errors import CutOff
+from tidegate_core.front.access.logins import LoginExchange
 from tidegate_core.protocol.versions import Api
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
@@ -107,6 +111,29 @@ async def test_clients_log_in_and_are_held_to_their_acls(core, office, mechanism
     for wrong in (replace(login, password="other"), replace(login, username="nobody")):
         with pytest.raises(LoginRefused, match="wrong name or password"):
             await cluster_at(office, wrong)
+
+
+async def test_a_consumer_is_refused_for_a_wrong_password_and_does_not_show_it(office):
+    with pytest.raises(RefusedError, match="wrong name or password") as refused:
+        await Consumer("events", core=str(office), login=replace(ANNA, password="hunter2"), timeout_s=60).__aenter__()
+    assert "hunter2" not in str(refused.value)
+
+
+async def test_a_consumer_goes_on_when_a_connection_ends_in_its_login(core, office, monkeypatch):
+    async with admin_at(core) as admin:
+        await add_acls(admin, [allow("read", "topic", "events")])
+    assert await asyncio.to_thread(first_word_of_librdkafka, office, ANNA) is None
+    answer, cuts = LoginExchange.answer, [CutOff("it has just started") for _ in range(2)]
+
+    def cut_at_first(exchange, frame):
+        if cuts:
+            raise cuts.pop()
+        return answer(exchange, frame)
+
+    monkeypatch.setattr(LoginExchange, "answer", cut_at_first)
+    async with Consumer("events", core=str(office), login=ANNA, timeout_s=60) as consumer:
+        assert (await anext(consumer)).payload == b"librdkafka"
+    assert not cuts
 
 
 async def test_a_login_where_there_is_none_and_none_where_there_is_one_are_told(core, office):
