@@ -274,8 +274,8 @@ class LogManager:
         for (topic, index), error in self._unopened.items():
             yield topic, index, -1, 0, self._data_dir.path / f"{topic}-{index}", str(error)
         for (topic, index), partition in self._partitions.items():
-            problem = partition.log.damage or partition.failure
-            if problem is not None and len(partition.voters) == 1:
+            problem = partition.log.damage or (partition.failure if len(partition.voters) == 1 else None)
+            if problem is not None:
                 yield topic, index, -1, 0, partition.log.directory, str(problem)
             if partition.set_aside:
                 partition.note_set_aside()
