@@ -9,13 +9,11 @@ import struct
 from typing import Final
 
 from kio.schema.consumer_protocol_assignment.v0.data import ConsumerProtocolAssignment
-from kio.serial import entity_reader
-from kio.serial.errors import SerialError
 
 from tidegate.kafka_admin.values import Place
+from tidegate_wire.kafka.messages import MessageError, decode_message
 
 _VERSION: Final = struct.Struct(">h")
-_read = entity_reader(ConsumerProtocolAssignment)
 
 
 def decode_assignment(assignment: bytes | memoryview) -> tuple[Place, ...]:
@@ -23,7 +21,7 @@ def decode_assignment(assignment: bytes | memoryview) -> tuple[Place, ...]:
     if len(assignment) < _VERSION.size:
         return ()
     try:
-        found, _ = _read(assignment, _VERSION.size)
-    except (SerialError, ValueError, OverflowError):
+        found = decode_message(ConsumerProtocolAssignment, assignment, _VERSION.size)
+    except MessageError:
         return ()
     return tuple(sorted(Place(topic.topic, index) for topic in found.assigned_partitions for index in topic.partitions))

@@ -20,10 +20,13 @@ from kio.serial import entity_reader, entity_writer
 from kio.serial.errors import SerialError
 from kio.static.protocol import RequestPayload, ResponsePayload
 
+from tidegate_wire.kafka.lengths import over_tags, skipper
+
 __all__ = [
     "ErrorCode",
     "MessageError",
     "RequestHeader",
+    "decode_message",
     "decode_request",
     "decode_request_header",
     "decode_response",
@@ -83,16 +86,9 @@ def skip_tags(frame: bytes | memoryview, offset: int) -> int:
         MessageError: the section runs past the frame's end.
     """
     try:
-        count, offset = _uvarint(frame, offset)
-        for _ in range(count):
-            _, offset = _uvarint(frame, offset)
-            size, offset = _uvarint(frame, offset)
-            offset += size
-    except IndexError as error:
+        return over_tags(frame, offset)
+    except (IndexError, ValueError) as error:
         raise MessageError("tagged fields run past the frame's end") from error
-    if offset > len(frame):
-        raise MessageError("tagged fields run past the frame's end")
-    return offset
 
 
 def decode_request(header: RequestHeader, frame: bytes | memoryview) -> RequestPayload:
@@ -103,7 +99,7 @@ def decode_request(header: RequestHeader, frame: bytes | memoryview) -> RequestP
     """
     schema = request_type(header.api_key, header.api_version)
     offset = skip_tags(frame, header.body_offset) if schema.__flexible__ else header.body_offset
-    request: RequestPayload = _read(schema, frame, offset)
+    request: RequestPayload = decode_message(schema, frame, offset)
     return request
 
 
@@ -148,7 +144,7 @@ def decode_response(schema: type[R], frame: bytes | memoryview) -> tuple[int, R]
         raise MessageError(f"a frame of {len(frame)} bytes has no response header")
     (correlation_id,) = _LENGTH.unpack_from(frame)
     offset = skip_tags(frame, 4) if _has_tags_in_header(schema) else 4
-    return correlation_id, _read(schema, frame, offset)
+    return correlation_id, decode_message(schema, frame, offset)
 
 
 @cache
@@ -177,19 +173,6 @@ def response_type(api_key: int, api_version: int) -> type[ResponsePayload]:
         raise MessageError(f"API {api_key} has no version {api_version} here") from error
 
 
-def _uvarint(frame: bytes | memoryview, offset: int) -> tuple[int, int]:
-    value = shift = 0
-    while True:
-        byte = frame[offset]
-        offset += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, offset
-        shift += 7
-        if shift > 28:
-            raise MessageError("a length of more than five bytes")
-
-
 def _has_tags_in_header(schema: Any) -> bool:
     return bool(schema.__header_schema__.__flexible__)
 
@@ -204,9 +187,15 @@ def _writer(schema: Hashable) -> Callable[[Any, Any], None]:
     return entity_writer(cast(Any, schema))
 
 
-def _read(schema: Any, frame: bytes | memoryview, offset: int) -> Any:
+def decode_message(schema: Any, frame: bytes | memoryview, offset: int) -> Any:
+    """Read what begins at `offset`.
+
+    Raises:
+        MessageError: the bytes do not fit the schema.
+    """
     try:
+        skipper(schema)(frame, offset)
         message, _ = _reader(schema)(frame, offset)
-    except (SerialError, ValueError, OverflowError) as error:
+    except (SerialError, LookupError, ValueError, OverflowError) as error:
         raise MessageError(f"not a {schema.__name__} of version {schema.__version__}: {error}") from error
     return message
