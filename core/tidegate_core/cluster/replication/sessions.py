@@ -27,7 +27,7 @@ from tidegate_core.cluster.replication.messages import (
     SnapshotFetch,
     SnapshotFetched,
 )
-from tidegate_core.errors import OffsetOutOfRange, PartitionError
+from tidegate_core.errors import OffsetOutOfRange, PartitionClosed, PartitionError
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
@@ -338,6 +338,9 @@ class FollowerSessions:
                 buffers = partition.read_for_replica(followed.offset, min(room, PARTITION_BYTES_MAX))
             except OffsetOutOfRange:  # the log's start was raised meanwhile
                 answers.append(self._answer(followed, snapshot_offset=partition.log_start_offset))
+                return 0
+            except PartitionClosed:  # the node stops, or the topic is gone: no damage
+                answers.append(self._answer(followed, error=ErrorCode.not_leader_or_follower))
                 return 0
             except PartitionError as error:
                 _log.error("replica_not_read", topic=partition.topic, partition=partition.index, error=str(error))
