@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.commands.tidegate import tidegate
+from tests.cli.commands.tidegate import tidegate, without_progress
 from tests.sdk.streams import Core
 from tidegate_cli.commands import terminal as progress
 
@@ -45,9 +45,16 @@ def ledger_of(core: Core, directory: Path, count: int) -> list[str]:
     return ["verify", "--core", core.address, "--stream", stream, "--ledger", str(ledger)]
 
 
-def test_quick_work_says_nothing_of_its_progress(core: Core, tmp_path: Path) -> None:
+def test_quick_work_says_nothing_of_its_progress(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(progress, "PLAIN_INTERVAL_S", 3600)
+    with progress.progress_shown("events") as show:
+        show("reading", 1, 2)
+    assert capsys.readouterr() == ("", "")
+
+
+def test_data_goes_to_stdout_and_nothing_but_progress_to_stderr(core: Core, tmp_path: Path) -> None:
     result = tidegate(*ledger_of(core, tmp_path, 100), "--json")
-    assert (result.returncode, result.stderr) == (0, "")
+    assert (result.returncode, without_progress(result.stderr)) == (0, "")
     assert json.loads(result.stdout)["not_in_ledger"] == 100
 
 

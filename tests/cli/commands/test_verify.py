@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.commands.tidegate import tidegate
+from tests.cli.commands.tidegate import tidegate, without_progress
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
 from tidegate_wire.ledger import LedgerEntry
@@ -43,7 +43,7 @@ def ledger(tmp_path: Path) -> Path:
 def test_a_stream_that_has_everything_once_and_in_order(core: Core, ledger: Path) -> None:
     stream = write_stream(core, EVENTS)
     result = tidegate("verify", "--core", core.address, "--ledger", str(ledger), "--stream", stream)
-    assert (result.returncode, result.stderr) == (0, "")
+    assert (result.returncode, without_progress(result.stderr)) == (0, "")
     counts = dict(line[:26].rsplit(maxsplit=1) for line in result.stdout.splitlines()[:6])
     assert counts == {
         "published": "100",
@@ -67,7 +67,7 @@ def test_a_loss_a_double_and_a_swap_are_found_with_their_offsets(core: Core, led
 
     result = tidegate(*arguments, "--json")
     assert result.returncode == 5
-    assert result.stderr == "error: 1 lost, 1 duplicated, 1 out of order\n"
+    assert without_progress(result.stderr) == "error: 1 lost, 1 duplicated, 1 out of order\n"
     counts = json.loads(result.stdout)
     assert (counts["published"], counts["acknowledged"], counts["read"]) == (100, 100, 99)
     assert (counts["lost"], counts["duplicated"], counts["out_of_order"]) == (1, 1, 1)

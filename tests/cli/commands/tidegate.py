@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -22,3 +23,8 @@ def tidegate(
         env=environment | (env or {}),
         cwd=cwd,
     )
+
+
+def without_progress(stderr: str) -> str:
+    """On a busy machine any work may take long enough to tell of its progress."""
+    return re.sub(r"^.*: [\d,]+ of [\d,]+ \w+ \(\d+ %\)\n", "", stderr, flags=re.MULTILINE)
