@@ -13,7 +13,8 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 
-STREAM = "events"
+from tidegate_cli.local import topology
+from tidegate_cli.local.topology import STREAM
 
 POLL_INTERVAL_S = 0.1
 """Often enough for measurements of seconds, and next to no work for the core."""
@@ -32,13 +33,11 @@ class BenchGateway:
 
     def start(self, name: str) -> None:
         arguments = {
-            "core": ["core", "--node-id", "1", "--listen", self.core, "--data-dir", str(self.directory / "core")],
-            "bridge": ["bridge", "--listen", self.bridge, "--core", self.core],
-            "edge": [
-                *("edge", "--id", "bench", "--listen", self.edge),
-                *("--uplink", f"mqtt://{self.bridge}", "--data-dir", str(self.directory / "edge")),
-                *("--reconnect-delay-max-s", "0.2"),
-            ],
+            "core": topology.core_node(1, self.core, self.directory / "core"),
+            "bridge": topology.bridge(self.bridge, self.core),
+            "edge": topology.edge(
+                "bench", self.edge, self.bridge, self.directory / "edge", "--reconnect-delay-max-s", "0.2"
+            ),
         }
         part = self.stack.enter_context(TidegatePart(arguments[name], self.directory, name=name))
         self.parts[name] = part
