@@ -36,8 +36,9 @@ def test_no_part_logs_a_payload_at_any_level(tmp_path: Path) -> None:
     marker = b"secret-" + secrets.token_hex(12).encode()
     options = {**DEBUG, "bridge": [*DEBUG["bridge"], "--batch-bytes-max", "20000"]}
     with Gateway(tmp_path, Wiring(options=options)) as gateway:
-        gateway.start(*PARTS)
+        gateway.start("core", "edge")
         _publish(gateway, marker)
+        gateway.start("bridge")
         _misbehave(gateway, marker)
         gateway.wait_drained(30)
         wait_until(lambda: any(marker in event.payload for event in gateway.read("events")), 20, "the events arrive")
@@ -55,13 +56,13 @@ def test_no_part_logs_a_payload_at_any_level(tmp_path: Path) -> None:
 
 
 def _publish(gateway: Gateway, marker: bytes) -> None:
-    """What is taken, and what is too large for any batch, which is refused with a loss record."""
-    device = Device(gateway.ports["edge"], "good")
-    device.connect()
-    device.publish_acknowledged([marker, marker * 3, secrets.token_bytes(30_000) + marker])
-    device.publish(marker, 9, dup=True)
-    assert device.receive(Puback).packet_id == 9
-    device.drop()
+    """What is taken, and what is too large: a loss at the uplink, or at the door once the edge knows the limit."""
+    with Device(gateway.ports["edge"], "good") as device:
+        device.connect()
+        device.publish_acknowledged([marker, marker * 3])
+        for packet_id, payload in ((8, secrets.token_bytes(30_000) + marker), (9, marker)):
+            device.publish(payload, packet_id, dup=True)
+            assert device.receive(Puback).packet_id == packet_id
 
 
 def _misbehave(gateway: Gateway, marker: bytes) -> None:

@@ -149,7 +149,8 @@ class SimulatedNode:
             return
         self.cluster.trace(f"{self.life}: is told to stop")
         self._task.cancel()
-        await asyncio.wait([self._task])
+        while self.is_alive and not self._task.done():  # after a power cut on the way the task never ends
+            await asyncio.wait([self._task], timeout=10)
 
     def _ended(self, life: NodeLife, task: asyncio.Task[None]) -> None:
         """The process ended by itself, or as it was told to."""
