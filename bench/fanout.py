@@ -31,7 +31,7 @@ V311 = ProtocolVersion.V311
 
 
 def run(directory: Path) -> list[Measurement]:
-    config = "max_inflight_messages 100\nset_tcp_nodelay true\nconnection_messages false"
+    config = "max_queued_messages 0\nmax_inflight_messages 100\nset_tcp_nodelay true\nconnection_messages false"
     with Site(directory, 'local = ["local/#"]') as site:
         site.start()
         port = site.enter_context(mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config))

@@ -103,6 +103,7 @@ def consume(core: str, topic: str, message_bytes: int, count: int) -> float:
             "enable.auto.commit": False,
             "fetch.message.max.bytes": 4_000_000,
             "queued.min.messages": 1_000_000,
+            "fetch.queue.backoff.ms": 10,  # or a server that fills the queue is not asked again for a second
             "check.crcs": True,
         }
     )

@@ -16,8 +16,9 @@ PAGE: Final = Path(__file__).parent.parent / "docs" / "performance.md"
 HEAD: Final = """\
 # How fast it is, and beside whom
 
-Measured by `make bench` on one machine, peers in the same run and with the same clients; `python -m bench.page` writes
-this page from it. Compare numbers within a table: another machine, above all another disk, gives others.
+Each table is one run of a suite of `make bench`, its peers in that run and with the same clients;
+`python -m bench.page` writes this page from them. Rates vary by a third and more between runs.
+Compare numbers within a table: another machine, above all another disk, gives others.
 
 Machine: {machine}. Peers: {peers}.
 """
