@@ -7,7 +7,7 @@ that much: five wrong bytes would end a node. So a message is first stepped over
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import fields, is_dataclass
+from dataclasses import fields
 from functools import cache, partial
 from types import MappingProxyType, UnionType
 from typing import Any, Final, get_args, get_origin
@@ -76,7 +76,7 @@ def _step(kind: Any, kafka_type: str, *, is_flexible: bool) -> Skip | int:
     if get_origin(kind) is tuple:
         item = _step(get_args(kind)[0], kafka_type, is_flexible=is_flexible)
         return partial(_over_items, 0 if is_flexible else _LENGTH_WIDTHS["array"], item)
-    if is_dataclass(kind):
+    if not kafka_type:  # a struct
         return partial(_over_nullable, skipper(kind)) if is_nullable else skipper(kind)
     return _WIDTHS.get(kafka_type) or partial(_over_items, 0 if is_flexible else _LENGTH_WIDTHS[kafka_type], 1)
 
