@@ -38,10 +38,10 @@ def test_a_full_backlog_that_refuses_acknowledges_nothing_until_the_uplink_made_
         fleet = gateway.start_fleet(devices=10, rate_hz=100.0, seconds=5)
         edge = gateway.part("edge")
         wait_until(lambda: "backlog_full" in edge.output(), 20, "the edge says that its backlog is full")
-        acknowledged, published = gateway.acknowledged(), gateway.published()
-        assert acknowledged < published
+        stored = gateway.backlog()
+        wait_until(lambda: gateway.published() > gateway.acknowledged() >= stored, 20, "the ledger has caught up")
         time.sleep(OBSERVED_S)
-        assert gateway.acknowledged() == acknowledged
+        assert gateway.acknowledged() == gateway.backlog() == stored
         assert EVENTS_MAX <= gateway.backlog() < EVENTS_MAX + 1_000, "the limit may be passed by one group"
         gateway.stop("edge")  # while devices wait for an answer that does not come
         assert "Traceback" not in edge.output()
