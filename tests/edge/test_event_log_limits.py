@@ -13,6 +13,7 @@ import pytest
 
 from tests.edge.support import event, open_log, small_disk, stored, until
 from tests.edge.test_event_log import cut
+from tests.support import tmpfs
 from tidegate_edge.errors import EventLogClosed
 from tidegate_edge.event_log import Change, EventLog, SettleCut
 from tidegate_edge.event_log.opening import FILE_NAME
@@ -233,3 +234,16 @@ async def test_a_lock_held_by_somebody_else_makes_appends_wait(tmp_path: Path) -
         shell.close()
         await asyncio.wait_for(waiting, 10)
         await until(lambda: log.stats.events == 2, "the event is stored")
+
+
+async def test_a_drained_backlog_that_never_left_the_write_ahead_log_makes_room(tmp_path: Path) -> None:
+    with tmpfs.small_disk(tmp_path, 48 * MIB) as disk:
+        async with open_log(disk.path, limits=small_disk(reserve_bytes=16 * MIB)) as log:
+            await log.append([event(number) for number in range(1, 10_001)])
+            disk.fill()
+            waiting = asyncio.create_task(log.append([event(10_001)]))
+            await until(lambda: log.blocked == "disk_full", "the disk is full")
+            (batch,) = await cut(log, 1, 10_000)
+            await log.change(SettleCut(cut=batch.cut))
+            await asyncio.wait_for(waiting, 20)
+            assert [item["sequence"] for item in await stored(log)] == [10_001]

@@ -33,6 +33,9 @@ VACUUM_SLACK_BYTES: Final = 4 * 1024 * 1024
 VACUUM_BYTES: Final = 2 * 1024 * 1024
 """Given back in one go: appends wait for it some ten milliseconds."""
 
+_DRAINED_BYTES: Final = 512 * 1024
+"""So many free pages are what a backlog has left, and worth the reserve; an uplink that keeps up leaves fewer."""
+
 _LOOK_BYTES: Final = 256 * 1024
 """Written, by estimate, between two looks at how far the write-ahead log has come."""
 
@@ -174,6 +177,9 @@ class Committer:
             self._connection.executescript(_TRUNCATE_WAL)
             self._vacuum(0)
             self._is_shrunk = not self._connection.execute(_TRUNCATE_WAL).fetchone()[0]
+        # Pages leave the write-ahead log by way of the database, free ones too, and there was no room for that.
+        if self.state.free_bytes >= _DRAINED_BYTES and self._reserve.release():
+            self.shrink()
 
     def make_space(self) -> bool:
         """After `DiskFull`: give the reserve up, and empty the write-ahead log with it; whether there was a reserve.
