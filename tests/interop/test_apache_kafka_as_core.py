@@ -93,7 +93,8 @@ async def test_the_monitor_shows_it(kafka: ApacheKafka, gateway: Gateway) -> Non
         streams = {stream.name: stream for stream in picture.streams}
         return (
             [edge.name for edge in picture.edges if edge.online] == ["edge-1"]
-            and len(picture.bridges) == 1
+            # The bridge that moved here and was killed is shown too, if it lived long enough to report.
+            and sum(bridge.name.endswith(gateway.address("bridge")) for bridge in picture.bridges) == 1
             and [node.is_controller for node in picture.nodes] == [True]
             and "events" in streams
             and streams["events"].events > 0
