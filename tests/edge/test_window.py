@@ -474,6 +474,19 @@ def test_a_probe_of_an_earlier_process_is_found_though_the_batch_fits_by_now() -
     assert script.ack(batch, records=1) == [Settle(cut=1, returned=frozenset({1}), stored_records={1: 1})]
 
 
+def test_an_answer_that_overtakes_the_welcome_does_not_spare_an_inherited_batch_its_probe() -> None:
+    batch = a_batch(1, base=10)
+    script = Script(batch)
+    script.welcome(script.connect(), features=("probe",))
+    script.ack(batch, "out_of_order_sequence_number", retriable=True, records=10)
+    script.wait(OUT_OF_ORDER_MS)
+    script.window.disconnected(script.now_ms)
+    hello = script.connect()
+    assert script.ack(batch, "out_of_order_sequence_number", retriable=True, records=10) == []
+    assert script.welcome(hello, features=("probe",)) == [SendBatch(number=1)]
+    assert script.ack(batch, "out_of_order_sequence_number", retriable=True, records=10) == [PROBE]
+
+
 def test_a_core_that_lost_batches_gets_all_that_follow_anew_after_two_answers() -> None:
     script = Script()
     script.greet()

@@ -350,6 +350,8 @@ class Window:
         self._resolve(chain, flight, "refused")
 
     def _out_of_order(self, now_ms: float, chain: Chain, flight: Flight) -> None:
+        if not self.is_welcomed:
+            return  # what follows from it depends on what the bridge can do; the batch is sent again anyway
         if flight.is_probing and flight.is_absent:
             self._return_from(chain, flight)
         elif not chain.stays_out_of_order(now_ms, flight):
