@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.bridge.waiting import eventually
+from tests.bridge.waiting import TIMEOUT_S, eventually
 from tidegate_bridge import service as bridge_service
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
@@ -79,8 +79,10 @@ class Stage:
         client = KafkaClient([core], request_timeout_ms=5_000, chance=Random(1).random)
         batches: list[bytes] = []
         try:
-            metadata = (await client.refresh([topic])).topics[topic]
-            if partition >= len(metadata.leaders):
+            async with asyncio.timeout(TIMEOUT_S):  # a topic is listed a moment before its partitions have leaders
+                while None in (leaders := (await client.refresh([topic])).topics[topic].leaders):  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            if partition >= len(leaders):
                 return []
             offset = Offset(0)
             while True:

@@ -87,6 +87,7 @@ def publish_all(address: Address, client_id: str, messages: list[tuple[str, byte
 
 @pytest.mark.peer("mosquitto")
 async def test_from_device_to_bridge(tmp_path: Path, broker: int) -> None:
+    threads_before = set(threading.enumerate())
     streams = [{"name": "alarms", "topics": ["+/alarm"]}]
     async with (
         ScriptedBridge(broker) as bridge,
@@ -102,9 +103,10 @@ async def test_from_device_to_bridge(tmp_path: Path, broker: int) -> None:
         assert [record.value for record in bridge.records()] == [b"%d" % number for number in range(200)]
         assert {record.timestamp_ms for record in bridge.records()} == {1_700_000_000_123}
         assert {record.key for record in bridge.records()} == {b"d1"}
-    assert threading.active_count() == 1 + sum(
-        thread.name.startswith("asyncio_") for thread in threading.enumerate()
-    ), "no thread is left that would keep the process alive"
+    await until(
+        lambda: all(thread.name.startswith("asyncio_") for thread in set(threading.enumerate()) - threads_before),
+        "no thread is left that would keep the process alive",
+    )
 
 
 async def test_events_are_acknowledged_without_an_uplink_and_survive_a_restart(tmp_path: Path) -> None:
