@@ -1,0 +1,397 @@
+"""The way down: commands, their outcomes, and what edge and bridge say of them. No I/O.
+
+    sender --Command--> tidegate.commands --> bridge --RING--> edge
+                        tidegate.outcomes <-- bridge <--Poll-- edge     outcomes
+                                              bridge --Reply-> edge     commands
+
+An edge polls only when it was rung or has something to say, and repeats a poll until it has the reply. A command is
+known everywhere by its edge and its id, never by an offset: a core that was restored uses offsets again.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Final, Self
+
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
+from tidegate_wire.uplink.topics import is_edge_id
+
+COMMANDS_STREAM: Final = "tidegate.commands"
+OUTCOMES_STREAM: Final = "tidegate.outcomes"
+
+COMMAND_TOPICS: Final = "tidegate/commands/"
+ANSWER_TOPICS: Final = "tidegate/answers/"
+"""At an edge; both go on with `DEVICE/ID`."""
+
+ALL: Final = "*"
+RING: Final = b"{}"
+
+EXPIRES_S: Final = 3_600
+EXPIRES_S_MAX: Final = 30 * 86_400
+PAYLOAD_BYTES_MAX: Final = 64 * 1024
+"""Of a command and of an answer: in base64 it still passes AWS IoT Core."""
+MESSAGE_BYTES_MAX: Final = 120 * 1024
+"""Of a poll and of a reply."""
+PAGE_BYTES: Final = 16 * 1024
+"""What a poll or a reply is filled to: half a minute of the slowest link."""
+TEXT_LENGTH_MAX: Final = 256
+REASON_LENGTH_MAX: Final = 2_000
+
+NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+"""Of a command's id, and of a channel."""
+
+_UNFIT: Final = re.compile("[\0-\x1f\x7f-\x9f\ud800-\udfff]")
+_COMMAND_KEYS: Final = frozenset(
+    {"edge", "device", "id", "payload", "payload_base64", "topic", "expires_s", "once", "answer", "sender"}
+)
+
+Key = tuple[str, str]
+"""A command's id and one device, within an edge."""
+
+
+def commands_stream(channel: str = "") -> str:
+    """A channel is a stream of its own, so that the core's ACLs can say who writes it."""
+    return f"{COMMANDS_STREAM}.{channel}" if channel else COMMANDS_STREAM
+
+
+class Status(StrEnum):
+    """How far a command is, in the order in which that can happen."""
+
+    SENT = "sent"
+    """A bridge gives it to the edge; from here on only the edge can say how it ends."""
+    ACCEPTED = "accepted"
+    """It is on the edge's disk."""
+    CLAIMED = "claimed"
+    """The edge asks for the one attempt that a command with `once` has."""
+    DELIVERED = "delivered"
+    EXPIRED = "expired"
+    REFUSED = "refused"
+    ANSWERED = "answered"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """A record of a commands stream.
+
+    Raises:
+        UplinkMessageError: (when made) a field is wrong; the message names it.
+    """
+
+    edge: str
+    device: str
+    """An MQTT client id; `ALL`; or empty for the edge itself."""
+    id: str
+    payload: bytes = b""
+    topic: str = ""
+    """Where the device listens, if not on its command topic; for the edge itself, which of its handlers is meant."""
+    expires_s: float = EXPIRES_S
+    once: bool = False
+    """In doubt it is given up, not repeated."""
+    answer: bool = False
+    """It does not end with its delivery."""
+    sender: str = ""
+    """By the sender's own word."""
+    channel: str = ""
+    time_ms: int = 0
+    """The record's timestamp. Like `channel`, it is not in the record's value."""
+
+    def __post_init__(self) -> None:
+        if not is_edge_id(self.edge):
+            raise UplinkMessageError(f"'edge' is {self.edge[:140]!r}, which is no edge's id")
+        if not NAME.fullmatch(self.id):
+            raise UplinkMessageError("'id' is a letter or digit, then up to 63 letters, digits, '.', '_' and '-'")
+        for name, text in (("device", self.device), ("topic", self.topic), ("sender", self.sender)):
+            if len(text) > TEXT_LENGTH_MAX or _UNFIT.search(text):
+                raise UplinkMessageError(f"{name!r} has control characters, or more than {TEXT_LENGTH_MAX}")
+        if {"+", "#"} & set(self.device + self.topic):
+            raise UplinkMessageError("'device' and 'topic' can't have + or #; all devices are \"*\"")
+        if type(self.expires_s) not in (int, float) or not 0 < self.expires_s <= EXPIRES_S_MAX:
+            raise UplinkMessageError(f"'expires_s' is a number above 0, and at most {EXPIRES_S_MAX} (30 days)")
+        if len(self.payload) > PAYLOAD_BYTES_MAX:
+            raise UplinkMessageError(f"'payload' has {len(self.payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
+
+    @property
+    def key(self) -> Key:
+        """What it is known by at its edge."""
+        return self.id, self.device
+
+    @property
+    def expires_ms(self) -> int:
+        """From when on it is not delivered (Unix time)."""
+        return self.time_ms + round(1000 * self.expires_s)
+
+    @property
+    def device_topic(self) -> str:
+        """Where the device gets it."""
+        return self.topic or f"{COMMAND_TOPICS}{self.device}/{self.id}"
+
+    def outcome(self, status: Status, time_ms: int, **facts: Any) -> Outcome:
+        """What is said of it."""
+        is_final = status in (Status.EXPIRED, Status.REFUSED, Status.ANSWERED)
+        return Outcome(
+            edge=self.edge,
+            device=self.device,
+            id=self.id,
+            status=status,
+            final=is_final or (status is Status.DELIVERED and not self.answer),
+            time_ms=time_ms,
+            sender=self.sender,
+            channel=self.channel,
+            **facts,
+        )
+
+    def encode(self) -> bytes:
+        """The record's value; its key is the edge."""
+        return to_json(self._value())
+
+    @classmethod
+    def from_record(cls, stream: str, offset: int, time_ms: int, key: bytes | None, value: bytes | None) -> Self:
+        """Read a record. An unknown field is an error here: a misspelt `once` must not pass.
+
+        Raises:
+            UplinkMessageError: it is no command.
+        """
+        fields = from_json(value or b"", "command")
+        if unknown := fields.keys() - _COMMAND_KEYS:
+            raise UplinkMessageError(f"{min(unknown)[:64]!r} is none of {', '.join(sorted(_COMMAND_KEYS))}")
+        implied = {"edge": (key or b"").decode(errors="replace"), "id": f"{offset}-{time_ms}"}
+        return cls.from_fields(implied | fields | {"channel": stream[len(COMMANDS_STREAM) + 1 :], "time_ms": time_ms})
+
+    def to_fields(self) -> dict[str, Any]:
+        """All of it, for JSON."""
+        return self._value() | _said(channel=self.channel, time_ms=self.time_ms)
+
+    @classmethod
+    def from_fields(cls, fields: Any) -> Self:
+        """The reverse of `to_fields`.
+
+        Raises:
+            UplinkMessageError: they are no command's.
+        """
+        return cls(
+            **{name: get(fields, name, str) for name in ("edge", "device", "id")},
+            **{name: get(fields, name, str, "") for name in ("topic", "sender", "channel")},
+            payload=_read_bytes(fields, "payload"),
+            expires_s=fields.get("expires_s", EXPIRES_S),
+            once=get(fields, "once", bool, False),
+            answer=get(fields, "answer", bool, False),
+            time_ms=get(fields, "time_ms", int, 0),
+        )
+
+    def _value(self) -> dict[str, Any]:
+        return (
+            {"edge": self.edge, "device": self.device, "id": self.id, "expires_s": self.expires_s}
+            | _bytes_field("payload", self.payload)
+            | _said(topic=self.topic, once=self.once, answer=self.answer, sender=self.sender)
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """A record of `tidegate.outcomes`: a step of a command, or its end."""
+
+    edge: str
+    device: str
+    """A command to `ALL` has outcomes for each device, and ends with one for `ALL`."""
+    id: str
+    status: Status
+    final: bool
+    """The command has ended. The first such outcome counts."""
+    time_ms: int
+    reason: str = ""
+    answer: bytes = b""
+    in_doubt: bool = False
+    """It has expired or is refused, but the device may have got it."""
+    sender: str = ""
+    channel: str = ""
+    claim: str = ""
+    """With `CLAIMED`: a random word of the edge's process."""
+
+    @property
+    def key(self) -> Key:
+        """What its command is known by at its edge."""
+        return self.id, self.device
+
+    @property
+    def ok(self) -> bool:
+        """Whether it is delivered or answered."""
+        return self.status in (Status.DELIVERED, Status.ANSWERED)
+
+    def json(self) -> Any:
+        """The answer, read as JSON.
+
+        Raises:
+            ValueError: it is none.
+        """
+        return json.loads(self.answer)
+
+    def encode(self) -> bytes:
+        """The record's value; its key is the edge."""
+        return to_json(self.to_fields())
+
+    @classmethod
+    def decode(cls, payload: bytes | memoryview) -> Self:
+        """Read a record's value.
+
+        Raises:
+            UplinkMessageError: it is no outcome.
+        """
+        return cls.from_fields(from_json(payload, "outcome"))
+
+    def to_fields(self) -> dict[str, Any]:
+        """For JSON, without what is empty."""
+        return (
+            {name: getattr(self, name) for name in ("edge", "device", "id", "status", "final", "time_ms")}
+            | _bytes_field("answer", self.answer)
+            | _said(reason=self.reason[:REASON_LENGTH_MAX], in_doubt=self.in_doubt)
+            | _said(sender=self.sender, channel=self.channel, claim=self.claim)
+        )
+
+    @classmethod
+    def from_fields(cls, fields: Any) -> Self:
+        """The reverse of `to_fields`.
+
+        Raises:
+            UplinkMessageError: they are no outcome's.
+        """
+        texts = {name: get(fields, name, str) for name in ("edge", "device", "id")}
+        texts |= {name: get(fields, name, str, "") for name in ("reason", "sender", "channel", "claim")}
+        try:
+            "".join(texts.values()).encode()
+            status = Status(get(fields, "status", str))
+        except ValueError as error:
+            raise UplinkMessageError(f"outcome: {error}") from error
+        return cls(
+            **texts,
+            status=status,
+            final=get(fields, "final", bool),
+            time_ms=get(fields, "time_ms", int),
+            answer=_read_bytes(fields, "answer"),
+            in_doubt=get(fields, "in_doubt", bool, False),
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Poll:
+    """An edge tells outcomes, and asks for commands."""
+
+    word: str
+    """Random; the reply repeats it."""
+    outcomes: tuple[Outcome, ...] = ()
+    holds: tuple[str, ...] | None = None
+    """After a start, when its disk may be new or from a backup: the ids of all commands that have not ended there."""
+    bytes_max: int = MESSAGE_BYTES_MAX
+    """What the broker in between lets pass."""
+
+    def encode(self) -> bytes:
+        """The JSON payload."""
+        outcomes = [outcome.to_fields() for outcome in self.outcomes]
+        return to_json({"word": self.word, "outcomes": outcomes, "holds": self.holds, "bytes_max": self.bytes_max})
+
+    @classmethod
+    def decode(cls, payload: bytes | memoryview) -> Self:
+        """Read a payload.
+
+        Raises:
+            UplinkMessageError: it is not a poll.
+        """
+        if len(payload) > MESSAGE_BYTES_MAX:
+            raise UplinkMessageError(f"poll: {len(payload)} bytes; the limit is {MESSAGE_BYTES_MAX}")
+        fields = from_json(payload, "poll")
+        word, holds = get(fields, "word", str), get_optional(fields, "holds", list)
+        if not all(map(NAME.fullmatch, [word, *strings(holds or [], "holds")])):
+            raise UplinkMessageError("poll: 'word' or one of 'holds' is no id")
+        return cls(
+            word=word,
+            outcomes=tuple(map(Outcome.from_fields, get(fields, "outcomes", list))),
+            holds=None if holds is None else tuple(holds),
+            bytes_max=min(get(fields, "bytes_max", int), MESSAGE_BYTES_MAX),
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reply:
+    """The core has the poll's outcomes."""
+
+    word: str
+    time_ms: int
+    """The bridge's clock, by which commands expire."""
+    commands: tuple[Command, ...] = ()
+    """The oldest that the edge has not accepted."""
+    known: tuple[tuple[str, str, Status], ...] = ()
+    """Id, device and status of what the edge holds or is given, where the core knows it as delivered or ended."""
+    granted: tuple[Key, ...] = ()
+    """Those of the poll's claims that were the first."""
+
+    def encode(self) -> bytes:
+        """The JSON payload."""
+        commands = [command.to_fields() for command in self.commands]
+        said = _said(commands=commands, known=self.known, granted=self.granted)
+        return to_json({"word": self.word, "time_ms": self.time_ms} | said)
+
+    @classmethod
+    def decode(cls, payload: bytes | memoryview) -> Self | None:
+        """Read a payload; None if it is a `RING`.
+
+        Raises:
+            UplinkMessageError: it is neither.
+        """
+        fields = from_json(payload, "reply")
+        if "word" not in fields:
+            return None
+        try:
+            known = tuple((str(name), str(device), Status(status)) for name, device, status in fields.get("known", ()))
+            granted = tuple((str(name), str(device)) for name, device in fields.get("granted", ()))
+        except (TypeError, ValueError) as error:
+            raise UplinkMessageError(f"reply: {error}") from error
+        return cls(
+            word=get(fields, "word", str),
+            time_ms=get(fields, "time_ms", int),
+            commands=tuple(map(Command.from_fields, get(fields, "commands", list, []))),
+            known=known,
+            granted=granted,
+        )
+
+
+def payload_bytes(payload: object) -> bytes:
+    """What a device gets: bytes and text as they are, anything else as JSON.
+
+    Raises:
+        UplinkMessageError: it has no JSON.
+    """
+    if isinstance(payload, bytes | bytearray | memoryview):
+        return bytes(payload)
+    try:
+        if isinstance(payload, str):
+            return payload.encode()
+        return json.dumps(payload, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise UplinkMessageError(f"'payload' is neither bytes, text nor JSON: {error}") from error
+
+
+def _said(**fields: Any) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value}
+
+
+def _bytes_field(name: str, value: bytes) -> dict[str, Any]:
+    """As text, unless it is none or its escapes would be too many for a message."""
+    text = value.decode(errors="replace")
+    if text.encode() == value and len(to_json({name: text})) <= PAYLOAD_BYTES_MAX * 4 // 3:
+        return _said(**{name: text})
+    return {f"{name}_base64": base64.b64encode(value).decode()}
+
+
+def _read_bytes(fields: dict[str, Any], name: str) -> bytes:
+    coded = get_optional(fields, f"{name}_base64", str)
+    if coded is None:
+        return payload_bytes(fields.get(name, ""))
+    if name in fields:
+        raise UplinkMessageError(f"{name!r} and '{name}_base64' exclude each other")
+    try:
+        return base64.b64decode(coded, validate=True)
+    except ValueError as error:
+        raise UplinkMessageError(f"'{name}_base64' is not base64") from error
