@@ -12,6 +12,7 @@ from tidegate_wire.address import Address, MqttUrl
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.login import Login, bootstrap_servers
 from tidegate_wire.tls import ClientTls, TlsIdentity, TlsTrust, client_tls
+from tidegate_wire.uplink import commands
 
 
 class BridgeSettings(BaseModel):
@@ -90,6 +91,12 @@ class BridgeSettings(BaseModel):
     streams: tuple[str, ...] = Field(
         default=("*",),
         description="The streams that edges may write, as patterns with * and ?; tidegate.losses is always one.",
+    )
+    command_channels: tuple[str, ...] = Field(
+        default=(),
+        max_length=32,
+        description="Channels of commands beside tidegate.commands: each is the stream tidegate.commands.NAME, with "
+        "ACLs of its own.",
     )
     stream_partitions: int = Field(
         default=4, ge=1, le=10_000, description="How many partitions a stream gets when a bridge creates it."
@@ -173,6 +180,14 @@ class BridgeSettings(BaseModel):
     @classmethod
     def _check_broker(cls, value: str | None) -> str | None:
         return None if value is None else MqttUrl.parse(value).secret_text
+
+    @field_validator("command_channels")
+    @classmethod
+    def _check_channels(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        for name in names:
+            if commands.NAME.fullmatch(name) is None:
+                raise ValueError(f"{name!r} can't name a channel: it has to match {commands.NAME.pattern}")
+        return tuple(dict.fromkeys(names))
 
     @field_validator("core")
     @classmethod

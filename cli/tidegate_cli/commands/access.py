@@ -58,7 +58,8 @@ Examples:
   tidegate acl list --core 127.0.0.1:9092
   tidegate acl remove anna --all --core 127.0.0.1:9092
 
-Say what users and certificates may do. ACLs are in force once the core has superusers; what none allows is refused.
+Say what users and certificates may do. ACLs are in force on a closed core (docs/security.md);
+what none allows is refused.
 """
 
 ACL_ADD_HELP = """\b
@@ -98,6 +99,11 @@ _ROLES = {
         ("write", "TOPIC", "tidegate.watches"),
         ("describe", "GROUP", "*"),
         ("describe,describe-configs", "CLUSTER", ""),
+    ),
+    "commander": (
+        ("read,write", "TOPIC", "tidegate.commands"),
+        ("read", "TOPIC", "tidegate.outcomes"),
+        ("read", "TOPIC", "tidegate.edges"),
     ),
 }
 
