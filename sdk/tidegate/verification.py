@@ -1,12 +1,13 @@
 """What devices published and had acknowledged, against what a consumer read: lost, duplicated, out of order.
 
-Without I/O. An event is named by (device, sequence). Memory is three bits an event, and what it takes to tell devices
-and partitions apart, so that ten million events fit in a few megabytes.
+Without I/O. An event is named by (device, sequence). Memory grows with the devices and the gaps in their sequences, not
+with the events.
 """
 
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
@@ -17,54 +18,83 @@ from tidegate_wire.ledger import LedgerEntry
 EXAMPLES_MAX: Final = 10
 """Enough to see a pattern; a million lost events must not fill the terminal."""
 
-_CHUNK_BITS: Final = 1 << 15
-"""A stray sequence number costs 4 KiB, not a bitmap from 0 up to it."""
-
 
 class SequenceSet:
-    """A set of non-negative integers in runs, one bit each."""
+    """A set of numbers, as ranges from a first to a last number."""
 
-    __slots__ = ("_chunks",)
+    __slots__ = ("firsts", "lasts")
 
     def __init__(self) -> None:
-        self._chunks: dict[int, bytearray] = {}
+        self.firsts: list[int] = []
+        self.lasts: list[int] = []
 
     def add(self, number: int) -> bool:
         """Put a number in; False if it was there."""
-        index, bit = divmod(number, _CHUNK_BITS)
-        chunk = self._chunks.get(index)
-        if chunk is None:
-            chunk = self._chunks[index] = bytearray(_CHUNK_BITS // 8)
-        mask = 1 << (bit & 7)
-        byte = chunk[bit >> 3]
-        chunk[bit >> 3] = byte | mask
-        return not byte & mask
+        lasts = self.lasts
+        if lasts and number == lasts[-1] + 1:
+            lasts[-1] = number
+            return True
+        return self.add_range(number, number)
+
+    def add_range(self, first: int, last: int) -> bool:
+        """Put a range in; False if all of it was there."""
+        firsts, lasts = self.firsts, self.lasts
+        low = bisect_right(lasts, first - 2)  # the first range that reaches up to `first - 1` or further
+        high = bisect_right(firsts, last + 1)  # the first range that begins after `last + 1`
+        if low == high:
+            firsts.insert(low, first)
+            lasts.insert(low, last)
+            return True
+        if firsts[low] <= first and last <= lasts[low]:
+            return False
+        merged_first, merged_last = min(first, firsts[low]), max(last, lasts[high - 1])
+        firsts[low:high] = [merged_first]
+        lasts[low:high] = [merged_last]
+        return True
 
     def __contains__(self, number: int) -> bool:
-        index, bit = divmod(number, _CHUNK_BITS)
-        chunk = self._chunks.get(index)
-        return chunk is not None and bool(chunk[bit >> 3] & (1 << (bit & 7)))
+        index = bisect_right(self.firsts, number) - 1
+        return index >= 0 and number <= self.lasts[index]
 
     def __len__(self) -> int:
-        return sum(int.from_bytes(chunk, "little").bit_count() for chunk in self._chunks.values())
+        return sum(self.lasts) - sum(self.firsts) + len(self.firsts)
+
+    def __iter__(self) -> Iterator[int]:
+        for first, last in zip(self.firsts, self.lasts, strict=True):
+            yield from range(first, last + 1)
 
     def missing_from(self, other: SequenceSet) -> SequenceSet:
         """The numbers that are here and not in `other`."""
         result = SequenceSet()
-        for index, chunk in self._chunks.items():
-            bits = int.from_bytes(chunk, "little")
-            bits &= ~int.from_bytes(other._chunks.get(index, b""), "little")
-            if bits:
-                result._chunks[index] = bytearray(bits.to_bytes(len(chunk), "little"))
+        for first, last in zip(self.firsts, self.lasts, strict=True):
+            begin = first
+            for index in range(bisect_right(other.lasts, first - 1), bisect_right(other.firsts, last)):
+                if begin < other.firsts[index]:
+                    result.add_range(begin, other.firsts[index] - 1)
+                begin = other.lasts[index] + 1
+            if begin <= last:
+                result.add_range(begin, last)
         return result
 
-    def __iter__(self) -> Iterator[int]:
-        for index in sorted(self._chunks):
-            bits = int.from_bytes(self._chunks[index], "little")
-            while bits:
-                lowest = bits & -bits
-                yield index * _CHUNK_BITS + lowest.bit_length() - 1
-                bits ^= lowest
+    def overlap(self, first: int, last: int) -> int:
+        """How many of the numbers from `first` to `last` are in the set."""
+        found = 0
+        index = max(0, bisect_right(self.firsts, first) - 1)
+        while index < len(self.firsts) and self.firsts[index] <= last:
+            found += max(0, min(last, self.lasts[index]) - max(first, self.firsts[index]) + 1)
+            index += 1
+        return found
+
+    def merge_lowest(self) -> tuple[int, int]:
+        """Close the lowest gap; returns its first and last number."""
+        gap = self.lasts[0] + 1, self.firsts[1] - 1
+        del self.lasts[0], self.firsts[1]
+        return gap
+
+    def gaps(self) -> Iterator[tuple[int, int]]:
+        """First and last number of each range that is missing between the others."""
+        for before, after in zip(self.lasts, self.firsts[1:], strict=False):
+            yield before + 1, after - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -209,10 +209,10 @@ def test_a_million_events_fit_in_a_few_megabytes() -> None:
         held, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert held < 200_000  # one byte an event; three bits are wanted
+    assert held < 200_000  # one byte an event
 
 
-@given(st.lists(st.integers(0, 200_000)), st.lists(st.integers(0, 200_000)))
+@given(st.lists(st.integers(0, 20) | st.integers(0, 200_000)), st.lists(st.integers(0, 20) | st.integers(0, 200_000)))
 def test_a_sequence_set_is_a_set(here: list[int], there: list[int]) -> None:
     left, right = SequenceSet(), SequenceSet()
     seen: set[int] = set()

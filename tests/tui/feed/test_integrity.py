@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_tui.feed.integrity import GAP_SETTLES_S, PAIRS_MAX, RANGES_MAX, Audited, Integrity, Ranges
+from tidegate.verification import SequenceSet
+from tidegate_tui.feed.integrity import GAP_SETTLES_S, PAIRS_MAX, RANGES_MAX, Audited, Integrity
 
 STREAM = "events"
 _clock = itertools.count(1_000.0, GAP_SETTLES_S + 1)
@@ -37,10 +38,10 @@ def _wrong(found: Audited) -> tuple[int, int, int]:
 
 @given(st.lists(st.tuples(st.integers(1, 60), st.integers(0, 5)), max_size=60))
 def test_ranges_hold_what_a_set_holds(added: list[tuple[int, int]]) -> None:
-    ranges, numbers = Ranges(), set[int]()
+    ranges, numbers = SequenceSet(), set[int]()
     for first, more in added:
         new = set(range(first, first + more + 1))
-        assert ranges.add(first, first + more) == (not new <= numbers)
+        assert ranges.add_range(first, first + more) == (not new <= numbers)
         numbers |= new
     held = {
         number for first, last in zip(ranges.firsts, ranges.lasts, strict=True) for number in range(first, last + 1)

@@ -20,10 +20,10 @@ received later than all before it; the books of that edge begin anew there.
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
+
+from tidegate.verification import SequenceSet
 
 GAP_SETTLES_S: Final = 15.0
 """An edge's loss record is sent with its next batch, and is there within seconds, as are the other partitions."""
@@ -69,59 +69,9 @@ class Audited:
     """Events that came again from the backlog of a backup."""
 
 
-class Ranges:
-    """A set of numbers, as ranges from a first to a last number."""
-
-    __slots__ = ("firsts", "lasts")
-
-    def __init__(self) -> None:
-        self.firsts: list[int] = []
-        self.lasts: list[int] = []
-
-    def add(self, first: int, last: int) -> bool:
-        """Put a range in; False if all of it was there."""
-        firsts, lasts = self.firsts, self.lasts
-        low = bisect_right(lasts, first - 2)  # the first range that reaches up to `first - 1` or further
-        high = bisect_right(firsts, last + 1)  # the first range that begins after `last + 1`
-        if low == high:
-            firsts.insert(low, first)
-            lasts.insert(low, last)
-            return True
-        if firsts[low] <= first and last <= lasts[low]:
-            return False
-        merged_first, merged_last = min(first, firsts[low]), max(last, lasts[high - 1])
-        firsts[low:high] = [merged_first]
-        lasts[low:high] = [merged_last]
-        return True
-
-    def __contains__(self, number: int) -> bool:
-        index = bisect_right(self.firsts, number) - 1
-        return index >= 0 and number <= self.lasts[index]
-
-    def overlap(self, first: int, last: int) -> int:
-        """How many of the numbers from `first` to `last` are in the set."""
-        found = 0
-        index = max(0, bisect_right(self.firsts, first) - 1)
-        while index < len(self.firsts) and self.firsts[index] <= last:
-            found += max(0, min(last, self.lasts[index]) - max(first, self.firsts[index]) + 1)
-            index += 1
-        return found
-
-    def merge_lowest(self) -> tuple[int, int]:
-        """Close the lowest gap; returns its first and last number."""
-        gap = self.lasts[0] + 1, self.firsts[1] - 1
-        del self.lasts[0], self.firsts[1]
-        return gap
-
-    def gaps(self) -> Iterator[tuple[int, int]]:
-        """First and last number of each range that is missing between the others."""
-        for before, after in zip(self.lasts, self.firsts[1:], strict=False):
-            yield before + 1, after - 1
-
-
 @dataclass(slots=True)
 class _Pair:
-    seen: Ranges = field(default_factory=Ranges)
+    seen: SequenceSet = field(default_factory=SequenceSet)
     highest: dict[int, int] = field(default_factory=dict)
     """By partition, the highest number read."""
     floor: int = 0
@@ -130,7 +80,7 @@ class _Pair:
     """The highest number read when all partitions had been read to where they ended at the start."""
     jumped: set[int] = field(default_factory=set)
     """Partitions in which reading went on elsewhere, and has come to no number yet."""
-    losses: Ranges = field(default_factory=Ranges)
+    losses: SequenceSet = field(default_factory=SequenceSet)
     stored: int = 0
     """The last number that the edge gave, as it said last."""
     claim_to: int = 0
@@ -206,7 +156,7 @@ class Integrity:
         if sequence <= pair.judged_to:
             return  # too old to be remembered
         before = len(seen.firsts)
-        if not seen.add(sequence, sequence):
+        if not seen.add(sequence):
             pair.doubles += 1
             return
         pair.read += 1
@@ -295,7 +245,7 @@ class Integrity:
         """A loss record: the edge gave these numbers up."""
         pair = self._pairs.get((edge, stream)) or self._new_pair(edge, stream)
         if pair is not None:
-            pair.losses.add(first, last)
+            pair.losses.add_range(first, last)
             if len(pair.losses.firsts) > LOSSES_MAX:
                 pair.losses.merge_lowest()
 
