@@ -73,7 +73,7 @@ def _explainer(part: Part) -> Callable[..., None]:
 
 
 def _explain(call: PartCall, *, print_json: bool) -> None:
-    from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # pydantic: `--help` does not need it
+    from tidegate_cli.configuration.facts import former_facts, setting_facts  # noqa: PLC0415 # as above
 
     gathered = call.gather()
     facts = setting_facts(call.model, gathered, part=call.part.name)
@@ -81,7 +81,7 @@ def _explain(call: PartCall, *, print_json: bool) -> None:
         answer = {
             "part": call.part.name,
             "file": None if call.file is None else str(call.file),
-            "settings": [one.as_dict() for one in facts],
+            "settings": [one.as_dict() for one in facts] + former_facts(call.model, facts, part=call.part.name),
             "mistakes": list(gathered.mistakes),
         }
         typer.echo(hide_password(json.dumps(answer, ensure_ascii=False)))

@@ -25,7 +25,7 @@ from tidegate_cli.commands.failures import extra_required, failures_reported, le
 from tidegate_cli.commands.logs import LogSettings, configure_logs
 from tidegate_cli.commands.parts import Part
 from tidegate_cli.configuration.loading import GatheredSettings, flag_for, gather_settings, load_settings, variable_for
-from tidegate_cli.configuration.shapes import SettingKind, shape_of
+from tidegate_cli.configuration.shapes import SettingKind, former_names, shape_of
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.open_files import allow_open_files
 from tidegate_wire.readiness import feed_watchdog
@@ -152,9 +152,11 @@ def make_function(
                 return
             mine = {parameter.name: options.pop(parameter.name) for parameter in own.values()}
             file = config or config_file_from_environment(part)
-            act(PartCall(part=part, model=model, flags=options, file=file), **mine)
+            flags = {name: ",".join(value) if isinstance(value, list) else value for name, value in options.items()}
+            act(PartCall(part=part, model=model, flags=flags, file=file), **mine)
 
     settings = [_option(name, field) for name, field in model.model_fields.items() if flag_for(name) not in own]
+    settings += [_option(former, model.model_fields[name], hidden=True) for former, name in former_names(model).items()]
     config_option = typer.Option(help="A TOML file with settings.", show_default=False)
     debug_flag = typer.Option("--debug", help="Show the traceback of an error.")
     signature = inspect.Signature(
@@ -192,7 +194,7 @@ def _help(part: Part) -> str:
     )
 
 
-def _option(name: str, field: FieldInfo) -> inspect.Parameter | None:
+def _option(name: str, field: FieldInfo, *, hidden: bool = False) -> inspect.Parameter | None:
     """A field as typer's option, every value as text for the model to check; None if only a file can hold it."""
     shape = shape_of(field)
     if shape.kind is SettingKind.TABLES:
@@ -200,9 +202,11 @@ def _option(name: str, field: FieldInfo) -> inspect.Parameter | None:
     flag = flag_for(name)
     words = f"{(field.description or '').strip()}  {_default_text(field)}".strip()
     if shape.kind is SettingKind.SWITCH:
-        switch = typer.Option(f"{flag}/--no-{flag[2:]}", help=words, show_default=False)
+        switch = typer.Option(f"{flag}/--no-{flag[2:]}", help=words, show_default=False, hidden=hidden)
         return keyword(name, Annotated[bool | None, switch], None)
-    option = typer.Option(flag, help=words, show_default=False, metavar=shape.metavar)
+    option = typer.Option(flag, help=words, show_default=False, metavar=shape.metavar, hidden=hidden)
+    if shape.kind is SettingKind.LIST:
+        return keyword(name, Annotated[list[str] | None, option], None)
     return keyword(name, Annotated[str | None, option], None)
 
 

@@ -36,7 +36,10 @@ Every part takes its settings from four places; the first that has a value wins:
 3. the TOML file that `--config` or `TIDEGATE_EDGE_CONFIG` names, `linger_ms = 20`; one file a part;
 4. the default.
 
-Lists are comma-separated text outside the file. `tidegate init PART` writes a file with every setting commented out,
+Outside the file a list is comma-separated text, or its option several times. Names end in their unit, then `_min` or
+`_max`; a name that a setting had in an earlier version still works.
+
+`tidegate init PART` writes a file with every setting commented out,
 `tidegate config explain PART` shows each value and where it comes from, `tidegate doctor PART` looks whether they will
 do on this machine. A wrong value, an unknown key or a missing one ends the part at once with exit code 2 and one line
 for each mistake, with the file's line.

@@ -73,7 +73,7 @@ def _core_from_properties(context: typer.Context, path: str | None) -> str | Non
 
         with failures_reported(debug=False):
             if servers := bootstrap_servers(Path(path)):
-                context.default_map = {"core": ",".join(servers)}
+                context.default_map = {"core": list(servers)}
     return path
 
 
@@ -138,17 +138,24 @@ class LoginOptions:
 
 
 def with_login(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command all these options in the place of its keyword parameter `login: LoginOptions`."""
+    """Give a command all these options in the place of its keyword parameter `login: LoginOptions`.
+
+    Its `--core` may be given several times; it gets all the addresses as one text.
+    """
 
     @functools.wraps(command)
     def run(**arguments: Any) -> None:
         given = {name: str(value) for name, _ in _OPTIONS if (value := arguments.pop(name, None)) is not None}
+        if isinstance(arguments.get("core"), list):
+            arguments["core"] = ",".join(arguments["core"])
         command(**arguments, login=LoginOptions(given))
 
     parameters: list[inspect.Parameter] = []
     for one in inspect.signature(command, eval_str=True).parameters.values():
         if one.name == "login":
             parameters += [one.replace(name=name, annotation=kind, default=None) for name, kind in _OPTIONS]
+        elif one.name == "core":
+            parameters.append(one.replace(annotation=Annotated[list[str] | None, one.annotation.__metadata__[0]]))
         else:
             parameters.append(one)
     vars(run)["__signature__"] = inspect.Signature(parameters)

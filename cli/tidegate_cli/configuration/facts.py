@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from tidegate_cli.configuration.loading import GatheredSettings, Origin, Provenance, flag_for, variable_for
-from tidegate_cli.configuration.shapes import SettingKind, shape_of, unit_of
+from tidegate_cli.configuration.shapes import SettingKind, former_names, shape_of, unit_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +58,16 @@ def setting_facts(
 ) -> list[SettingFacts]:
     """The facts of each setting, in the model's order; without `gathered`, of the defaults."""
     return [_facts(name, field, gathered, part) for name, field in model.model_fields.items()]
+
+
+def former_facts(model: type[BaseModel], facts: Sequence[SettingFacts], *, part: str) -> list[dict[str, Any]]:
+    """For programs that look a setting up in JSON by the name that it had before."""
+    today = {fact.name: fact for fact in facts}
+    return [
+        today[name].as_dict()
+        | {"name": former, "option": flag_for(former), "variable": variable_for(part, former), "renamed_to": name}
+        for former, name in former_names(model).items()
+    ]
 
 
 def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | None, part: str) -> SettingFacts:

@@ -2,7 +2,8 @@
 
 A part describes its settings as one pydantic model; this file knows none of the parts. A value is taken from the flag
 `--kebab-case`, else the environment variable `TIDEGATE_<PART>_<FIELD>`, else the TOML file, else the model's default.
-Lists of plain values may be written as comma-separated text; tables come from the file only.
+Lists of plain values may be written as comma-separated text; tables come from the file only. A setting that was
+renamed is taken by its former name in all three places, and never suggested by it.
 
 A mistake is a `ConfigError` with one line for each wrong setting: where it stands, its name, what is wrong with it and
 what is allowed.
@@ -23,7 +24,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from tidegate_cli.configuration.shapes import SettingKind, SettingShape, nested_model, shape_of
+from tidegate_cli.configuration.shapes import SettingKind, SettingShape, former_names, nested_model, shape_of
 from tidegate_wire.address import hide_password
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.files import read_text
@@ -265,19 +266,24 @@ def gather_settings(
     values: dict[str, Any] = {}
     provenance = dict.fromkeys(model.model_fields, Provenance(Origin.DEFAULT, ""))
 
-    def take(name: str, value: Any, source: Provenance) -> None:
+    former = former_names(model)
+    mistakes: list[str] = []
+
+    def take(given: str, value: Any, source: Provenance) -> None:
+        name = former.get(given, given)
+        if provenance[name].origin is source.origin and values[name] != value:
+            mistakes.append(f"{source.name} and {provenance[name].name} are one setting, {name}: give only one")
         values[name] = _split_list(value, shapes[name])
         provenance[name] = source
 
-    mistakes: list[str] = []
     config = None if file is None else read_toml(file)
     if config is not None:
         for key, value in config.values.items():
-            if key in shapes:
+            if key in shapes or key in former:
                 take(key, value, Provenance(Origin.FILE, config.place((key,))))
             else:
                 mistakes.append(f"{config.place((key,))} is no setting of {part}{_suggestion(key, shapes)}")
-    for name, variable, value in _from_environment(part, shapes, environment, mistakes):
+    for name, variable, value in _from_environment(part, shapes, former, environment, mistakes):
         take(name, value, Provenance(Origin.ENVIRONMENT, variable))
     for name, value in flags.items():
         if value is not None:
@@ -315,7 +321,11 @@ def read_toml(file: Path) -> ConfigFile:
 
 
 def _from_environment(
-    part: str, shapes: Mapping[str, SettingShape], environment: Mapping[str, str], mistakes: list[str]
+    part: str,
+    shapes: Mapping[str, SettingShape],
+    former: Mapping[str, str],
+    environment: Mapping[str, str],
+    mistakes: list[str],
 ) -> list[tuple[str, str, str]]:
     """The part's variables as (field, variable, text); an empty one counts as unset, as compose files write it.
 
@@ -323,7 +333,7 @@ def _from_environment(
     every container beside a service called tidegate-core.
     """
     found: list[tuple[str, str, str]] = []
-    by_variable = {variable_for(part, field): field for field in shapes}
+    by_variable = {variable_for(part, field): field for field in (*shapes, *former)}
     prefix = variable_for(part, "")
     for variable in sorted(environment):
         if not variable.startswith(prefix) or not environment[variable]:
@@ -333,7 +343,7 @@ def _from_environment(
             near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
             if near:
                 mistakes.append(f"{variable} is no setting of {part}; did you mean {prefix}{near[0]}?")
-        elif shapes[field].kind is SettingKind.TABLES:
+        elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
             mistakes.append(f"{variable}: {field} holds tables, which only a --config file can")
         else:
             found.append((field, variable, environment[variable]))

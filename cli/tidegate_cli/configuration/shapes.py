@@ -9,7 +9,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from pydantic import BaseModel
+from pydantic import AliasChoices, BaseModel
 from pydantic.fields import FieldInfo
 
 
@@ -19,7 +19,7 @@ class SettingKind(Enum):
     TEXT = "text"
     SWITCH = "switch"
     LIST = "list"
-    """Comma-separated."""
+    """Comma-separated, or by giving the flag again."""
     TABLES = "tables"
     """Not at all: it comes from a file."""
 
@@ -58,6 +58,16 @@ _BOUNDS = (
 def shape_of(field: FieldInfo) -> SettingShape:
     """The shape of a field of a settings model."""
     return _shape(field.annotation, tuple(field.metadata))
+
+
+def former_names(model: type[BaseModel]) -> dict[str, str]:
+    """Today's name by each name that a setting had before: `validation_alias=AliasChoices("today", "former")`."""
+    return {
+        str(former): name
+        for name, field in model.model_fields.items()
+        if isinstance(field.validation_alias, AliasChoices)
+        for former in field.validation_alias.choices[1:]
+    }
 
 
 def nested_model(field: FieldInfo) -> type[BaseModel] | None:

@@ -184,3 +184,15 @@ def test_an_unknown_part_is_answered_with_the_nearest() -> None:
     result = tidegate("config", "explain", "egde")
     assert result.returncode == 2
     assert "edge" in result.stderr
+
+
+def test_a_list_given_several_times_has_all_its_items(tmp_path):
+    settings = explain(tmp_path, "bridge", "--listen", "127.0.0.1:0", "--core", "a:1,b:2", "--core", "c:3")
+    assert settings["core"]["value"] == ["a:1", "b:2", "c:3"]
+    assert settings["streams"]["origin"] == "default"
+
+
+def test_a_command_looks_at_every_core_that_it_is_given():
+    result = tidegate("quorum", "describe", "--core", "127.0.0.1:first", "--core", "127.0.0.1:second")
+    assert result.returncode == 2
+    assert "first" in result.stderr
