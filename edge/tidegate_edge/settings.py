@@ -113,6 +113,28 @@ class ListenerSettings(BaseModel):
         return self
 
 
+class CommandRule(BaseModel):
+    """Whom the commands of one channel may reach."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    channel: str = Field(
+        default="", description="The channel whose commands this rule lets in; empty: tidegate.commands itself"
+    )
+    devices: tuple[str, ...] = Field(
+        default=("*",), description="Client ids that it may command, as patterns with * and ?"
+    )
+    topics: tuple[str, ...] = Field(
+        default=(), description="Topic filters: what a command may name in place of the device's command topic"
+    )
+    edge: bool = Field(default=False, description="Whether it may command the edge itself, as wanted settings do")
+
+    @field_validator("topics")
+    @classmethod
+    def _topics(cls, topics: tuple[str, ...]) -> tuple[str, ...]:
+        return _check_filters(topics)
+
+
 class EdgeSettings(LogSettings, UplinkSettings):
     """Everything that can be set of an edge."""
 
@@ -153,6 +175,12 @@ class EdgeSettings(LogSettings, UplinkSettings):
     use_username_as_clientid: bool = Field(
         default=False,
         description="A device's name in events is its user name, or its certificate's, whatever client id it gives",
+    )
+    commands: tuple[CommandRule, ...] = Field(
+        default=(CommandRule(edge=True),),
+        max_length=100,
+        examples=[[{"channel": "heating", "devices": ["valve-*"]}]],
+        description="Who may command whom; what no rule lets in is refused",
     )
     forward: tuple[str, ...] = Field(default=("#",), description="Topic filters: what goes up to the core as events")
     local: tuple[str, ...] = Field(

@@ -230,7 +230,8 @@ def _setting(fact: SettingFacts, part: str, example: Any) -> str:
 def _tables(fact: SettingFacts, example: Any) -> str:
     rows = example if isinstance(example, list) else [example]
     header = f"[[{fact.name}]]" if isinstance(example, list) else f"[{fact.name}]"
-    lines = [*_words(fact), "# Only in a file; none by default. An example:"]
+    default = "what is given replaces the default" if fact.default else "none by default"
+    lines = [*_words(fact), f"# Only in a file; {default}. An example:"]
     for row in rows:
         lines += [f"#{header}", *(f"#{_key(key)} = {_toml(value)}" for key, value in row.items())]
     return "\n".join(lines)
