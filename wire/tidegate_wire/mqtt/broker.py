@@ -119,6 +119,11 @@ class Broker:
             else:
                 self._journal.delete((table, *row[:2]))
 
+    @property
+    def sessions(self) -> Mapping[str, Session]:
+        """By client id, connected or not."""
+        return self._sessions
+
     def session(self, client_id: str) -> Session | None:
         """The session that a client has, connected or not."""
         return self._sessions.get(client_id)

@@ -294,7 +294,7 @@ class ServerConnection:
             case Pubrel():
                 self._publisher.on_pubrel(packet.packet_id)
             case Puback():
-                self._session.acknowledge((packet.packet_id,), now_s)
+                self._session.acknowledge((packet.packet_id,), now_s, packet.reason_code)
             case Pubrec():
                 self._session.receive(packet.packet_id, packet.reason_code, now_s)
             case Pubcomp():
@@ -362,6 +362,8 @@ class ServerConnection:
         self._confirm(Suback(packet_id=packet.packet_id, reason_codes=tuple(answers)))
         for subscription in due:
             broker.deliver_retained(self._session, subscription, now_s)
+        if self._server.on_subscribe is not None:
+            self._server.on_subscribe(self.client_id)
 
     def _on_unsubscribe(self, packet: Unsubscribe) -> None:
         answers = self._server.broker.unsubscribe(self._session, packet.topic_filters)

@@ -26,6 +26,7 @@ from tidegate_wire.mqtt.journal import Kept, Page
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.messages import Append, Host, MemoryHost, PublishRefused, ReceivedMessage
 from tidegate_wire.mqtt.server import Server
+from tidegate_wire.mqtt.session import Delivery, Receipt, Session
 from tidegate_wire.mqtt.stats import EndpointStats
 from tidegate_wire.tls import ServerTls, peer_name
 from tidegate_wire.tls_server import TlsAcceptor
@@ -50,7 +51,7 @@ class MqttEndpoint:
     `commit_interval_ms` is how long a group fills before it is appended, unless it is full before: it trades latency
     for fewer commits. `on_connect(client_id)` and `on_disconnect(client_id, reason)` are told of clients as they come
     and go. `access` says who may connect, publish and hear what; without it everybody may do everything. `rules`
-    has others, by name, for listeners with their own.
+    has others, by name, for listeners with their own. `on_subscribe(client_id)` is told of each SUBSCRIBE.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class MqttEndpoint:
         commit_interval_ms: int = 0,
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
+        on_subscribe: Callable[[str], None] | None = None,
         access: Access | None = None,
         rules: Mapping[str, Access | None] | None = None,
     ) -> None:
@@ -98,6 +100,7 @@ class MqttEndpoint:
             make_client_id=lambda: f"auto-{secrets.token_hex(8)}",
             on_connect=on_connect,
             on_disconnect=on_disconnect,
+            on_subscribe=on_subscribe,
             rules={"": access, **(rules or {})},
             judge_login=self._judge_login,
         )
@@ -162,6 +165,18 @@ class MqttEndpoint:
         now_s = asyncio.get_running_loop().time()
         self._server.publish(ReceivedMessage("", topic, payload, qos, retain), now_s)
         self._server.flush()
+
+    @property
+    def sessions(self) -> Mapping[str, Session]:
+        """By client id, connected or not; a view, to be read only."""
+        return self._server.broker.sessions
+
+    def hand(self, client_id: str, message: ReceivedMessage, identifiers: tuple[int, ...], receipt: Receipt) -> None:
+        """Send a message of the host program to one client that is connected; see `Session.hand`."""
+        now_s, interval_s = asyncio.get_running_loop().time(), message.message_expiry_interval_s
+        expires_at_s = None if interval_s is None else now_s + interval_s
+        self.sessions[client_id].hand(Delivery(message, message.qos, False, identifiers, expires_at_s), receipt, now_s)
+        self._end_turn()
 
     def judge_again(self, revoked: Set[str], rules: str = "") -> None:
         """Some rules have changed; users in `revoked` would not be let in any more, and are closed."""

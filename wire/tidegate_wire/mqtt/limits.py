@@ -31,6 +31,8 @@ class EndpointLimits:
     """MQTT 3.1.1 asks servers for at least 23; device ids made of a UUID and a path fit into 256."""
     topic_bytes_max: int = 1_024
     """UTF-8 bytes of a topic name or filter. Real ones have less than 200; the specification allows 65,535."""
+    reserved_topics: tuple[str, ...] = ()
+    """Beginnings of topics on which a client hears only what the host hands it (`MqttEndpoint.hand`)."""
     topic_levels_max: int = 32
     """Levels of a topic name or filter: the trie that matches them is as deep as this."""
     subscriptions_per_session_max: int = 20_000

@@ -55,6 +55,7 @@ class Server:
         make_client_id: Callable[[], str],
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
+        on_subscribe: Callable[[str], None] | None = None,
     ) -> None:
         self.limits = limits
         self.stats = stats
@@ -64,6 +65,7 @@ class Server:
         self.make_client_id = make_client_id
         self.on_connect = on_connect
         self.on_disconnect = on_disconnect
+        self.on_subscribe = on_subscribe
         self.warnings = Warnings()
         self.journal = Journal(is_durable=host.is_durable)
         self.repeats = Repeats(self.journal)

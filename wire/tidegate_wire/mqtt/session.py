@@ -10,7 +10,7 @@ after a restart it goes out under the same id.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -35,6 +35,9 @@ _DUP: Final = 0x08
 _U32_MAX: Final = 0xFFFF_FFFF
 _RELEASED: Final = (None,) * 9
 """The row of a delivery whose PUBREC came."""
+
+Receipt = Callable[[ReasonCode | None], None]
+"""Is told a PUBACK's code, or that the packet is too large; None: the connection ended, or the message expired."""
 
 
 class Shared(NamedTuple):
@@ -127,6 +130,8 @@ class Session:
         """By packet id in the order sent, until PUBACK or PUBCOMP; None once PUBREC came."""
         self._to_resend: dict[int, None] = {}
         """Packet ids in flight that this connection has not been sent yet."""
+        self._receipts: dict[int, Receipt] = {}
+        """Of what was handed to this connection, by number."""
         self._next_number = 0
         self._bytes = 0
         self._retained_queued = 0
@@ -142,6 +147,10 @@ class Session:
 
     def may_hear(self, topic: str) -> bool:
         """Whether the client may be sent what is published there."""
+        return not topic.startswith(self._limits.reserved_topics) and self.may_be_handed(topic)
+
+    def may_be_handed(self, topic: str) -> bool:
+        """Whether its rules let the client read there."""
         return self.access is None or self.access.may_hear(self.client, topic)
 
     # Coming and going
@@ -157,6 +166,8 @@ class Session:
     def detach(self, ends_at_s: float) -> None:
         """The connection is gone, and the session stays."""
         self.output = None
+        if self._receipts:
+            self._withdraw_handed()
         self._write(ends_at_s, max((number for number, _ in self._inflight.values()), default=-1))
 
     def discard(self) -> None:
@@ -272,7 +283,33 @@ class Session:
             self._stats.queue_dropped += 1
             self._warnings.add("mqtt_queue_full", self.client_id, now_s, topic=deliveries[0].message.topic, limit=limit)
 
-    def acknowledge(self, packet_ids: Iterable[int], now_s: float) -> None:
+    def hand(self, delivery: Delivery, receipt: Receipt, now_s: float) -> None:
+        """Send at QoS 0 or 1 on this connection alone: the host keeps the message, and decides on another attempt."""
+        output = self.output
+        assert output is not None
+        _, head, tail = delivery.parts(output.version, now_s)
+        if len(head) + 2 * delivery.qos + len(tail) > output.packet_bytes_max:
+            receipt(ReasonCode.PACKET_TOO_LARGE)
+        elif not delivery.qos:
+            output.send(head + tail)
+            self._stats.messages_delivered += 1
+            receipt(ReasonCode.SUCCESS)
+        else:
+            self._enqueue([delivery], delivery.size_bytes)
+            number = self._next_number - 1
+            if self.is_kept:  # on the page on which it was put, so the disk never has it
+                self._journal.delete(("deliveries", self.number, number))
+            self._receipts[number] = receipt
+            self.send_queued(now_s)
+
+    def _withdraw_handed(self) -> None:
+        handed = [entry for entry in (*self._inflight.values(), *self._queue) if entry[0] in self._receipts]
+        self._inflight = {key: entry for key, entry in self._inflight.items() if entry[0] not in self._receipts}
+        self._queue = deque(entry for entry in self._queue if entry[0] not in self._receipts)
+        for entry in handed:
+            self._drop(*entry)
+
+    def acknowledge(self, packet_ids: Iterable[int], now_s: float, code: ReasonCode = ReasonCode.SUCCESS) -> None:
         """The client's PUBACKs: QoS 1 messages are delivered, and the window has room."""
         inflight = self._inflight
         for packet_id in packet_ids:
@@ -280,7 +317,7 @@ class Session:
             if delivery is not None and delivery.qos == 1:
                 del inflight[packet_id]
                 self._to_resend.pop(packet_id, None)  # it may answer what the connection before this one sent
-                self._drop(number, delivery)
+                self._drop(number, delivery, code)
         self.send_queued(now_s)
 
     def receive(self, packet_id: int, reason: ReasonCode, now_s: float) -> None:
@@ -396,8 +433,10 @@ class Session:
             number += 1
         self._next_number = number
 
-    def _drop(self, number: int, delivery: Delivery | None) -> None:
-        if self.is_kept:
+    def _drop(self, number: int, delivery: Delivery | None, code: ReasonCode | None = None) -> None:
+        if number in self._receipts:
+            self._receipts.pop(number)(code)
+        elif self.is_kept:
             self._journal.delete(("deliveries", self.number, number))
         if delivery is not None:
             stats, size = self._stats, delivery.size_bytes
