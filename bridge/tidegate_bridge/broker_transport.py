@@ -83,6 +83,8 @@ class BrokerTransport:
         self._login = (broker.username, broker.password)
         self._tls = tls
         self._shared = shared
+        self._tries_polls = True
+        self._hears_polls = False
         self._packet_bytes_max = batch_bytes_max + PACKET_SPARE_BYTES
         self._chance = chance
         self._client_id = f"tidegate-bridge-{secrets.token_hex(6)}"
@@ -96,7 +98,7 @@ class BrokerTransport:
 
     def publish(self, topic: str, payload: bytes) -> None:
         """Send a message if there is a connection; what is lost, the uplink asks for again."""
-        if self._connection is not None:
+        if self._connection is not None and (self._hears_polls or not topic.endswith(f"/{UplinkKind.COMMAND}")):
             self._connection.publish(topic, payload)
 
     async def run(self, service: UplinkService, on_ready: Callable[[], None]) -> None:
@@ -151,9 +153,19 @@ class BrokerTransport:
         if is_shared:  # a shared subscription brings no retained messages, such as wills that no bridge has heard
             connection.ask_for_retained(filter_for(UplinkKind.PRESENCE))
         for kind in FROM_EDGE:
-            if not await connection.subscribe(prefix + filter_for(kind)):
+            if kind is not UplinkKind.POLL and not await connection.subscribe(prefix + filter_for(kind)):
                 raise BrokerUnreachable(f"the broker refuses the subscription to {filter_for(kind)}")
+        await self._subscribe_to_polls(connection, prefix)
         return is_shared
+
+    async def _subscribe_to_polls(self, connection: _Connection, prefix: str) -> None:
+        """A broker's rules may be older than commands. If it hangs up over it, the next connection goes without."""
+        tries, self._tries_polls = self._tries_polls, False
+        self._hears_polls = tries and await connection.subscribe(prefix + filter_for(UplinkKind.POLL))
+        self._tries_polls = True
+        if not self._hears_polls:
+            reason = f"the broker refuses the subscription to {filter_for(UplinkKind.POLL)}"
+            _log.warning("commands_not_carried", reason=reason, hint="events are carried as before")
 
     async def _can_share(self, connection: _Connection) -> bool:
         """Send a message to ourselves through a shared subscription that nobody else has."""

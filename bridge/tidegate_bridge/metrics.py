@@ -15,6 +15,7 @@ from tidegate_bridge.edge_roster import EdgeRoster
 from tidegate_bridge.uplink_service import UplinkService
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.observability.metric import Metric, Readiness, Reading, counter, gauge, histogram
+from tidegate_wire.uplink.commands import Status
 from tidegate_wire.uplink.presence import Presence
 
 EDGES_SHOWN_MAX: Final = 1_000
@@ -125,6 +126,13 @@ EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[Presence], float | None]], ...
 )
 """For edges behind firewalls, which nobody can scrape: by their last own presence, absent where that does not say."""
 
+OPEN_COMMANDS: Final = gauge(
+    "tidegate_bridge_open_commands", "Commands that have not ended; the same at every bridge.", "stage"
+)
+COMMAND_OUTCOMES: Final = counter(
+    "tidegate_bridge_command_outcomes_total", "Steps and ends of commands that this bridge wrote down.", "status"
+)
+
 METRICS: Final = (
     BATCHES,
     STORED_BATCHES,
@@ -138,6 +146,8 @@ METRICS: Final = (
     IN_FLIGHT_BYTES,
     TRANSPORT_UP,
     CORE_CONNECTIONS,
+    OPEN_COMMANDS,
+    COMMAND_OUTCOMES,
     EDGES_ONLINE,
     EDGE_ONLINE,
     EDGE_LAST_ONLINE,
@@ -186,6 +196,8 @@ class BridgeMetrics:
             IN_FLIGHT_BYTES.of(size_bytes),
             TRANSPORT_UP.of(self._transport.is_up),
             CORE_CONNECTIONS.of(service.core_connections),
+            OPEN_COMMANDS.by({stage.name.lower(): count for stage, count in service.downlink.count_open().items()}),
+            COMMAND_OUTCOMES.by({status.value: service.downlink.written[status] for status in Status}),
             *_of_edges(service.roster),
         ]
 

@@ -3,6 +3,7 @@
 hello     -> a producer id if one is wanted, the streams -> welcome
 batch     -> checks -> Produce -> ack, with the offset or an error
 presence  -> a record in a compacted topic
+poll      -> outcomes into the core -> reply, with commands
 
 A transport asks for `room` before it hands a message to `receive`, and is told by `done` when the message was dealt
 with: for a batch when the core has committed or refused it. Nothing is kept here that edge or core do not have too.
@@ -16,6 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Final, Self
 
 import structlog
@@ -25,6 +27,7 @@ from tidegate_bridge.backoff import Chance
 from tidegate_bridge.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
 from tidegate_bridge.compacted import CompactedWriter
 from tidegate_bridge.dispatcher import Dispatcher
+from tidegate_bridge.downlink import REQUEST_TIMEOUT_MS, Downlink
 from tidegate_bridge.hellos import Hellos
 from tidegate_bridge.journeys import Journeys
 from tidegate_bridge.kafka.client import KafkaClient
@@ -90,7 +93,7 @@ class UplinkStats:
     unreadable: int = 0
     """Messages that are no uplink message, or of an edge that they do not name."""
     passed_over: int = 0
-    """Hellos and presences beyond a limit."""
+    """Hellos, presences and polls beyond a limit."""
 
     def to_log(self) -> dict[str, object]:
         """The counters as fields of a log line."""
@@ -109,17 +112,21 @@ class UplinkService:
             bytes_max=settings.in_flight_bytes_max,
             edge_batches_max=settings.window_batches_max,
         )
-        self.client = KafkaClient(
-            [Address.parse(address) for address in settings.core],
-            request_timeout_ms=settings.request_timeout_ms,
-            chance=chance,
-            login=settings.login(),
-            batch_bytes_max=settings.batch_bytes_max,
+        core = [Address.parse(address) for address in settings.core]
+        connect = partial(KafkaClient, core, chance=chance, login=settings.login())
+        self.client = connect(request_timeout_ms=settings.request_timeout_ms, batch_bytes_max=settings.batch_bytes_max)
+        self.downlink = Downlink(
+            self.client,
+            partial(connect, request_timeout_ms=REQUEST_TIMEOUT_MS),
+            settings.command_channels,
+            lambda edge, payload: publish(topic(edge, UplinkKind.COMMAND), payload),
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
         self._producers = Producers(self.client)
         is_behind_broker = settings.broker is not None
-        self._features = {Feature.PROBE, Feature.WATCH} | ({Feature.ROLL_CALL} if is_behind_broker else set())
+        self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS} | (
+            {Feature.ROLL_CALL} if is_behind_broker else set()
+        )
         self._presences = Presences(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
         self.roster = self._presences.roster
         self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
@@ -163,6 +170,7 @@ class UplinkService:
             asyncio.create_task(self._reports.run()),
             asyncio.create_task(self._report()),
             asyncio.create_task(self._journeys.run()),
+            asyncio.create_task(self.downlink.run()),
             asyncio.create_task(self._read_producers()),
         ]
         return self
@@ -244,6 +252,8 @@ class UplinkService:
                 return
             if kind is UplinkKind.HELLO:
                 self._receive_hello(edge, payload, peer)
+            elif kind is UplinkKind.POLL:
+                self.stats.passed_over += not self.downlink.put(edge, payload)
             elif kind is UplinkKind.PRESENCE and payload:  # an empty one clears what a broker retains
                 self._receive_presence(edge, payload, is_retained=is_retained)
         except UplinkMessageError as error:
@@ -327,6 +337,7 @@ class UplinkService:
             reported_events=self.roster.reported_events.get(hello.edge),
         )
         self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
+        self.downlink.greeted(hello.edge, knows_commands=Feature.COMMANDS in hello.features)
 
     def _send_call(self, edge: str, call: Call) -> None:
         self._publish(topic(edge, UplinkKind.WELCOME), call.encode())

@@ -5,23 +5,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from typing import Final
 
 import structlog
 
 from tidegate_edge.access import DeviceAccess
 from tidegate_edge.broker_store import BrokerStore
 from tidegate_edge.devices import DeviceTable
+from tidegate_edge.downlink import Downlink, Handler
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings, ListenerSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.sys_topics import publish_sys_topics
 from tidegate_edge.uplink import Uplink, UplinkOptions
 from tidegate_wire.address import Address
-from tidegate_wire.errors import ConfigError, UnreachableError
+from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
 from tidegate_wire.mqtt import MqttEndpoint
 from tidegate_wire.tls import ServerTls
+from tidegate_wire.uplink.commands import COMMAND_TOPICS
+
+FLUSH_TIMEOUT_S: Final = 5.0
 
 log = structlog.get_logger()
 
@@ -33,23 +38,31 @@ class Running:
     log: EventLog
     endpoint: MqttEndpoint
     uplink: Uplink
+    downlink: Downlink
     addresses: Mapping[str, Address]
     """Where devices connect, by the setting that names it."""
 
 
 class Agent:
-    """One edge. `start`, then `wait` until something fails or it is cancelled, then `close`."""
+    """One edge. `start`, then `wait` until something fails or it is cancelled, then `close`.
 
-    def __init__(self, settings: EdgeSettings) -> None:
+    `handlers` carry out the commands to the edge itself, by their topics.
+    """
+
+    def __init__(self, settings: EdgeSettings, handlers: Mapping[str, Handler] | None = None) -> None:
+        self.settings_version = 0
+        self.settings_trouble = ""
+        """What its reports say of wanted settings."""
         self.running: Running | None = None
         """None until `start` has returned."""
         self._settings = settings
+        self._handlers = handlers or {}
         self._devices = DeviceTable()
         self._log: EventLog | None = None
         self._endpoint: MqttEndpoint | None = None
         self._uplink: asyncio.Task[None] | None = None
         self._chores: list[asyncio.Task[None]] = []
-        """The watches on files of accounts and rules, and `$SYS`."""
+        """The watches on files of accounts and rules, `$SYS`, and commands."""
 
     async def start(self) -> Address:
         """Open the log, listen for devices, start the uplink; returns the address that is listened on.
@@ -75,11 +88,16 @@ class Agent:
             ) from error
         stats = self._log.stats
         log.info("edge.log_opened", events=stats.events, batches=len(self._log.batches), lost=stats.lost_events)
-        endpoint, addresses = await self._serve_devices(self._log, rules)
-        status = EdgeStatus(settings, self._log, endpoint, self._devices)
-        uplink = Uplink(self._log, status, self._uplink_options())
+        downlink = Downlink(settings, self._log, self._handlers)
+        await downlink.load()
+        endpoint, addresses = await self._serve_devices(self._log, rules, downlink)
+        self._chores.append(asyncio.create_task(downlink.run(endpoint), name="downlink"))
+        status = EdgeStatus(
+            settings, self._log, endpoint, self._devices, lambda: (self.settings_version, self.settings_trouble)
+        )
+        uplink = Uplink(self._log, status, self._uplink_options(), downlink)
         self._uplink = asyncio.create_task(uplink.run(), name="uplink")
-        self.running = Running(log=self._log, endpoint=endpoint, uplink=uplink, addresses=addresses)
+        self.running = Running(log=self._log, endpoint=endpoint, uplink=uplink, downlink=downlink, addresses=addresses)
         return addresses["listen"]
 
     async def wait(self) -> None:
@@ -112,17 +130,25 @@ class Agent:
             self._uplink.cancel()
             with suppress(asyncio.CancelledError, Exception):
                 await self._uplink
+        if self.running is not None:
+            with suppress(TidegateError, TimeoutError):  # a failed or full disk: as after a power cut
+                await asyncio.wait_for(self.running.downlink.flush(), FLUSH_TIMEOUT_S)
         if self._log is not None:
             await self._log.close()
 
     async def _serve_devices(
-        self, event_log: EventLog, rules: Mapping[str, DeviceAccess | None]
+        self, event_log: EventLog, rules: Mapping[str, DeviceAccess | None], downlink: Downlink
     ) -> tuple[MqttEndpoint, dict[str, Address]]:
         settings = self._settings
-        store = BrokerStore(settings, event_log, self._devices, self._uplink_bytes_max)
+        store = BrokerStore(settings, event_log, self._devices, self._uplink_bytes_max, downlink.take_answers)
         kept = await store.load()
         self._endpoint = endpoint = MqttEndpoint(
-            store, limits=settings.endpoint_limits, commit_interval_ms=settings.commit_interval_ms, rules=rules
+            store,
+            limits=replace(settings.endpoint_limits, reserved_topics=(COMMAND_TOPICS,)),
+            on_connect=downlink.look_at,
+            on_subscribe=downlink.look_at,
+            commit_interval_ms=settings.commit_interval_ms,
+            rules=rules,
         )
         endpoint.restore(kept)
         self._devices.restore(kept["devices"])

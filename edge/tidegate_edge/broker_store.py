@@ -29,8 +29,10 @@ from tidegate_edge.router import Route, Router
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
 from tidegate_wire.mqtt import ReceivedMessage, journal
 from tidegate_wire.mqtt.journal import Changes, Kept, Loss, Page, Row
+from tidegate_wire.mqtt.messages import Append
 from tidegate_wire.mqtt.repeats import merge_rows
 from tidegate_wire.mqtt.topics import filter_matches
+from tidegate_wire.uplink.commands import ANSWER_TOPICS
 from tidegate_wire.uplink.event import batch_bytes
 
 TABLES: Final = {**journal.TABLES, "devices": ("device", "last_event_time_ms")}
@@ -65,8 +67,14 @@ class BrokerStore:
     is_durable = True
 
     def __init__(
-        self, settings: EdgeSettings, log: EventLog, devices: DeviceTable, uplink_bytes_max: Callable[[], int | None]
+        self,
+        settings: EdgeSettings,
+        log: EventLog,
+        devices: DeviceTable,
+        uplink_bytes_max: Callable[[], int | None],
+        take_answers: Append,
     ) -> None:
+        self._take_answers = take_answers
         self._settings = settings
         self._log = log
         self._devices = devices
@@ -134,6 +142,8 @@ class BrokerStore:
         """See `Host`."""
         now_ms = time.time_ns() // 1_000_000
         events = self._router.events(messages, now_ms)
+        if len(events) != len(messages):  # before the receipts, by which an answer that comes again is left out
+            await self._take_answers(messages)
         heard = self._devices.heard_in(events)
         await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
         self._devices.note(heard)
@@ -148,7 +158,7 @@ class BrokerStore:
 
     def _judge_topic(self, topic: str) -> bool:
         levels = topic.split("/")
-        return (
+        return topic.startswith(ANSWER_TOPICS) or (
             self._router.stream_of(topic) is not None
             and any(filter_matches(topic_filter, levels) for topic_filter in self._forward)
             and not any(filter_matches(topic_filter, levels) for topic_filter in self._local)

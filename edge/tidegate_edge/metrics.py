@@ -15,6 +15,7 @@ from tidegate_edge.uplink import metrics as uplink_metrics
 from tidegate_wire.address import MqttUrl
 from tidegate_wire.mqtt import EndpointStats
 from tidegate_wire.observability.metric import Readiness, Reading, counter, gauge
+from tidegate_wire.uplink.commands import Status
 
 RECEIVED: Final = counter("tidegate_edge_received_messages_total", "PUBLISH packets that devices sent.")
 RECEIVED_BYTES: Final = counter("tidegate_edge_received_bytes_total", "Bytes of those packets.")
@@ -68,6 +69,8 @@ RETAINED: Final = gauge("tidegate_edge_retained_messages", "Topics with a retain
 NOT_RETAINED: Final = counter(
     "tidegate_edge_not_retained_messages_total", "Messages that were taken, and not retained as they asked."
 )
+COMMANDS_WAITING: Final = gauge("tidegate_edge_waiting_commands", "Commands on the edge's disk that have not ended.")
+COMMAND_OUTCOMES: Final = counter("tidegate_edge_command_outcomes_total", "Steps and ends of commands.", "status")
 
 METRICS: Final = (
     RECEIVED,
@@ -92,6 +95,8 @@ METRICS: Final = (
     QUEUED,
     RETAINED,
     NOT_RETAINED,
+    COMMANDS_WAITING,
+    COMMAND_OUTCOMES,
     *log_metrics.METRICS,
     *uplink_metrics.METRICS,
 )
@@ -112,9 +117,12 @@ class EdgeMetrics:
         running = self._agent.running
         if running is None:
             return await log_metrics.read(None, self._settings)
+        mailbox = running.downlink.mailbox
         return [
             *await log_metrics.read(running.log, self._settings),
             *_of_endpoint(running.endpoint.stats),
+            COMMANDS_WAITING.of(mailbox.waiting),
+            COMMAND_OUTCOMES.by({one.value: mailbox.counts[one] for one in Status if one is not Status.SENT}),
             *uplink_metrics.read(running.uplink),
         ]
 

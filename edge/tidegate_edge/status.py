@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
+from collections.abc import Callable
 from importlib.metadata import version
 from typing import Final
 
@@ -16,12 +17,21 @@ from tidegate_wire.mqtt import MqttEndpoint
 from tidegate_wire.uplink.presence import DEVICES_MAX, Presence, StreamPresence
 
 SOFTWARE: Final = f"tidegate-edge {version('tidegate')}"
+TROUBLE_LENGTH_MAX: Final = 500
 
 
 class EdgeStatus:
-    """One edge, since it started."""
+    """One edge, since it started. `wanted()` gives the version of its wanted settings, and the trouble with them."""
 
-    def __init__(self, settings: EdgeSettings, log: EventLog, endpoint: MqttEndpoint, devices: DeviceTable) -> None:
+    def __init__(
+        self,
+        settings: EdgeSettings,
+        log: EventLog,
+        endpoint: MqttEndpoint,
+        devices: DeviceTable,
+        wanted: Callable[[], tuple[int, str]] = lambda: (0, ""),
+    ) -> None:
+        self._wanted = wanted
         self._settings = settings
         self._log = log
         self._endpoint = endpoint
@@ -58,6 +68,8 @@ class EdgeStatus:
             disk_written_bytes_day=round(wear.bytes_per_day),
             disk_write_budget_bytes_day=round(wear.budget_bytes_per_day) or None,
             certificate_ends_ms=certificate_ends_ms,
+            settings_version=self._wanted()[0],
+            settings_trouble=self._wanted()[1][:TROUBLE_LENGTH_MAX],
             devices_connected=len(self._endpoint.connected),
             devices_known=len(self._devices),
             streams=self._streams(),
@@ -81,6 +93,7 @@ class EdgeStatus:
             repeats=self._endpoint.stats.duplicates_answered,
             backlog_bytes_max=self._settings.backlog_bytes_max,
             devices_known=len(self._devices),
+            settings_version=self._wanted()[0],
             streams=self._streams(),
         )
 

@@ -10,17 +10,21 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from tidegate.consumer import Consumer
     from tidegate.event import Event, StreamPartition
+    from tidegate.gateway import Gateway
     from tidegate.kafka_settings import ConsumerLimits
     from tidegate.table import Table
     from tidegate_wire.kafka.login import Login
+    from tidegate_wire.uplink.commands import Outcome
 
-__all__ = ["Consumer", "ConsumerLimits", "Event", "Login", "StreamPartition", "Table"]
+__all__ = ["Consumer", "ConsumerLimits", "Event", "Gateway", "Login", "Outcome", "StreamPartition", "Table"]
 
 _MODULES = {
     "Consumer": "tidegate.consumer",
     "ConsumerLimits": "tidegate.kafka_settings",
     "Event": "tidegate.event",
+    "Gateway": "tidegate.gateway",
     "Login": "tidegate_wire.kafka.login",
+    "Outcome": "tidegate_wire.uplink.commands",
     "StreamPartition": "tidegate.event",
     "Table": "tidegate.table",
 }

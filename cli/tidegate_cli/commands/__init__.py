@@ -31,6 +31,7 @@ Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
 
 COMMANDS: Final = {
     "tail": ("tail.tail", "Print the events of a stream as they come."),
+    "command": ("command.make_app", "Send commands to devices."),
     "tui": ("tui.tui", "Watch events on their way."),
     "verify": ("verify.verify", "Compare what was acknowledged with what the core has."),
     "demo": ("demo.demo", "Run the whole path with an outage, and prove it."),

@@ -100,6 +100,8 @@ def _state(presence: Presence) -> tuple[object, ...]:
         presence.hears_bridge,
         bool(presence.twin_address),
         presence.certificate_ends_ms,
+        presence.settings_version,
+        presence.settings_trouble,
     )
 
 

@@ -129,10 +129,30 @@ class PresenceSource(Protocol):
         """What the broker says for an edge that is gone without a word."""
 
 
+class CommandTaker(Protocol):
+    """Who speaks with bridges of commands."""
+
+    def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
+        """A bridge is there that takes polls; an older one would hang up. `send` calls back at the PUBACK."""
+
+    def disconnected(self) -> None:
+        """The connection is gone."""
+
+    def received(self, payload: bytes) -> None:
+        """A ring or a reply.
+
+        Raises:
+            UplinkMessageError: it is neither.
+        """
+
+
 class Uplink:
     """Carries the log's events, and what the edge says of itself, to a bridge until cancelled."""
 
-    def __init__(self, event_log: EventLog, status: PresenceSource, options: UplinkOptions) -> None:
+    def __init__(
+        self, event_log: EventLog, status: PresenceSource, options: UplinkOptions, commands: CommandTaker | None = None
+    ) -> None:
+        self._commands = commands
         self._log = event_log
         self._status = status
         self._options = options
@@ -271,6 +291,8 @@ class Uplink:
         reporting.cancel()
         client.abort()
         self._client = None
+        if self._commands is not None:
+            self._commands.disconnected()
         self._take_inputs(_now_ms())  # answers that came with the end
         was_welcomed = self._window.is_welcomed
         self._window.disconnected(_now_ms(), may_be_size=client.may_have_refused_size)
@@ -548,6 +570,9 @@ class Uplink:
                 self._input(lambda now_ms: self._window.ack(now_ms, ack))
             elif name == ROLL_CALL:
                 self._input(lambda now_ms: self._window.hello_by(now_ms + random.uniform(0, ROLL_CALL_SPREAD_MS)))
+            elif name == self._topics[UplinkKind.COMMAND] and self._commands is not None:
+                self._commands.received(payload)
+                self._allow_polls()
             elif name != self._topics[UplinkKind.WELCOME]:
                 log.warning("uplink.unknown_request", topic=name, size_bytes=len(payload))
             elif (call := Call.decode(payload)) is None:
@@ -567,12 +592,28 @@ class Uplink:
         self.condition.welcomed(welcome, asked_ms, now_ms)
         self._judge()
         self._reports.can_be_called = Feature.WATCH in welcome.features
+        if Feature.COMMANDS in welcome.features:
+            self._allow_polls()
         if is_first:
             self._reports.begin()
             self._report_now.set()
         if is_first and Feature.ROLL_CALL in welcome.features and self._may_hear_roll_call and self._client is not None:
             self._may_hear_roll_call = False  # stays so with a broker that hangs up instead of refusing
             self._client.subscribe([ROLL_CALL], self._roll_call_answered)
+
+    def _allow_polls(self) -> None:
+        if self._commands is not None and self._client is not None:
+            limit = self._broker_limit(self._client)
+            self._commands.connected(
+                partial(self._send_poll, self._client), None if limit is None else limit.size_bytes
+            )
+
+    def _send_poll(self, client: BrokerClient, poll: bytes, confirmed: Callable[[], None]) -> None:
+        def answered(code: ReasonCode) -> None:
+            self._check(UplinkKind.POLL, code)
+            confirmed()
+
+        client.publish(self._topics[UplinkKind.POLL], poll, answered)
 
     def _roll_call_answered(self, _code: ReasonCode) -> None:
         self._may_hear_roll_call = True

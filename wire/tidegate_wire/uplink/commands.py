@@ -282,15 +282,18 @@ class Poll:
     word: str
     """Random; the reply repeats it."""
     outcomes: tuple[Outcome, ...] = ()
-    holds: tuple[str, ...] | None = None
-    """After a start, when its disk may be new or from a backup: the ids of all commands that have not ended there."""
+    asks: tuple[Key, ...] = ()
+    """How far these are: its disk may be from a backup."""
+    again_after: str | None = None
+    """It has lost commands, and wants those that it had accepted: after this id, or from the first if that is empty."""
     bytes_max: int = MESSAGE_BYTES_MAX
     """What the broker in between lets pass."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
         outcomes = [outcome.to_fields() for outcome in self.outcomes]
-        return to_json({"word": self.word, "outcomes": outcomes, "holds": self.holds, "bytes_max": self.bytes_max})
+        fields = _said(word=self.word, outcomes=outcomes, asks=self.asks, bytes_max=self.bytes_max)
+        return to_json(fields if self.again_after is None else fields | {"again_after": self.again_after})
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self:
@@ -302,13 +305,14 @@ class Poll:
         if len(payload) > MESSAGE_BYTES_MAX:
             raise UplinkMessageError(f"poll: {len(payload)} bytes; the limit is {MESSAGE_BYTES_MAX}")
         fields = from_json(payload, "poll")
-        word, holds = get(fields, "word", str), get_optional(fields, "holds", list)
-        if not all(map(NAME.fullmatch, [word, *strings(holds or [], "holds")])):
-            raise UplinkMessageError("poll: 'word' or one of 'holds' is no id")
+        word, again_after = get(fields, "word", str), get_optional(fields, "again_after", str)
+        if not (NAME.fullmatch(word) and NAME.fullmatch(again_after or word)):
+            raise UplinkMessageError("poll: 'word' or 'again_after' is no id")
         return cls(
             word=word,
-            outcomes=tuple(map(Outcome.from_fields, get(fields, "outcomes", list))),
-            holds=None if holds is None else tuple(holds),
+            outcomes=tuple(map(Outcome.from_fields, get(fields, "outcomes", list, []))),
+            asks=_keys(fields, "asks"),
+            again_after=again_after,
             bytes_max=min(get(fields, "bytes_max", int), MESSAGE_BYTES_MAX),
         )
 
@@ -323,14 +327,16 @@ class Reply:
     commands: tuple[Command, ...] = ()
     """The oldest that the edge has not accepted."""
     known: tuple[tuple[str, str, Status], ...] = ()
-    """Id, device and status of what the edge holds or is given, where the core knows it as delivered or ended."""
+    """Id, device and status of what was asked about or claimed in vain, where it is further than accepted."""
     granted: tuple[Key, ...] = ()
     """Those of the poll's claims that were the first."""
+    held: int = 0
+    """How many commands the edge has accepted and not ended."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
         commands = [command.to_fields() for command in self.commands]
-        said = _said(commands=commands, known=self.known, granted=self.granted)
+        said = _said(commands=commands, known=self.known, granted=self.granted, held=self.held)
         return to_json({"word": self.word, "time_ms": self.time_ms} | said)
 
     @classmethod
@@ -345,7 +351,6 @@ class Reply:
             return None
         try:
             known = tuple((str(name), str(device), Status(status)) for name, device, status in fields.get("known", ()))
-            granted = tuple((str(name), str(device)) for name, device in fields.get("granted", ()))
         except (TypeError, ValueError) as error:
             raise UplinkMessageError(f"reply: {error}") from error
         return cls(
@@ -353,7 +358,8 @@ class Reply:
             time_ms=get(fields, "time_ms", int),
             commands=tuple(map(Command.from_fields, get(fields, "commands", list, []))),
             known=known,
-            granted=granted,
+            granted=_keys(fields, "granted"),
+            held=get(fields, "held", int, 0),
         )
 
 
@@ -371,6 +377,13 @@ def payload_bytes(payload: object) -> bytes:
         return json.dumps(payload, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
         raise UplinkMessageError(f"'payload' is neither bytes, text nor JSON: {error}") from error
+
+
+def _keys(fields: dict[str, Any], name: str) -> tuple[Key, ...]:
+    keys = get(fields, name, list, [])
+    if any(not isinstance(key, list) or len(key) != 2 or _UNFIT.search("".join(strings(key, name))) for key in keys):
+        raise UplinkMessageError(f"{name!r} holds something that is not an id and a device")
+    return tuple((key[0], key[1]) for key in keys)
 
 
 def _said(**fields: Any) -> dict[str, Any]:

@@ -33,6 +33,8 @@ class Feature(StrEnum):
     """The bridge tells the edge when somebody looks (`watch.Call`)."""
     ROLL_CALL = "roll-call"
     """A bridge behind a broker says on `topics.ROLL_CALL` when it comes or goes."""
+    COMMANDS = "commands"
+    """The edge may be rung, and may poll (`commands.Poll`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

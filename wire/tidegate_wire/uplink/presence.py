@@ -98,6 +98,10 @@ class Presence:
     """Where its uplink comes from."""
     twin_address: str = ""
     """Where another edge with the same id connects from; empty: there is none."""
+    settings_version: int = 0
+    """Of the wanted settings that it runs with; 0: none."""
+    settings_trouble: str = ""
+    """Why it did not keep the last ones that it was sent."""
     streams: tuple[StreamPresence, ...] = ()
     devices: tuple[DevicePresence, ...] = ()
     """The most recently heard first, as many as fit."""
@@ -151,6 +155,8 @@ class Presence:
             clock_offset_ms=get_optional(fields, "clock_offset_ms", int),
             address=get(fields, "address", str, ""),
             twin_address=get(fields, "twin_address", str, ""),
+            settings_version=get(fields, "settings_version", int, 0),
+            settings_trouble=get(fields, "settings_trouble", str, ""),
             streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
             devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
         )

@@ -32,9 +32,10 @@ class UplinkKind(StrEnum):
     PRESENCE = "presence"
     CONFIG = "config"
     COMMAND = "command"
+    POLL = "poll"
 
 
-FROM_EDGE: Final = (UplinkKind.HELLO, UplinkKind.BATCH, UplinkKind.PRESENCE)
+FROM_EDGE: Final = (UplinkKind.HELLO, UplinkKind.BATCH, UplinkKind.PRESENCE, UplinkKind.POLL)
 TO_EDGE: Final = (UplinkKind.WELCOME, UplinkKind.ACK, UplinkKind.CONFIG, UplinkKind.COMMAND)
 
 

@@ -1,0 +1,210 @@
+"""What the core's streams say of commands, and what follows from it for a poll. Time comes in as an argument.
+
+A view that is made anew at each start. It is in a temporary SQLite database, which leaves memory for a file when it
+grows: a month of a fleet's commands may wait for edges that are away.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from contextlib import closing, suppress
+from dataclasses import replace
+from enum import IntEnum
+from typing import Any, Final
+
+from tidegate_wire.records import Record
+from tidegate_wire.uplink.commands import EXPIRES_S_MAX, PAGE_BYTES, Command, Outcome, Poll, Reply, Status
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
+
+COMMANDS_KEPT_MS: Final = (EXPIRES_S_MAX + 86_400) * 1000
+OUTCOMES_KEPT_MS: Final = COMMANDS_KEPT_MS + 4 * 86_400_000
+"""Longer, or a command that has ended would look new."""
+
+SKEW_MS: Final = 2_000
+"""How far the clocks of bridges may differ: one must not call expired what another still sends."""
+
+ENDED_AT_ONCE_MAX: Final = 2_000
+_REPLY_OVERHEAD_BYTES: Final = 200
+
+
+class Stage(IntEnum):
+    """Whose turn it is."""
+
+    NEW = 0
+    SENT = 1
+    AT_EDGE = 2
+    ENDED = 3
+
+
+_OPEN: Final = f"stage < {Stage.ENDED}"
+_OF_EDGE: Final = f"FROM commands INDEXED BY open WHERE edge = ? AND {_OPEN}"
+_SCHEMA: Final = f"""
+PRAGMA journal_mode = OFF;
+PRAGMA cache_size = -16384;
+CREATE TABLE commands (
+    number INTEGER PRIMARY KEY, edge, id, device, channel, time_ms, expires_ms, stage, refusal, fields,
+    UNIQUE (edge, id)
+);
+CREATE INDEX open ON commands (edge, channel, number, stage, expires_ms) WHERE {_OPEN};
+CREATE INDEX new ON commands (expires_ms) WHERE stage = {Stage.NEW};
+CREATE TABLE outcomes (edge, id, device, status, final, claim, time_ms, PRIMARY KEY (edge, id, device, status))
+    WITHOUT ROWID;
+"""
+_SET_STAGE: Final = f"""
+UPDATE commands SET stage = (
+    SELECT coalesce(max(
+        CASE WHEN final THEN {Stage.ENDED} WHEN status = '{Status.SENT}' THEN {Stage.SENT} ELSE {Stage.AT_EDGE} END
+    ), {Stage.NEW})
+    FROM outcomes WHERE edge = commands.edge AND id = commands.id AND device = commands.device
+) WHERE edge = ? AND id = ?
+"""
+
+
+class CommandLedger:
+    """Told the records of the streams, in any order between streams, and as often as one likes: the first counts."""
+
+    def __init__(self) -> None:
+        self._db = sqlite3.connect("", isolation_level=None)
+        self._db.executescript(_SCHEMA)
+
+    def close(self) -> None:
+        """Nothing is left of it."""
+        self._db.close()
+
+    def add_command(self, stream: str, record: Record) -> str:
+        """Returns its edge. One that can't be read is due to be refused."""
+        try:
+            command = Command.from_record(stream, record.offset, record.timestamp_ms, record.key, record.value)
+            ending = (command.expires_ms, "")
+        except UplinkMessageError as error:
+            command, ending = _names_in(stream, record), (0, f"offset {record.offset} of {stream}: {error}")
+        names = (command.edge, command.id, command.device, command.channel)
+        self._db.execute(
+            f"INSERT OR IGNORE INTO commands VALUES (NULL, ?, ?, ?, ?, ?, ?, {Stage.NEW}, ?, ?)",
+            (*names, command.time_ms, *ending, to_json(command.to_fields())),
+        )
+        self._set_stage(command.edge, command.id)
+        return command.edge
+
+    def add_outcome(self, outcome: Outcome, time_ms: int) -> None:
+        """The core has it since then."""
+        row = (outcome.edge, *outcome.key, outcome.status.value, outcome.final, outcome.claim, time_ms)
+        self._db.execute("INSERT OR IGNORE INTO outcomes VALUES (?, ?, ?, ?, ?, ?, ?)", row)
+        self._set_stage(outcome.edge, outcome.id)
+
+    def forget_old(self, now_ms: int) -> None:
+        """As the streams do."""
+        self._db.execute("DELETE FROM commands WHERE time_ms < ?", (now_ms - COMMANDS_KEPT_MS,))
+        self._db.execute("DELETE FROM outcomes WHERE time_ms < ?", (now_ms - OUTCOMES_KEPT_MS,))
+
+    def count_open(self) -> dict[Stage, int]:
+        """Commands that have not ended."""
+        counts = dict(self._db.execute(f"SELECT stage, count(*) FROM commands WHERE {_OPEN} GROUP BY stage"))
+        return {stage: counts.get(stage, 0) for stage in Stage if stage is not Stage.ENDED}
+
+    def expected_by_ms(self, edge: str) -> int | None:
+        """When the edge should have polled: 0 if commands wait for it, else when one expires there; None: never."""
+        query = f"SELECT min(expires_ms * (stage = {Stage.AT_EDGE})) {_OF_EDGE} AND expires_ms"
+        time_ms: int | None = self._db.execute(query, (edge,)).fetchone()[0]
+        return time_ms
+
+    def overdue(self, now_ms: int) -> list[Outcome]:
+        """The ends of commands that no edge was given, and none will be."""
+        rows = self._db.execute(
+            f"SELECT fields, refusal FROM commands WHERE stage = {Stage.NEW} AND expires_ms < ? LIMIT ?",
+            (now_ms - SKEW_MS, ENDED_AT_ONCE_MAX),
+        )
+        away = "the edge did not fetch it: it is away, unknown, or of version 0.1"
+        return [
+            _command(fields).outcome(Status.REFUSED if refusal else Status.EXPIRED, now_ms, reason=refusal or away)
+            for fields, refusal in rows
+        ]
+
+    def prepare(self, edge: str, poll: Poll, now_ms: int) -> tuple[list[Outcome], list[Command]]:
+        """What the core must have before the reply, and the commands to go with that."""
+        outcomes = [outcome for outcome in poll.outcomes if self._is_news(outcome)]
+        told = {outcome.id for outcome in poll.outcomes}
+        commands: list[Command] = []
+        bytes_max, size_bytes = poll.bytes_max - _REPLY_OVERHEAD_BYTES, 0
+        with closing(self._wanted(edge, poll.again_after, now_ms)) as rows:
+            for name, stage, fields in rows:
+                if name in told:
+                    continue
+                command = _command(fields)
+                if len(fields) > bytes_max:
+                    if stage < Stage.AT_EDGE:
+                        reason = f"it has {len(fields)} bytes, and the edge's broker takes {bytes_max}"
+                        outcomes.append(command.outcome(Status.REFUSED, now_ms, reason=reason))
+                    continue
+                size_bytes += len(fields) + 1
+                if commands and size_bytes > min(PAGE_BYTES, bytes_max // 2):
+                    break
+                commands.append(command)
+                if stage == Stage.NEW:
+                    outcomes.append(command.outcome(Status.SENT, now_ms))
+        return outcomes, commands
+
+    def reply(self, edge: str, poll: Poll, commands: list[Command], now_ms: int) -> Reply:
+        """Once the ledger has been told what `prepare` gave, and all that stands before that in the stream."""
+        claims = [outcome for outcome in poll.outcomes if outcome.status is Status.CLAIMED]
+        granted = tuple(claim.key for claim in claims if self._is_granted(claim))
+        asked = (*poll.asks, *(claim.key for claim in claims if claim.key not in granted))
+        return Reply(
+            word=poll.word,
+            time_ms=now_ms,
+            commands=tuple(commands),
+            known=tuple((*key, status) for key in asked if (status := self._status(edge, *key)) is not None),
+            granted=granted,
+            held=self._db.execute(f"SELECT count(*) {_OF_EDGE} AND stage = {Stage.AT_EDGE}", (edge,)).fetchone()[0],
+        )
+
+    def _wanted(self, edge: str, again_after: str | None, now_ms: int) -> sqlite3.Cursor:
+        """By channel and then as written: an order that is the same at every bridge."""
+        after = self._db.execute("SELECT channel, number FROM commands WHERE edge = ? AND id = ?", (edge, again_after))
+        stages = f"stage {'<' if again_after is None else '='} {Stage.AT_EDGE}"
+        return self._db.execute(
+            f"SELECT id, stage, fields {_OF_EDGE} AND {stages} AND (stage > {Stage.NEW} OR expires_ms > ?)"
+            " AND (channel, number) > (?, ?) ORDER BY channel, number",
+            (edge, now_ms, *(after.fetchone() or ("", 0))),
+        )
+
+    def _set_stage(self, edge: str, name: str) -> None:
+        self._db.execute(_SET_STAGE, (edge, name))
+        self._db.execute(f"UPDATE commands SET fields = NULL WHERE edge = ? AND id = ? AND NOT {_OPEN}", (edge, name))
+
+    def _steps(self, edge: str, name: str, device: str) -> list[Any]:
+        query = "SELECT status, final, claim FROM outcomes WHERE edge = ? AND id = ? AND device = ?"
+        return self._db.execute(query, (edge, name, device)).fetchall()
+
+    def _status(self, edge: str, name: str, device: str) -> Status | None:
+        """The furthest, if the device may have had it."""
+        statuses = {Status(status) for status, _, _ in self._steps(edge, name, device)} - {Status.SENT, Status.ACCEPTED}
+        return max(statuses, key=list(Status).index, default=None)
+
+    def _is_news(self, outcome: Outcome) -> bool:
+        """After the end only an answer is."""
+        return not any(
+            status == outcome.status or (final and outcome.status is not Status.ANSWERED)
+            for status, final, _ in self._steps(outcome.edge, *outcome.key)
+        )
+
+    def _is_granted(self, claim: Outcome) -> bool:
+        is_first = (Status.CLAIMED, False, claim.claim) in self._steps(claim.edge, *claim.key)
+        return is_first and self._status(claim.edge, *claim.key) is Status.CLAIMED
+
+
+def _command(fields: bytes) -> Command:
+    return Command.from_fields(json.loads(fields))
+
+
+def _names_in(stream: str, record: Record) -> Command:
+    """As much of a record that is no command as lets its sender find the refusal."""
+    command = Command.from_record(stream, record.offset, record.timestamp_ms, b"unknown", b'{"device":""}')
+    fields = {"edge": (record.key or b"").decode(errors="replace")}
+    with suppress(UplinkMessageError):
+        fields |= from_json(record.value or b"", "command")
+    for name in ("edge", "id", "device", "sender"):
+        with suppress(UplinkMessageError):
+            command = replace(command, **{name: get(fields, name, str)})
+    return command

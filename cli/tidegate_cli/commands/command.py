@@ -1,0 +1,159 @@
+"""`tidegate command`: send commands to devices and edges, and see what came of them."""
+
+from __future__ import annotations
+
+import json
+import sys
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped
+from tidegate_cli.commands.terminal import printable
+from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, with_login
+from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+from tidegate_wire.uplink.commands import EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome
+
+if TYPE_CHECKING:
+    from tidegate.gateway import Gateway, Sent
+
+HELP = """\b
+Examples:
+  tidegate command send plant-7 valve-3 '{"open": true}' --core 127.0.0.1:9092
+  tidegate command list --open --core 127.0.0.1:9092
+
+Send commands to devices and edges. A command waits until its device is there, and ends as delivered, answered,
+expired or refused.
+"""
+
+SEND_HELP = """\b
+Examples:
+  tidegate command send plant-7 valve-3 '{"open": true}' --core 127.0.0.1:9092
+  tidegate command send plant-7,plant-8 '*' reboot --once --wait 0 --core 127.0.0.1:9092
+  tidegate command send '*' - hello --topic ping --core 127.0.0.1:9092
+
+Send a command, and print how it ends. Exit codes: 0 delivered or answered, 3 still on its way, 4 expired or refused.
+"""
+
+LIST_HELP = """\b
+Examples:
+  tidegate command list --core 127.0.0.1:9092
+  tidegate command list --edge plant-7 --json --core 127.0.0.1:9092
+
+The audit trail. A line is: when, id, sender, edge, device, payload, and how far the command is.
+"""
+
+_SHOWN_BYTES = 60
+
+Channel = Annotated[str, typer.Option(help="Use the stream tidegate.commands.NAME.", metavar="NAME")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")]
+Timeout = Annotated[float, typer.Option(min=1, max=300, help="How long to try to reach the core, in seconds.")]
+
+
+def make_app() -> typer.Typer:
+    """The command with its subcommands."""
+    app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
+    app.command("send", help=SEND_HELP, short_help="Send a command, and wait for its end.")(send)
+    app.command("list", help=LIST_HELP, short_help="Who sent what, and what came of it.")(list_commands)
+    return app
+
+
+@with_login
+def send(  # one for each option
+    *,
+    edges: Annotated[str, typer.Argument(help="Ids of edges, with commas; * for all.", show_default=False)],
+    device: Annotated[str, typer.Argument(help="A client id; * for all; - for the edge itself.", show_default=False)],
+    payload: Annotated[str, typer.Argument(help="What the device gets; - reads standard input.", show_default=False)],
+    core: Core,
+    expires_s: Annotated[float, typer.Option(help="After so many seconds it is not delivered.")] = EXPIRES_S,
+    once: Annotated[bool, typer.Option("--once", help="In doubt give it up, not deliver it again.")] = False,
+    answer: Annotated[bool, typer.Option("--answer", help="It ends with the device's answer.")] = False,
+    topic: Annotated[str, typer.Option(help="Where the device listens, if not on its command topic.")] = "",
+    name: Annotated[str | None, typer.Option("--id", help="With the same id it is the same command.")] = None,
+    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for its end; 0 prints only its id.")] = 30.0,
+    channel: Channel = "",
+    as_json: Json = False,
+    timeout: Timeout = 10.0,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    """Send a command."""
+
+    async def run(gateway: Gateway, data: bytes) -> bool:
+        async with gateway:
+            to = edges.split(",") if "," in edges else edges, None if device == "-" else device
+            sent = await gateway.send(*to, data, expires_s=expires_s, once=once, answer=answer, topic=topic, id=name)
+            if wait:
+                await _print_ends(sent, wait, as_json=as_json)
+            else:
+                typer.echo(json.dumps({"id": sent.id, "edges": sent.edges}) if as_json else sent.id)
+        return True
+
+    with failures_reported(debug=debug, prints_data=True):
+        if not device:
+            raise ConfigError("DEVICE is empty", hint="give a client id, * for all, or - for the edge itself")
+        data = payload.encode(errors="surrogateescape")
+        if payload == "-" and len(data := sys.stdin.buffer.read(PAYLOAD_BYTES_MAX + 1)) > PAYLOAD_BYTES_MAX:
+            raise ConfigError(f"PAYLOAD has more than {PAYLOAD_BYTES_MAX} bytes")
+        if not run_until_stopped(run(_gateway(core, channel, timeout, login), data)):
+            raise UnreachableError("interrupted; the command may be on its way", hint="see `tidegate command list`")
+
+
+@with_login
+def list_commands(
+    *,
+    core: Core,
+    edge: Annotated[str | None, typer.Option(help="Only those to this edge.", show_default=False)] = None,
+    only_open: Annotated[bool, typer.Option("--open", help="Only those that have not ended.")] = False,
+    count: Annotated[int, typer.Option(min=1, help="Look at the last so many commands.")] = 100_000,
+    channel: Channel = "",
+    as_json: Json = False,
+    timeout: Timeout = 10.0,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    """Print the audit trail."""
+    with failures_reported(debug=debug, prints_data=True):
+        history = run_until_stopped(_gateway(core, channel, timeout, login).history(edge, count=count))
+        for command, outcomes in history or ():
+            own = [outcome for outcome in outcomes if outcome.device == command.device]
+            if only_open and any(outcome.final for outcome in own):
+                continue
+            if as_json:
+                typer.echo(json.dumps(command.to_fields() | {"outcomes": [one.to_fields() for one in outcomes]}))
+            else:
+                typer.echo(_line(command, own))
+
+
+def _gateway(core: str, channel: str, timeout_s: float, login: LoginOptions) -> Gateway:
+    with extra_required("command", "sdk"):
+        from tidegate.gateway import Gateway  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+    return Gateway(core, channel=channel, timeout_s=timeout_s, login=login.resolve())
+
+
+async def _print_ends(sent: Sent, wait_s: float, *, as_json: bool) -> None:
+    try:
+        async for end in sent.outcomes(wait_s):
+            whom = printable(f"{end.edge} {end.device or '-'}")
+            typer.echo(json.dumps(end.to_fields()) if as_json else f"{whom} {_in_words(end)}")
+    except TimeoutError as error:
+        raise UnreachableError(str(error), hint="it stays on its way: see `tidegate command list --open`") from error
+    if failed := sum(not end.ok for end in sent.last.values()):
+        raise RefusedError(f"command {sent.id} has expired or was refused at {failed} of {len(sent.edges)} edges")
+
+
+def _line(command: Command, outcomes: list[Outcome]) -> str:
+    try:
+        time = f"{datetime.fromtimestamp(command.time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    except (OverflowError, ValueError, OSError):
+        time = str(command.time_ms)
+    who = printable(f"{command.id} {command.sender or '-'} {command.edge} {command.device or '-'}")
+    payload = printable(command.payload[:_SHOWN_BYTES]) + "..." * (len(command.payload) > _SHOWN_BYTES)
+    latest = [outcome for outcome in outcomes if outcome.final] or outcomes
+    return f"{time} {who} {payload} {_in_words(latest[-1]) if latest else 'waits in the core'}"
+
+
+def _in_words(outcome: Outcome) -> str:
+    detail = printable(outcome.answer or outcome.reason)
+    return f"{outcome.status}{' (in doubt)' * outcome.in_doubt}{detail and f': {detail}'}"

@@ -1,0 +1,417 @@
+"""The commands that an edge has accepted: whose turn it is, how each ends, what the core has to be told. No I/O.
+
+Whoever runs it writes `take_changes` to disk before it carries out what `take_due` and `poll` gave. A device has one
+command on its way at a time, so a power cut leaves at most that one in doubt.
+
+No edge can tell its own disk from a backup of it. So after a start it asks the core how far its commands are, and a
+command with `once` is attempted only by the process whose claim the core got first.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, OrderedDict
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any, Final, Protocol
+
+from tidegate_wire.uplink.commands import ALL, PAGE_BYTES, PAYLOAD_BYTES_MAX, Command, Key, Outcome, Poll, Reply, Status
+from tidegate_wire.uplink.json_fields import to_json
+
+WAITING_MAX: Final = 10_000
+"""Commands that have not ended; one device may have half of them."""
+REMEMBERED_MAX: Final = 5_000
+"""Commands that have ended, for a core that was restored and sends them again."""
+ENTRY_BYTES: Final = 600
+"""What a command takes on disk beside its payload, about."""
+_POLL_OVERHEAD_BYTES: Final = 200
+_KNOWN_OVERHEAD_BYTES: Final = 24
+
+IN_DOUBT: Final = "it may have been delivered, and must not be delivered twice"
+
+
+class Site(Protocol):
+    """The devices and the rules."""
+
+    def refusal(self, command: Command) -> str:
+        """Why it may not be delivered; empty if it may."""
+
+    def obstacle(self, command: Command) -> str:
+        """Why it can't be delivered now; empty if it can."""
+
+    def listeners(self, command: Command) -> list[Command]:
+        """A command to all, as one for each device that has subscribed."""
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    number: int
+    command: Command
+    last: Outcome
+    untold: list[Outcome] = field(default_factory=list)
+    attempts: int = 0
+    is_granted: bool = False
+    """Never on disk."""
+    size_bytes: int = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.last.status in (Status.ACCEPTED, Status.CLAIMED)
+
+    def encode(self) -> bytes:
+        untold = [outcome.to_fields() for outcome in self.untold if outcome.status is not Status.CLAIMED]
+        command, last = self.command.to_fields(), self.last.to_fields()
+        return to_json({"command": command, "last": last, "untold": untold, "attempts": self.attempts})
+
+
+class Mailbox:
+    """`claim` is a random word of this process; `bytes_max` is for what waits. Set `now_ms` before each call."""
+
+    def __init__(self, site: Site, claim: str, bytes_max: int) -> None:
+        self.now_ms = 0
+        self.latest_ms = 0
+        """The last time on disk: a clock that shows less is wrong."""
+        self.counts: Counter[Status] = Counter()
+        self.is_urgent = False
+        """Whether the changes say more than that the core was told."""
+        self._site = site
+        self._claim = claim
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self._last_number = 0
+        self._families: dict[str, dict[str, _Entry]] = {}
+        """By id and device: a command as it came, and behind one to all those for each device."""
+        self._open: dict[_Entry, None] = {}
+        self._queues: dict[str, OrderedDict[_Entry, None]] = {}
+        self._closed: OrderedDict[str, int] = OrderedDict()
+        """Families of whose end the core knows, the oldest first, with their sizes."""
+        self._closed_entries = 0
+        self._untold: dict[_Entry, None] = {}
+        self._unasked: dict[Key, None] = {}
+        self._busy: set[str] = set()
+        self._to_look_at: dict[str, None] = {}
+        self._changes: dict[int, _Entry | None] = {}
+        self._is_rung = False
+        self._may_fetch_again = True
+        self._again_after: str | None = None
+
+    @property
+    def waiting(self) -> int:
+        """Commands that have not ended."""
+        return len(self._open)
+
+    @property
+    def is_sure(self) -> bool:
+        """Whether the core has said of each command how far it is."""
+        return not self._unasked
+
+    @property
+    def wants_poll(self) -> bool:
+        """Whether there is something to tell or to ask."""
+        return bool(self._is_rung or self._untold or self._unasked)
+
+    # The disk
+
+    def restore(self, rows: Iterable[tuple[int, bytes]]) -> int:
+        """Begin with what was kept, in the order of the numbers. Returns how many rows were damaged."""
+        for number, row in rows:
+            self._last_number = number
+            try:
+                fields = json.loads(row)
+                entry = _Entry(number, Command.from_fields(fields["command"]), Outcome.from_fields(fields["last"]))
+                entry.untold, entry.attempts = list(map(Outcome.from_fields, fields["untold"])), int(fields["attempts"])
+            except (ValueError, KeyError, TypeError):
+                self._changes[number] = None
+                continue
+            self.latest_ms = max(self.latest_ms, entry.last.time_ms)
+            self._file(entry)
+            self._weigh(entry)
+        damaged = len(self._changes)
+        self._unasked = {entry.command.key: None for entry in self._open}
+        for name, family in list(self._families.items()):
+            self._untold.update({entry: None for entry in reversed(family.values()) if entry.untold})
+            self._close_if_done(name)
+        return damaged
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether `take_changes` has any."""
+        return bool(self._changes)
+
+    def take_changes(self) -> dict[int, bytes | None]:
+        """Rows by number; None where one goes."""
+        changes, self._changes, self.is_urgent = self._changes, {}, False
+        return {number: None if entry is None else entry.encode() for number, entry in changes.items()}
+
+    # The bridge
+
+    def rung(self) -> None:
+        """A bridge has something."""
+        self._is_rung = self._may_fetch_again = True
+
+    def poll(self, word: str, bytes_max: int) -> Poll:
+        """To be sent until it has its reply."""
+        self._is_rung = False
+        room_bytes = min(PAGE_BYTES, bytes_max // 3)
+        asks: list[Key] = []
+        for key in self._unasked:
+            asks.append(key)
+            if (room_bytes := room_bytes - len(json.dumps(key)) - _KNOWN_OVERHEAD_BYTES) < 0:
+                break
+        outcomes: list[Outcome] = []
+        for outcome in (outcome for entry in self._untold for outcome in entry.untold):
+            size_bytes = len(outcome.encode()) + 1
+            if (room_bytes := room_bytes - size_bytes) < 0 and (outcomes or asks):
+                break
+            fits = size_bytes <= bytes_max - _POLL_OVERHEAD_BYTES
+            outcomes.append(outcome if fits else replace(outcome, answer=b"", reason="too large for the edge's broker"))
+        return Poll(
+            word=word, outcomes=tuple(outcomes), asks=tuple(asks), again_after=self._again_after, bytes_max=bytes_max
+        )
+
+    def replied(self, poll: Poll, reply: Reply) -> None:
+        """The core has what the poll told."""
+        for name, device, status in reply.known:
+            if (entry := self._entry(name, device)) is not None:
+                self._learn(entry, status)
+        for key in poll.asks:
+            self._unasked.pop(key, None)
+            self.look_at(key[1])
+        for outcome in poll.outcomes:
+            self._told(outcome, is_granted=outcome.key in reply.granted)
+        if poll.again_after is not None:
+            self._again_after, self._is_rung = reply.commands[-1].id if reply.commands else None, True
+        elif self._unasked:  # what is missing here is not known yet, and must not be overtaken
+            return
+        elif self._may_fetch_again and reply.held > len(self._families) - len(self._closed):
+            self._again_after, self._is_rung, self._may_fetch_again = "", True, False
+            return
+        for command in reply.commands:
+            self._accept(command, was_lost=poll.again_after is not None)
+
+    # The devices
+
+    def look_at(self, device: str) -> bool:
+        """It may have become ready; returns whether anything waits for it."""
+        if device in self._queues:
+            self._to_look_at[device] = None
+        return device in self._queues
+
+    def take_due(self, *, waits_for_core: bool) -> list[Command]:
+        """To be handed over; `handed` or `not_handed` is to be told of each."""
+        due: list[Command] = []
+        held: dict[str, None] = {}
+        while self._to_look_at:
+            device, _ = self._to_look_at.popitem()
+            if device in self._queues and device not in self._busy:
+                entry = next(iter(self._queues[device]))
+                if waits_for_core and entry.command.key in self._unasked:
+                    held[device] = None
+                elif self._may_attempt(entry):
+                    entry.attempts += 1
+                    self._busy.add(device)
+                    self._change(entry)
+                    due.append(entry.command)
+        self._to_look_at = held
+        return due
+
+    def handed(self, command: Command, status: Status | None, reason: str = "") -> None:
+        """What came of an attempt; None if nobody knows."""
+        self._busy.discard(command.device)
+        self.look_at(command.device)
+        if status is not None and (entry := self._entry(*command.key)) is not None and entry.is_waiting:
+            self._step(entry, status, reason=reason)
+
+    def not_handed(self, command: Command) -> None:
+        """The device went while the attempt was written down."""
+        self.handed(command, None)
+        if (entry := self._entry(*command.key)) is not None:
+            entry.attempts -= 1
+            self._change(entry)
+
+    def answered(self, key: Key, answer: bytes) -> None:
+        """The first answer counts, even after the end."""
+        entry = self._entry(*key)
+        if entry is None or not entry.attempts or entry.last.status is Status.ANSWERED:
+            return
+        if len(answer) > min(PAYLOAD_BYTES_MAX, 2 * self._bytes_max - self._bytes):
+            self._step(entry, Status.ANSWERED, reason=f"the answer is left out: {len(answer)} bytes are too many")
+        else:
+            self._step(entry, Status.ANSWERED, answer=answer)
+
+    def expire(self) -> None:
+        """End what is overdue."""
+        for entry in [entry for entry in self._open if self._is_overdue(entry)]:
+            self._expire(entry)
+
+    # Within
+
+    def _entry(self, name: str, device: str) -> _Entry | None:
+        return self._families.get(name, {}).get(device)
+
+    def _accept(self, command: Command, *, was_lost: bool) -> None:
+        if (family := self._families.get(command.id)) is not None:
+            if command.device in family:
+                self._tell_again(family)
+            else:
+                self._step(self._add(command), Status.REFUSED, reason="another command had this id")
+            return
+        members = self._site.listeners(command) if command.device == ALL else []
+        reason = self._site.refusal(command) or self._lack(command, len(members))
+        entry = self._add(command)
+        if reason:
+            self._step(entry, Status.REFUSED, reason=reason, in_doubt=was_lost)
+            return
+        self._step(entry, Status.ACCEPTED)
+        for one in (entry, *map(self._add, members)):
+            if was_lost:
+                one.attempts = int(not command.once and bool(command.device))  # with `once` the core knows
+                self._unasked[one.command.key] = None
+
+    def _tell_again(self, family: dict[str, _Entry]) -> None:
+        for entry in reversed(family.values()):
+            if not entry.untold:
+                self._tell(
+                    entry, entry.command.outcome(Status.ACCEPTED, self.now_ms) if entry.is_waiting else entry.last
+                )
+
+    def _lack(self, command: Command, members: int) -> str:
+        if command.device == ALL and not members:
+            return "no device that it may command has subscribed"
+        if len(self._queues.get(command.device, ())) >= WAITING_MAX // 2:
+            return f"{WAITING_MAX // 2} commands wait for this device"
+        size_bytes = (1 + members) * (len(command.payload) + ENTRY_BYTES)
+        if len(self._open) + members >= WAITING_MAX or self._bytes + size_bytes > self._bytes_max:
+            return f"the edge keeps {WAITING_MAX} commands or {self._bytes_max} bytes, and has no room for it"
+        return ""
+
+    def _add(self, command: Command) -> _Entry:
+        self._last_number += 1
+        entry = _Entry(self._last_number, command, command.outcome(Status.ACCEPTED, self.now_ms))
+        self._file(entry)
+        self._change(entry)
+        return entry
+
+    def _file(self, entry: _Entry) -> None:
+        name, device = entry.command.key
+        self._families.setdefault(name, {})[device] = entry
+        if not entry.last.final:
+            self._open[entry] = None
+        if entry.is_waiting and device != ALL:
+            self._queues.setdefault(device, OrderedDict())[entry] = None
+            self.look_at(device)
+
+    def _may_attempt(self, entry: _Entry) -> bool:
+        command = entry.command
+        if command.once and entry.attempts:
+            self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
+        elif self._is_overdue(entry):
+            self._expire(entry)
+        elif reason := self._site.refusal(command):
+            self._step(entry, Status.REFUSED, reason=reason, in_doubt=entry.attempts > 0)
+        elif not self._site.obstacle(command):
+            if entry.is_granted or not command.once:
+                return True
+            if entry.last.claim != self._claim:
+                self._step(entry, Status.CLAIMED, claim=self._claim)
+        return False
+
+    def _is_overdue(self, entry: _Entry) -> bool:
+        """A command to all ends with its last device; what the edge itself has begun, it finishes."""
+        command = entry.command
+        return command.expires_ms <= self.now_ms and (command.device != ALL if command.device else not entry.attempts)
+
+    def _expire(self, entry: _Entry) -> None:
+        if not entry.is_waiting:
+            reason = "it was delivered, and not answered"
+        elif entry.attempts:
+            reason = "the device did not acknowledge it"
+        else:
+            reason = self._site.obstacle(entry.command) or "it waited for the uplink, or behind other commands"
+        self._step(entry, Status.EXPIRED, reason=reason, in_doubt=entry.attempts > 0)
+
+    def _learn(self, entry: _Entry, status: Status) -> None:
+        """The core knows more than this disk did."""
+        if entry.last.final:
+            return
+        if status is not Status.CLAIMED and status is not entry.last.status:
+            entry.attempts = 1
+            self._step(entry, status, is_news=False)
+        elif status is Status.CLAIMED and entry.is_waiting and entry.last.claim != self._claim:
+            self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
+
+    def _told(self, outcome: Outcome, *, is_granted: bool) -> None:
+        entry = self._entry(*outcome.key)
+        assert entry is not None, "nothing untold is forgotten"
+        del entry.untold[0]
+        self._change(entry, is_urgent=False)
+        if not entry.untold:
+            del self._untold[entry]
+        if outcome.status is Status.CLAIMED and entry.is_waiting:
+            entry.is_granted = is_granted
+            self.look_at(outcome.device)
+            if not is_granted:
+                self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
+        self._close_if_done(outcome.id)
+
+    def _step(self, entry: _Entry, status: Status, *, is_news: bool = True, **facts: Any) -> None:
+        name, device = entry.command.key
+        entry.last = outcome = entry.command.outcome(status, self.now_ms, **facts)
+        if len(outcome.answer) > ENTRY_BYTES // 2:
+            entry.last = replace(outcome, answer=b"", reason="the answer is no longer kept")
+        if not entry.is_waiting:
+            entry.command = replace(entry.command, payload=b"")
+            if entry in (queue := self._queues.get(device, OrderedDict())):
+                del queue[entry]
+                if not queue:
+                    del self._queues[device]
+                self.look_at(device)
+        if is_news:
+            self.counts[status] += 1
+            self._tell(entry, outcome)
+        self._change(entry)
+        if outcome.final:
+            self._open.pop(entry, None)
+            self._sum_up(self._families[name])
+            self._close_if_done(name)
+
+    def _sum_up(self, family: dict[str, _Entry]) -> None:
+        """A command to all ends as the worst of its devices."""
+        whole = family.get(ALL)
+        if whole is None or whole.last.final or any(one in self._open for one in islice(family.values(), 1, None)):
+            return
+        ends = [entry.last for entry in family.values() if entry is not whole]
+        counts = Counter(end.status for end in ends)
+        worst = min(counts, key=[Status.REFUSED, Status.EXPIRED, Status.DELIVERED, Status.ANSWERED].index)
+        reason = ", ".join(f"{count} {status}" for status, count in sorted(counts.items()))
+        self._step(whole, worst, reason=reason, in_doubt=any(end.in_doubt for end in ends))
+
+    def _tell(self, entry: _Entry, outcome: Outcome) -> None:
+        entry.untold.append(outcome)
+        if outcome.device == ALL:  # behind its devices
+            self._untold.pop(entry, None)
+        self._untold[entry] = None
+        self._closed_entries -= self._closed.pop(outcome.id, 0)
+
+    def _close_if_done(self, name: str) -> None:
+        family = self._families[name]
+        if name in self._closed or any(entry.untold or not entry.last.final for entry in family.values()):
+            return
+        self._closed[name] = len(family)
+        self._closed_entries += len(family)
+        while self._closed_entries > min(REMEMBERED_MAX, self._bytes_max // ENTRY_BYTES) and len(self._closed) > 1:
+            oldest, count = self._closed.popitem(last=False)
+            self._closed_entries -= count
+            self._changes.update({entry.number: None for entry in self._families.pop(oldest).values()})
+
+    def _change(self, entry: _Entry, *, is_urgent: bool = True) -> None:
+        self._changes[entry.number] = entry
+        self.is_urgent |= is_urgent
+        self._weigh(entry)
+
+    def _weigh(self, entry: _Entry) -> None:
+        size_bytes = sum(len(outcome.answer) for outcome in entry.untold)
+        size_bytes += 0 if entry.last.final else len(entry.command.payload) + ENTRY_BYTES
+        self._bytes += size_bytes - entry.size_bytes
+        entry.size_bytes = size_bytes

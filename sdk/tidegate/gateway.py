@@ -1,0 +1,361 @@
+"""`Gateway`: send commands to devices and edges, and hear what came of them."""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import logging
+import secrets
+import socket
+import threading
+import weakref
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Any, Final, Self
+
+from confluent_kafka import KafkaError, KafkaException, Producer
+
+from tidegate.consumer import Consumer
+from tidegate.errors import ConfigError, RefusedError, UnknownStreamError, UnreachableError
+from tidegate.event import Event
+from tidegate.kafka_errors import translated
+from tidegate.kafka_settings import login_settings
+from tidegate_wire.kafka.login import Login
+from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.uplink.commands import (
+    ALL,
+    EXPIRES_S,
+    NAME,
+    OUTCOMES_STREAM,
+    Command,
+    Outcome,
+    commands_stream,
+    payload_bytes,
+)
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+LOOK_BACK_AFTER_S: Final = 1.0
+"""When nothing is heard for so long of a command whose id the caller chose, it may have ended before."""
+UNCONFIRMED_MAX: Final = 1_000
+"""Commands on their way to the core; further ones wait for their turn."""
+_POLL_S: Final = 0.1
+
+_log = logging.getLogger("tidegate.gateway")
+
+
+class Sent:
+    """A command that the core has. It goes its way whether or not anybody waits for it."""
+
+    def __init__(self, gateway: Gateway, name: str, edges: tuple[str, ...], device: str, *, may_be_old: bool) -> None:
+        self.id = name
+        self.edges = edges
+        self.last: dict[str, Outcome] = {}
+        """By edge, how far it is; nothing while it waits in the core."""
+        self._gateway = gateway
+        self._device = device
+        self._may_be_old = may_be_old
+        self._open = set(edges)
+        self._ends: list[Outcome] = []
+        self._ended: set[tuple[str, str]] = set()
+        self._changed = asyncio.Event()
+
+    async def outcomes(self, timeout_s: float | None = None) -> AsyncIterator[Outcome]:
+        """The final outcome of each edge, as they come; for all devices that of each device, and then the sum.
+
+        Raises:
+            TimeoutError: not all came in time. The command stays on its way.
+            TidegateError: the outcomes can't be read.
+        """
+        deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        given = 0
+        while given < len(self._ends) or self._open:
+            if given < len(self._ends):
+                given += 1
+                yield self._ends[given - 1]
+                continue
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    await self._change()
+            except TimeoutError:
+                edge = min(self._open)
+                where = f"is {self.last[edge].status}" if edge in self.last else "waits in the core"
+                more = f", and is open at {len(self._open) - 1} more" if len(self._open) > 1 else ""
+                raise TimeoutError(f"after {timeout_s:g} s command {self.id} for {edge} {where}{more}") from None
+
+    async def _change(self) -> None:
+        self._gateway._check_open()
+        self._changed.clear()
+        try:
+            async with asyncio.timeout(LOOK_BACK_AFTER_S if self._may_be_old else None):
+                await self._changed.wait()
+        except TimeoutError:
+            if self._open - self.last.keys():
+                await self._gateway._look_back()
+            self._may_be_old = False
+
+    def _take(self, outcome: Outcome) -> None:
+        if outcome.edge not in self._open or (outcome.edge, outcome.device) in self._ended:
+            return
+        is_whole = self._device != ALL or outcome.device == ALL
+        if is_whole:
+            self.last[outcome.edge] = outcome
+        if outcome.final:
+            self._ends.append(outcome)
+            self._ended.add((outcome.edge, outcome.device))
+            self._changed.set()
+            if is_whole:
+                self._open.remove(outcome.edge)
+
+
+class Gateway:
+    """The way down, for `async with`; any number of tasks may share one.
+
+    ```python
+    async with Gateway(core="127.0.0.1:9092") as gateway:
+        outcome = await gateway.command("plant-7", "valve-3", {"open": True}, expires_s=3600)
+        print(outcome.status, outcome.reason)
+    ```
+
+    Args:
+        core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`.
+        channel: Write to `tidegate.commands.CHANNEL`, not to `tidegate.commands`.
+        sender: For the audit trail; by default the login's name, or user@host.
+        timeout_s: How long the core may take to answer, and to take a command.
+        login: As for `Consumer`.
+        tls: As for `Consumer`.
+
+    Raises:
+        ConfigError: an argument is wrong.
+        UnreachableError: the core did not answer in time.
+        UnknownStreamError: no bridge has made the streams.
+        RefusedError: the core's ACLs do not allow it.
+    """
+
+    def __init__(
+        self,
+        core: str,
+        *,
+        channel: str = "",
+        sender: str | None = None,
+        timeout_s: float = 30.0,
+        login: Login | None = None,
+        tls: TlsIdentity | None = None,
+    ) -> None:
+        if channel and not NAME.fullmatch(channel):
+            raise ConfigError(f"channel: {channel!r} is not up to 64 letters, digits, '.', '_' and '-'")
+        self._core = core
+        self._stream = commands_stream(channel)
+        self._timeout_s = timeout_s
+        self._login = login.or_identity(tls) if login else Login(identity=tls)
+        self._sender = (self._login.username or _user_at_host()) if sender is None else sender
+        self._consumer = partial(Consumer, core=core, timeout_s=timeout_s, login=self._login)
+        self._awaited: dict[str, list[weakref.ref[Sent]]] = {}
+        self._turns = asyncio.Semaphore(UNCONFIRMED_MAX)
+        self._stack = AsyncExitStack()
+        self._following: asyncio.Task[None] | None = None
+        self._looking = asyncio.Lock()
+        self._looks_begun = self._last_look_done = 0
+        self._producer: Producer
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as stack:
+            outcomes = self._consumer(OUTCOMES_STREAM, start="latest", wait_for_streams=True)
+            await stack.enter_async_context(outcomes)
+            settings = {
+                "bootstrap.servers": self._core,
+                "client.id": "tidegate",
+                "enable.idempotence": True,
+                "linger.ms": 0,
+                "allow.auto.create.topics": False,
+                "message.timeout.ms": round(1000 * self._timeout_s),
+                "topic.metadata.propagation.max.ms": round(1000 * self._timeout_s / 3),
+                "logger": _log,
+            }
+            with translated(self._core):
+                self._producer = Producer(settings | login_settings(self._login))
+            closing = threading.Event()
+            serving = threading.Thread(target=self._serve, args=(closing,), name="tidegate-gateway", daemon=True)
+            serving.start()
+            stack.push_async_callback(asyncio.to_thread, serving.join)
+            stack.callback(closing.set)
+            self._following = asyncio.create_task(self._follow(outcomes), name="tidegate-outcomes")
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._following is not None
+        self._following.cancel()
+        async with self._stack:
+            await asyncio.gather(self._following, return_exceptions=True)
+
+    async def command(
+        self, edge: str, device: str | None, payload: object = b"", *, timeout_s: float | None = None, **options: Any
+    ) -> Outcome:
+        """`send` to one edge, and wait for the end: look at the outcome's `ok` or `status`.
+
+        Raises:
+            TimeoutError: it has not ended within `timeout_s`, and stays on its way.
+        """
+        if edge == ALL or type(edge) in (list, tuple, set):
+            raise ConfigError("edge: command() takes one", hint="for several use send(), and read its outcomes()")
+        sent = await self.send(edge, device, payload, **options)
+        return [outcome async for outcome in sent.outcomes(timeout_s)][-1]
+
+    async def send(
+        self,
+        edges: str | Iterable[str],
+        device: str | None,
+        payload: object = b"",
+        *,
+        expires_s: float = EXPIRES_S,
+        once: bool = False,
+        answer: bool = False,
+        topic: str = "",
+        id: str | None = None,  # noqa: A002 # as the record calls it
+    ) -> Sent:
+        """Return when the core has the command.
+
+        Args:
+            edges: An edge's id, several, or `"*"` for all that have ever reported and were not removed.
+            device: An MQTT client id; `"*"` for all that have subscribed; None for the edge itself.
+            payload: Bytes and text go as they are, anything else as JSON; at most 64 KiB.
+            expires_s: After so long it is not delivered any more; at most 30 days.
+            once: In doubt give it up, rather than deliver it again.
+            answer: It ends with the device's answer, not with its PUBACK.
+            topic: Where the device listens, if not on its command topic; a rule of the edge has to allow it.
+            id: Sent again to an edge under the same id, it is the same command. By default a random one.
+
+        Raises:
+            UnreachableError: the core may have it or not; the hint has the id to send it again under.
+        """
+        self._check_open()
+        if edges == ALL:
+            edges = await self.edges()
+        names = (edges,) if isinstance(edges, str) else tuple(dict.fromkeys(edges))
+        if not names:
+            raise ConfigError("edges: there is none to send to")
+        sent = Sent(self, secrets.token_hex(10) if id is None else id, names, device or "", may_be_old=id is not None)
+        fields = partial(Command, id=sent.id, topic=topic, expires_s=expires_s, once=bool(once), answer=bool(answer))
+        try:
+            data = payload_bytes(payload)
+            commands = [fields(edge=edge, device=device or "", payload=data, sender=self._sender) for edge in names]
+        except UplinkMessageError as error:
+            raise ConfigError(f"command: {error}") from error
+        self._awaited.setdefault(sent.id, []).append(
+            weakref.ref(sent, partial(self._abandoned, asyncio.get_running_loop(), sent.id))
+        )
+        await asyncio.gather(*map(self._produce, commands))
+        return sent
+
+    async def edges(self) -> list[str]:
+        """The ids of all edges that have ever reported and were not removed."""
+        is_removed = {event.device: event.deleted async for event in self._read(EDGES_STREAM)}
+        return sorted(edge for edge in is_removed if not is_removed[edge])
+
+    async def history(self, edge: str | None = None, *, count: int = 100_000) -> list[tuple[Command, list[Outcome]]]:
+        """The last `count` commands of the channel, the oldest first, each with all its outcomes so far."""
+        found: dict[tuple[str, str], tuple[Command, list[Outcome]]] = {}
+        async for event in self._read(self._stream):
+            with suppress(UplinkMessageError):
+                key = event.device.encode()
+                command = Command.from_record(event.stream, event.offset, event.event_time_ms, key, event.payload)
+                if edge in (None, command.edge):
+                    found.setdefault((command.edge, command.id), (command, []))
+                if len(found) > count:
+                    del found[next(iter(found))]
+        async for event in self._read(OUTCOMES_STREAM):
+            with suppress(UplinkMessageError, KeyError):
+                outcome = Outcome.decode(event.payload)
+                found[outcome.edge, outcome.id][1].append(outcome)
+        return list(found.values())
+
+    async def _read(self, stream: str) -> AsyncIterator[Event]:
+        async with self._consumer(stream, until_end=True, wait_for_streams=True) as consumer:
+            async for event in consumer:
+                yield event
+
+    async def _produce(self, command: Command) -> None:
+        loop = asyncio.get_running_loop()
+        reports: asyncio.Queue[KafkaError | None] = asyncio.Queue()
+
+        def report(error: KafkaError | None, _message: object) -> None:
+            loop.call_soon_threadsafe(reports.put_nowait, error)
+
+        async with self._turns:
+            self._check_open()
+            try:
+                self._producer.produce(self._stream, command.encode(), command.edge.encode(), on_delivery=report)
+                error = await reports.get()
+            except KafkaException as exception:
+                error = exception.args[0]
+        if error is None:
+            return
+        if error.code() in (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC):
+            raise UnknownStreamError(
+                f"the core at {self._core} has no stream {self._stream}",
+                hint="bridges newer than 0.1 create it, and that of each channel in their command_channels",
+            )
+        if error.code() in (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.CLUSTER_AUTHORIZATION_FAILED):
+            raise RefusedError(f"the core at {self._core} does not allow it", hint=f"you need Write on {self._stream}")
+        raise UnreachableError(
+            f"the core at {self._core} has not confirmed the command for {command.edge}: {error.str()}",
+            hint=f"it may have it: send it again with the id {command.id}",
+        )
+
+    def _serve(self, closing: threading.Event) -> None:
+        """The producer tells what it has delivered only to a thread that asks."""
+        while not closing.is_set():
+            with suppress(KafkaException):  # a fatal one, which each command is told too
+                self._producer.poll(_POLL_S)
+        with suppress(KafkaException):
+            self._producer.purge()
+            self._producer.poll(0)
+        del self._producer
+
+    async def _follow(self, outcomes: Consumer) -> None:
+        try:
+            async for event in outcomes:
+                self._deal(event)
+        finally:
+            for name in self._awaited:
+                for sent in self._waiting_for(name):
+                    sent._changed.set()
+
+    async def _look_back(self) -> None:
+        """One reading serves all who asked before it began."""
+        begun = self._looks_begun
+        async with self._looking:
+            if self._last_look_done <= begun:
+                self._looks_begun += 1
+                async for event in self._read(OUTCOMES_STREAM):
+                    self._deal(event)
+                self._last_look_done = self._looks_begun
+
+    def _deal(self, event: Event) -> None:
+        with suppress(UplinkMessageError):  # somebody else's record
+            outcome = Outcome.decode(event.payload)
+            for sent in self._waiting_for(outcome.id):
+                sent._take(outcome)
+
+    def _waiting_for(self, name: str) -> list[Sent]:
+        return [sent for reference in self._awaited.get(name, ()) if (sent := reference()) is not None]
+
+    def _abandoned(self, loop: asyncio.AbstractEventLoop, name: str, _reference: object) -> None:
+        """The collector may call on any thread, and after the loop's end."""
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(lambda: self._waiting_for(name) or self._awaited.pop(name, None))
+
+    def _check_open(self) -> None:
+        if self._following is None or self._following.cancelled():
+            raise RuntimeError("the gateway is not open: use `async with Gateway(...) as gateway`")
+        if self._following.done():
+            self._following.result()
+
+
+def _user_at_host() -> str:
+    try:
+        return f"{getpass.getuser()}@{socket.gethostname()}"
+    except (KeyError, OSError):  # a container's user may have no name
+        return socket.gethostname()
