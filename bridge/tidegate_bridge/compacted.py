@@ -42,7 +42,8 @@ _log = structlog.get_logger()
 class CompactedWriter:
     """Writes what `put` was given last for each key; `run` does the writing."""
 
-    def __init__(self, client: KafkaClient, stream: str, *, chance: Chance) -> None:
+    def __init__(self, client: KafkaClient, stream: str, *, chance: Chance, spec: TopicSpec = TOPIC) -> None:
+        self._spec = spec
         self._client = client
         self._stream = stream
         self._chance = chance
@@ -89,7 +90,7 @@ class CompactedWriter:
             raise
 
     async def _write(self, values: dict[str, bytes]) -> None:
-        found = (await self._client.ensure_topics({self._stream: TOPIC}))[self._stream]
+        found = (await self._client.ensure_topics({self._stream: self._spec}))[self._stream]
         if isinstance(found, CoreRefused):
             raise found
         now_ms = time.time_ns() // 1_000_000

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from tidegate_wire.uplink.messages import TWIN_MS
 from tidegate_wire.uplink.presence import Presence
@@ -14,6 +16,9 @@ EDGES_MAX: Final = 10_000
 
 INSTANCES_MAX: Final = 8
 """Processes that are remembered of one id: a card may have been copied more than once."""
+
+RETURNS_OF_TWINS: Final = 3
+"""A dead process's last report, written late by its bridge, makes two."""
 
 V = TypeVar("V")
 
@@ -48,12 +53,33 @@ class _Instances:
     twins_until_s: float = 0.0
 
 
+@dataclass(slots=True)
+class _Reporters:
+    addresses: dict[str, str] = field(default_factory=dict)
+    """By the time at which a process started, the one that reported last at the end."""
+    returns: int = 0
+    """How often in a row one reported again after another had."""
+    changed_s: float = -math.inf
+    is_asked: bool = True
+    """Since the last change."""
+    told_s: float = -math.inf
+
+
+class TwinCall(NamedTuple):
+    """An edge that is to report now."""
+
+    edge: str
+    address: str
+    twin_address: str
+    """Empty while it is a suspicion."""
+    is_news: bool
+
+
 class EdgeRoster:
     """Told of presences, tombstones, watches and hellos."""
 
     def __init__(self) -> None:
-        self.reported_events: dict[str, int] = {}
-        """By edge: what it had stored at its last report, to whichever bridge."""
+        self._reporters: dict[str, _Reporters] = {}
         self._edges: dict[str, EdgeState] = {}
         self._removed: dict[str, None] = {}
         self._instances: dict[str, _Instances] = {}
@@ -86,17 +112,48 @@ class EdgeRoster:
         if presence.online:
             self.set_removed(presence.edge, is_removed=False)
 
-    def note_stored(self, presence: Presence) -> None:
-        """Remember how far the edge's log had got."""
-        if presence.streams:
-            stored = sum(stream.stored for stream in presence.streams)
-            _put(self.reported_events, presence.edge, min(stored, 2**63 - 1))
+    def is_away(self, edge: str) -> bool:
+        """Whether its last word was that it is offline."""
+        state = self._edges.get(edge)
+        return state is not None and not state.last.online
+
+    def note_written(self, presence: Presence, time_s: float) -> None:
+        """A presence stands in `tidegate.edges`, from whichever bridge."""
+        if not presence.online or presence.started_ms is None:
+            return
+        known = self._reporters.get(presence.edge) or _put(self._reporters, presence.edge, _Reporters())
+        process = str(presence.started_ms)
+        if process != next(reversed(known.addresses), process):
+            is_back = process in known.addresses and time_s - known.changed_s < TWIN_MS / 1000
+            known.returns = known.returns + 1 if is_back else 0
+            known.changed_s, known.is_asked = time_s, False
+        known.addresses.pop(process, None)
+        _put(known.addresses, process, presence.address or "an unknown address", INSTANCES_MAX)
+
+    def twins_to_call(self, now_s: float) -> Iterator[TwinCall]:
+        """Edges that are online here while another process has reported under their id.
+
+        Twins at two bridges do not throw each other out, and may be quiet for hours. So each bridge asks its own for a
+        report: where both live, their reports take turns.
+        """
+        for edge, known in self._reporters.items():
+            state = None if known.is_asked else self._edges.get(edge)
+            if state is None or not state.can_be_called or now_s - known.changed_s > TWIN_MS / 1000:
+                continue
+            own = str(state.last.started_ms)
+            twin = next(address for process, address in reversed(known.addresses.items()) if process != own)
+            if known.returns < RETURNS_OF_TWINS:
+                if own != next(reversed(known.addresses)):
+                    known.is_asked = True
+                    yield TwinCall(edge, state.last.address, "", is_news=False)
+            elif now_s - known.told_s > TWIN_MS / 3000:
+                yield TwinCall(edge, state.last.address, twin, is_news=now_s - known.told_s > TWIN_MS / 1000)
+                known.is_asked, known.told_s = True, now_s
 
     def set_removed(self, edge: str, *, is_removed: bool) -> None:
         """Whether the edge's last record is a tombstone."""
         if is_removed:
             _put(self._removed, edge, None)
-            self.reported_events.pop(edge, None)
         else:
             self._removed.pop(edge, None)
 

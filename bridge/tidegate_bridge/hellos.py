@@ -20,6 +20,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.producers import Producers
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.messages import Feature, Hello, StreamInfo, Welcome
+from tidegate_wire.uplink.resumption import Reach
 
 EDGES_AT_ONCE_MAX: Final = 2_000
 """Edges whose hello is being answered; beyond it a hello is passed over, and the edge says it again."""
@@ -136,8 +137,14 @@ class Hellos:
             else:
                 streams.append(StreamInfo(name=stream, partitions=result))
         producer_id, producer_epoch = None, -1
-        if hello.wants_producer_id:
-            producer_id, producer_epoch = await self._producers.give_out(hello.edge)
+        partitions = {info.name: info.partitions for info in streams}
+        logs = {name: log for name, log in hello.logs.items() if name in partitions}
+        behind = await self._producers.behind(hello.edge, logs)
+        if hello.wants_producer_id and not behind:
+            reaches = {
+                name: Reach(log.epochs, partitions[name] if log.by_device else 0, {}) for name, log in logs.items()
+            }
+            producer_id, producer_epoch = await self._producers.give_out(hello.edge, reaches)
         batch_bytes_max = self._batch_bytes_max
         if Feature.PROBE not in hello.features:  # others learn a topic's limit by themselves, and for its stream alone
             batch_bytes_max = min(batch_bytes_max, self._client.limits.batch_bytes_max)
@@ -151,4 +158,5 @@ class Hellos:
             window_batches_max=self._window_batches_max,
             bridge=self._bridge,
             cluster=self._client.cluster_id,
+            behind=behind,
         )

@@ -83,6 +83,7 @@ class Presences:
                 _log.debug("watches_not_read", reason=str(error))
             else:
                 self._take_retained()
+                self._call_twins()
             await asyncio.sleep(POLL_S)
 
     def _take(self, presence: Presence, payload: bytes, *, is_retained: bool) -> bool:
@@ -106,6 +107,12 @@ class Presences:
         """An edge that is said to be dead, and is not, has to say so now and not in six hours."""
         if self.roster.is_late_will(presence):
             self._call(presence.edge, Call(watched_for_ms=0))
+
+    def _call_twins(self) -> None:
+        for edge, address, twin, is_news in self.roster.twins_to_call(time.time()):
+            self._call(edge, Call(watched_for_ms=0, twin_address=twin))
+            if is_news:
+                _log.warning("edge_twin", edge=edge, reason=f"another edge has this id: {address} and {twin}")
 
     def _call_if_watched(self, edges: Iterable[str]) -> None:
         now_s = time.time()
@@ -151,7 +158,7 @@ class Presences:
         self.roster.set_removed(edge, is_removed=record.value is None)
         if record.value is None or (presence := Presence.decode(record.value, with_devices=False)).edge != edge:
             return
-        self.roster.note_stored(presence)
+        self.roster.note_written(presence, record.timestamp_ms / 1000)
         if self._is_behind_broker:
             self._note(presence, record.timestamp_ms / 1000)
         else:

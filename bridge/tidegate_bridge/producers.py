@@ -2,23 +2,30 @@
 
 A bridge writes `producer id -> edge` before it tells the edge its producer id, and reads on to the topic's end when it
 meets an id that it does not know; so any bridge knows every id that was ever given out, and keeps nothing of its own.
+The same records say how far each producer has got (`progress`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import random
 import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Final
 
 import structlog
 
-from tidegate_bridge.compacted import StreamReader
+from tidegate_bridge.compacted import CompactedWriter, StreamReader
+from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.progress import ProducerRecord, Progress
 from tidegate_wire.identifiers import ProducerId
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.event import PRODUCERS_STREAM, partition_for
+from tidegate_wire.uplink.resumption import Behind, Reach, StreamLog
 
 PRODUCERS_MAX: Final = 1_000_000
 """Producer ids in the table, some 150 MB; 5,000 edges that start daily reach it in half a year. The oldest go first."""
@@ -28,6 +35,8 @@ RETENTION_MS: Final = 180 * 24 * 60 * 60 * 1000
 
 TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact,delete", "retention.ms": str(RETENTION_MS)})
 
+LOOK_S: Final = 0.5
+"""How often a bridge looks for progress that is to be written."""
 
 _log = structlog.get_logger()
 
@@ -75,6 +84,8 @@ class Producers:
         self._client = client
         self._table = ProducerTable()
         self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC)
+        self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random, spec=TOPIC)
+        self.progress = Progress(self._writer.put)
         self._next_read: asyncio.Task[None] | None = None
         self._reads: set[asyncio.Task[None]] = set()
         self._reading = asyncio.Lock()
@@ -83,13 +94,42 @@ class Producers:
         """The edge that an id belongs to, as far as the topic was read."""
         return self._table.owner(producer_id)
 
+    async def run(self, is_away: Callable[[str], bool]) -> None:
+        """Write down how far producers have got, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._writer.run())
+            while True:
+                await asyncio.sleep(LOOK_S)
+                self.progress.write_due(time.monotonic(), is_away)
+
+    async def flush(self) -> None:
+        """Write all of that now.
+
+        Raises:
+            TidegateError: the core did not take it.
+        """
+        self.progress.write_due(time.monotonic(), is_away=lambda _: True)
+        await self._writer.flush()
+
+    async def behind(self, edge: str, logs: Mapping[str, StreamLog]) -> dict[str, Behind]:
+        """The streams in which the edge had got further than its log knows, through whichever bridge.
+
+        Raises:
+            CoreUnreachable: the core does not answer.
+        """
+        if not any(log.first_unsent for log in logs.values()):
+            return {}
+        with suppress(CoreRefused):  # a bridge that may not read has said so at its start
+            await self.read_to_end()
+        return self.progress.behind(edge, self._client.cluster_id, logs)
+
     async def close(self) -> None:
         """Stop reading."""
         for task in list(self._reads):
             task.cancel()
         await asyncio.gather(*self._reads, return_exceptions=True)
 
-    async def give_out(self, edge: str) -> tuple[ProducerId, int]:
+    async def give_out(self, edge: str, streams: dict[str, Reach] | None = None) -> tuple[ProducerId, int]:
         """A fresh producer id and its epoch, written down as the edge's before this returns.
 
         Raises:
@@ -101,10 +141,11 @@ class Producers:
         key = str(producer_id)
         issued_ms = time.time_ns() // 1_000_000
         builder = RecordBatchBuilder()
-        value = json.dumps({"edge": edge, "issued_ms": issued_ms}, separators=(",", ":"))
-        builder.append(issued_ms, key.encode(), value.encode())
+        value = ProducerRecord(edge, issued_ms, self._client.cluster_id, streams or {}).encode()
+        builder.append(issued_ms, key.encode(), value)
         await self._client.produce(PRODUCERS_STREAM, partition_for(key, partitions), builder.build())
         self._table.learn(producer_id, edge)
+        self.progress.learn(producer_id, value)
         return producer_id, producer_epoch
 
     async def read_to_end(self) -> None:
@@ -131,3 +172,5 @@ class Producers:
             async for records in self._reader.read_on():
                 for record in records:
                     self._table.learn_record(record.key, record.value)
+                    with suppress(ValueError):
+                        self.progress.learn(int(record.key or b""), record.value or b"")

@@ -172,6 +172,7 @@ class UplinkService:
             asyncio.create_task(self._journeys.run()),
             asyncio.create_task(self.downlink.run()),
             asyncio.create_task(self._read_producers()),
+            asyncio.create_task(self._producers.run(self.roster.is_away)),
         ]
         return self
 
@@ -304,6 +305,7 @@ class UplinkService:
         def settled(offset: int | None, error: AckError | None) -> None:
             self._window.release(edge, size_bytes)
             if error is None:
+                self._producers.progress.stored(checked, time.monotonic())
                 self.stats.stored += 1
                 self.stats.stored_events += checked.header.record_count
                 self.stats.stored_bytes += size_bytes
@@ -334,7 +336,6 @@ class UplinkService:
             time_ms=int(now_s * 1000),
             address=hello.address,
             twin_address=twin,
-            reported_events=self.roster.reported_events.get(hello.edge),
         )
         self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
         self.downlink.greeted(hello.edge, knows_commands=Feature.COMMANDS in hello.features)
@@ -358,7 +359,7 @@ class UplinkService:
             self._reports.put(self._name, self._own_report(online=False, before=now, now=now).encode())
         with contextlib.suppress(TidegateError, TimeoutError):
             async with asyncio.timeout(GOODBYE_S):
-                await asyncio.gather(self._presences.writer.flush(), self._reports.flush())
+                await asyncio.gather(self._presences.writer.flush(), self._reports.flush(), self._producers.flush())
 
     def _own_report(self, *, online: bool, before: Distribution, now: Distribution) -> BridgeReport:
         stats = self.stats

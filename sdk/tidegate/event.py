@@ -6,10 +6,11 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, overload
 
 from tidegate.errors import PayloadError
 from tidegate_wire.uplink.event import (
+    HEADER_CLOCK,
     HEADER_CONTENT_TYPE,
     HEADER_EDGE,
     HEADER_RECEIVED,
@@ -23,7 +24,9 @@ if TYPE_CHECKING:
 
 Header = tuple[str, bytes | None]
 
-_OWN_HEADERS: Final = frozenset({HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE})
+_OWN_HEADERS: Final = frozenset(
+    {HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE, HEADER_CLOCK}
+)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -93,6 +96,24 @@ class Event:
     def receive_time_ms(self) -> int | None:
         """When the edge took it in, in ms since the Unix epoch."""
         return _number(self._own_header(HEADER_RECEIVED))
+
+    @property
+    def time_quality(self) -> Literal["ok", "off", "unset"]:
+        """What the edge knew of its clock, which gave `receive_time`, and `event_time` unless the device named one.
+
+        `ok`: nothing spoke against it. `off`: it differed from the bridge's by `clock_offset_ms`. `unset`: it had not
+        been set since the machine started, and no bridge had answered yet.
+        """
+        if not self._own_header(HEADER_CLOCK):
+            return "ok"
+        return "unset" if self.clock_offset_ms is None else "off"
+
+    @property
+    def clock_offset_ms(self) -> int | None:
+        """How far the edge's clock was ahead (negative: behind), where `time_quality` is `off`: subtract it."""
+        text = self._own_header(HEADER_CLOCK)
+        size_ms = _number(text.removeprefix(b"-"))
+        return -size_ms if size_ms is not None and text.startswith(b"-") else size_ms
 
     @property
     def event_time(self) -> datetime:

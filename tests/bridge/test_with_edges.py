@@ -23,7 +23,6 @@ from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
 from tests.support.relay import Relay
 from tidegate_bridge import lane, presences
-from tidegate_bridge.edge_roster import EdgeRoster
 from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_edge.agent import Agent
@@ -338,20 +337,6 @@ async def test_edges_go_on_when_the_core_is_put_back_to_an_older_state(site, tmp
         await site.publish(edge, 300)
         await site.all_arrive(edge)
     assert len(site.said("uplink.sequence_lost")) == 1
-
-
-async def test_an_edge_learns_that_its_log_is_an_older_copy_and_its_new_events_arrive(site, tmp_path, monkeypatch):
-    rosters = []
-    monkeypatch.setattr(presences, "EdgeRoster", lambda: rosters.append(EdgeRoster()) or rosters[0])
-    await site.bridge()
-    for number, card in enumerate(("card", "card", "backup-0")):
-        await until(lambda number=number: rosters[0].reported_events.get(EDGE, 0) == 10 * number)
-        async with site.edge(card=card) as edge:
-            await site.publish(edge, 10)
-            await site.all_arrive(edge)
-        shutil.copytree(tmp_path / card, tmp_path / f"backup-{number}")
-    (said,) = site.said("uplink.log_is_older")
-    assert (said["stored_events"], said["reported_events"]) == (10, 20)
 
 
 async def test_the_pause_grows_after_connections_that_end_soon_after_their_welcome(site, monkeypatch):

@@ -82,8 +82,7 @@ def test_a_card_restored_twice_loses_no_new_event_though_batches_were_in_flight_
             gateway.stop("edge")
             counts = read(gateway)
             assert set(counts) == {*in_flight, *uncut, *later, *expected_new}
-            once = [*in_flight, *later, *expected_new]
+            once = [*in_flight, *uncut, *later, *expected_new]
             assert {payload: counts[payload] for payload in once if counts[payload] != 1} == {}
-            # Events that were uncut at the backup were cut again: documented in ADR 0003.
-            assert {counts[payload] for payload in uncut} == {1 + round_number}
+            assert [event.sequence for event in gateway.read(DEFAULT_STREAM)] == list(range(1, len(once) + 1))
         assert gateway.losses() == []

@@ -20,7 +20,7 @@ from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log,
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear
 from tidegate_edge.event_log.writer import Writer
-from tidegate_wire.uplink.event import LOSS_STREAM
+from tidegate_wire.uplink.event import HEADER_CLOCK, LOSS_STREAM
 
 T = TypeVar("T")
 
@@ -38,6 +38,8 @@ class EventLog:
         """What may have been on its way when the log was opened, in the order of cutting."""
         self.stats: LogStats = committer.state
         """As of the last commit or change."""
+        self.clock: Callable[[], str] = str
+        """Gives the header `edge-clock` of events that are appended; empty for none."""
         self._edge = edge
         self._directory = directory
         self._lock = lock
@@ -92,6 +94,8 @@ class EventLog:
             EventLogFailed: the log can't be written.
             EventLogClosed: it is closed, or was closed before there was room.
         """
+        if clock := self.clock():
+            events = [event._replace(headers=((HEADER_CLOCK, clock), *(event.headers or ()))) for event in events]
         await self._writer.append(Group(events, note))
 
     async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:

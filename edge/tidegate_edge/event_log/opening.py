@@ -21,6 +21,7 @@ from tidegate_edge.event_log import format1, runs, schema
 from tidegate_edge.event_log.changes import CutRows
 from tidegate_edge.event_log.committer import Committer, is_locked
 from tidegate_edge.event_log.database import read_only
+from tidegate_edge.event_log.epochs import begin_epochs
 from tidegate_edge.event_log.event import Damage, unpack_runs
 from tidegate_edge.event_log.salvage import salvage
 from tidegate_edge.event_log.schema import APPLICATION_ID, SCHEMA_VERSION
@@ -104,7 +105,7 @@ def open_log(
     A stream that is no longer configured keeps its queue, and its events still run to the core.
     """
     _with_reserve(lambda: _prepare(connection, edge, streams), path, limits)
-    committer = Committer(connection, path, edge, _load(connection), limits)
+    committer = Committer(connection, path, edge, begin_epochs(connection, edge, _load(connection)), limits)
     for stream in committer.state.streams.values():
         if (plan := stream.plan) is not None:  # the last process may have made this cut, and sent it
             rows = runs.read(connection, edge, stream, stream.first_uncut, runs.UNLIMITED)

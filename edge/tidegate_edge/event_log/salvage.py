@@ -68,6 +68,9 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
             )
             schema.create(new, edge)
             _copy_tables(old, new, with_hosts=not is_stale)
+            # The loss records that follow belong to none of the old epochs, and a stale table may lack the newest.
+            unsure = f"epochs {'*' if is_stale else LOSS_STREAM}"
+            new.execute("DELETE FROM meta WHERE key GLOB ? OR key GLOB 'renumbering *'", (unsure,))
             host_bytes, _ = schema.used_bytes(new, schema.PAGE_BYTES)
             new.execute("REPLACE INTO meta VALUES ('host_bytes', ?)", (host_bytes,))
             kept, lost = _rebuild(remains, new, edge)

@@ -14,6 +14,7 @@ from tidegate_edge.event_log.cuts import BATCH_FIELDS, CutBatch, CutPlan
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.observability.metric import COUNT_BOUNDS, Histogram
+from tidegate_wire.uplink.resumption import Epoch
 
 WhenFull = Literal["refuse", "drop_oldest"]
 LossReason = Literal["backlog_full", "refused", "too_large", "damaged"]
@@ -165,6 +166,8 @@ class LogStats:
     """Events that were lost since the log was opened, by why."""
     producer: HeldProducer | None = None
     """The last one taken."""
+    epochs: Mapping[str, tuple[Epoch, ...]] = field(default_factory=dict)
+    """By stream, the oldest first (`epochs`)."""
 
     @property
     def used_bytes(self) -> int:
@@ -193,6 +196,8 @@ class LogState(LogStats):
     """Those in the head, each behind its length."""
     unwritten: frozenset[str] = frozenset()
     """Streams that have changed since the last transaction."""
+    unwritten_meta: Mapping[str, str] = field(default_factory=dict)
+    """Rows of `meta` that are written with the next change of a stream."""
 
     @classmethod
     def of(cls, meta: Mapping[str, Any], page_bytes: int) -> LogState:

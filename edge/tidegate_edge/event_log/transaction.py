@@ -165,6 +165,9 @@ class Transaction:
             stream.head = stream.head.between(stream.first_kept, runs.UNLIMITED)
             stream.is_cut_implied = state.implies_cuts and stream.may_imply_cut()
             state.head = {**state.head, name: stream.row()}
+        if state.unwritten_meta and state.unwritten:
+            self.connection.executemany("REPLACE INTO meta VALUES (?, ?)", state.unwritten_meta.items())
+            state.unwritten_meta = {}
         if copies_states:
             self._copy_states()
         is_changed = state.unwritten or state.notes != self._before.notes

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Final
 
 import structlog
 
 from tidegate_edge.uplink.link import Meter
 from tidegate_wire.address import Address
+from tidegate_wire.uplink.event import CLOCK_UNSET
 from tidegate_wire.uplink.messages import TWIN_MS, Welcome
 
 CLOCK_OFFSET_MS_MAX: Final = 10_000
 """Beyond it no time service is at work."""
+TIME_S_MIN: Final = 1_735_689_600
+"""2025: a clock that shows less was never set."""
+TIME_SYNCHRONIZED: Final = Path("/run/systemd/timesync/synchronized")
+"""systemd-timesyncd has the folder while it runs, and makes the file once it has set the clock."""
 REASONS_MAX: Final = 100
 """That are remembered as logged."""
 
@@ -25,9 +31,7 @@ log = structlog.get_logger()
 class Condition:
     """One uplink, since the edge started."""
 
-    def __init__(self, address: Address, stored_events: int = 0) -> None:
-        self.stored_events: int | None = stored_events
-        """What the log had ever stored at the start; None once this process has reported, or compared."""
+    def __init__(self, address: Address) -> None:
         self.trouble = "not connected yet"
         """Why events do not get to the core; empty while they do."""
         self.connects = 0
@@ -42,6 +46,7 @@ class Condition:
         self._bridge_clock_ms: tuple[float, float] | None = None
         """How far the bridge's clock is ahead of the monotonic one here, at least and at most."""
         self._is_clock_off = False
+        self._awaits_time = TIME_SYNCHRONIZED.parent.is_dir()
 
     @property
     def twin_address(self) -> str:
@@ -93,27 +98,31 @@ class Condition:
     def welcomed(self, welcome: Welcome, asked_ms: float, answered_ms: float) -> None:
         """Take what a bridge says of this edge; it did so between the two monotonic times."""
         self.address = welcome.address or self.address
-        if welcome.twin_address:
-            if not self.twin_address:
-                log.error(
-                    "uplink.twin",
-                    reason="another edge has this id",
-                    address=self.address,
-                    twin_address=welcome.twin_address,
-                    hint="a copied card? Give one of the two another id and an empty data directory",
-                )
-            self._twin, self._twin_until_s = welcome.twin_address, (answered_ms + TWIN_MS) / 1000
-        stored, self.stored_events = self.stored_events, None
-        if stored is not None and stored < (welcome.reported_events or 0):
-            log.warning(
-                "uplink.log_is_older",
-                stored_events=stored,
-                reported_events=welcome.reported_events,
-                reason="this id had got further than this log: a backup was put back, or the card is new or a copy",
-                hint="new events are safe; those that waited in a backup may come twice, and sequences are used again",
-            )
+        self.has_twin(welcome.twin_address)
         if welcome.time_ms is not None:
             self._bridge_clock_ms = (welcome.time_ms - answered_ms, welcome.time_ms + 1 - asked_ms)
+
+    def has_twin(self, twin_address: str) -> None:
+        """A bridge says where another edge with this id is; empty: it knows of none."""
+        if not twin_address:
+            return
+        if not self.twin_address:
+            log.error(
+                "uplink.twin",
+                reason="another edge has this id",
+                address=self.address,
+                twin_address=twin_address,
+                hint="a copied card? Give one of the two another id and an empty data directory",
+            )
+        self._twin, self._twin_until_s = twin_address, time.monotonic() + TWIN_MS / 1000
+
+    def clock_header(self) -> str:
+        """What an event that arrives now says of its time; empty while nothing speaks against the clock."""
+        offset_ms = self.clock_offset_ms
+        if offset_ms is not None:
+            return str(offset_ms) if abs(offset_ms) > CLOCK_OFFSET_MS_MAX else ""
+        self._awaits_time = self._awaits_time and not TIME_SYNCHRONIZED.exists()
+        return CLOCK_UNSET if self._awaits_time or time.time() < TIME_S_MIN else ""
 
     def check_clock(self) -> None:
         """Say when the clock has become wrong, or right."""

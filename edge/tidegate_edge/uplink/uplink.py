@@ -49,6 +49,7 @@ from tidegate_edge.uplink.outputs import (
     TakeProducer,
 )
 from tidegate_edge.uplink.reports import ReportSchedule
+from tidegate_edge.uplink.resumption import Resumption
 from tidegate_edge.uplink.window import SizeLimit, Window
 from tidegate_wire.address import Address
 from tidegate_wire.mqtt.errors import ReasonCode
@@ -156,8 +157,9 @@ class Uplink:
         self._log = event_log
         self._status = status
         self._options = options
-        stored_events = sum(stream.next_sequence - 1 for stream in event_log.stats.streams.values())
-        self.condition = Condition(options.address, stored_events)
+        self.condition = Condition(options.address)
+        event_log.clock = self.condition.clock_header
+        self._resumption = Resumption(event_log, options.by_device)
         self._reports = ReportSchedule(options.presence_interval_s, metered=options.metered)
         self._report_now = asyncio.Event()
         self._instance = secrets.token_hex(8)
@@ -402,7 +404,7 @@ class Uplink:
     # What the window asks for ----------------------------------------------------------------------------------------
 
     def _send_hello(self, hello: SendHello) -> None:
-        if self._client is None:
+        if self._client is None or self._resumption.is_busy:
             return
         message = Hello(
             edge=self._options.edge,
@@ -413,6 +415,7 @@ class Uplink:
             features=tuple(Feature),
             instance=self._instance,
             address=f"{socket.gethostname()} at {self._client.local_address}",
+            logs=self._resumption.logs() if hello.wants_producer_id else {},
         )
         self._hello = (hello.session, _now_ms())
         self._client.publish(self._topics[UplinkKind.HELLO], message.encode(), partial(self._check, UplinkKind.HELLO))
@@ -578,6 +581,7 @@ class Uplink:
             elif (call := Call.decode(payload)) is None:
                 self._input(partial(self._welcomed, Welcome.decode(payload)))
             elif self._reports.called(time.monotonic(), call.watched_for_ms / 1000):
+                self.condition.has_twin(call.twin_address)
                 self._report_now.set()
         except UplinkMessageError as error:
             log.warning("uplink.malformed_message", topic=name, reason=str(error))
@@ -587,6 +591,10 @@ class Uplink:
         if welcome.session != session:
             return
         self._hello = ("", 0.0)
+        if behind := self._resumption.welcomed(welcome):
+            catching_up = self._work(self._resumption.catch_up(behind))
+            catching_up.add_done_callback(lambda _: self._input(self._window.hello_by))
+            return
         is_first = not self._window.is_welcomed
         self._window.welcome(now_ms, welcome)
         self.condition.welcomed(welcome, asked_ms, now_ms)
@@ -665,7 +673,6 @@ class Uplink:
         size_bytes = len(presence.encode(bytes_max))
         interval_ms = round(1000 * self._reports.interval_s(now_s, size_bytes, slow_bytes_per_s))
         self._reports.sent(now_s, presence, size_bytes, self.condition.sent.total_bytes)
-        self.condition.stored_events = None
         answers: asyncio.Queue[ReasonCode] = asyncio.Queue()
         payload = replace(presence, interval_ms=interval_ms).encode(bytes_max)
         client.publish(self._topics[UplinkKind.PRESENCE], payload, answers.put_nowait, retain=True)

@@ -23,9 +23,12 @@ HEADER_TOPIC: Final = "topic"
 HEADER_SEQUENCE: Final = "sequence"
 HEADER_RECEIVED: Final = "received"
 HEADER_CONTENT_TYPE: Final = "content-type"
+HEADER_CLOCK: Final = "edge-clock"
+"""Follows `received` while the edge's clock is known to be wrong: the ms that it is ahead, or `CLOCK_UNSET`."""
+CLOCK_UNSET: Final = "unset"
 
 USER_PREFIX: Final = "user."
-_TAKEN: Final = re.compile(r"(user\.)*(edge|topic|sequence|received|content-type)")
+_TAKEN: Final = re.compile(r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock)")
 """Our names, and those that the prefix makes of them: these get it once more, so that it can be undone."""
 
 EVENT_OVERHEAD_BYTES: Final = 170

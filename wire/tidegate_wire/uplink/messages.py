@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Final, Self
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
+from tidegate_wire.uplink.resumption import Behind, StreamLog, read_behind, read_logs
 
 PROTOCOL_VERSION: Final = 1
 
@@ -63,6 +64,8 @@ class Hello:
     """A random word of the edge's process: where two take turns, two edges have one id."""
     address: str = ""
     """The edge's own, as it knows it; behind a broker a bridge sees none."""
+    logs: dict[str, StreamLog] = field(default_factory=dict)
+    """By stream, where a producer id is wanted."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -86,6 +89,7 @@ class Hello:
             features=tuple(strings(get(fields, "features", list, []), "features")),
             instance=get(fields, "instance", str, ""),
             address=get(fields, "address", str, ""),
+            logs=read_logs(get(fields, "logs", dict, {})),
         )
 
 
@@ -111,8 +115,8 @@ class Welcome:
     """Where the edge connects from."""
     twin_address: str = ""
     """Where another edge with its id does."""
-    reported_events: int | None = None
-    """How many events the edge had stored, in all its streams, when it last reported: a log with fewer is older."""
+    behind: dict[str, Behind] = field(default_factory=dict)
+    """Streams in which the edge had got further than its log knows. It gets no producer id until it has caught up."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -146,7 +150,7 @@ class Welcome:
             time_ms=get_optional(fields, "time_ms", int),
             address=get(fields, "address", str, ""),
             twin_address=get(fields, "twin_address", str, ""),
-            reported_events=get_optional(fields, "reported_events", int),
+            behind=read_behind(get(fields, "behind", dict, {})),
         )
 
 

@@ -56,6 +56,8 @@ class Call:
     """
 
     watched_for_ms: int
+    twin_address: str = ""
+    """Where another edge with its id connects from, to another bridge."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -68,8 +70,9 @@ class Call:
         Raises:
             UplinkMessageError: it can't be read.
         """
-        for_ms = get_optional(from_json(payload, "call"), "watched_for_ms", int)
-        return None if for_ms is None else cls(watched_for_ms=_duration_ms(for_ms))
+        fields = from_json(payload, "call")
+        for_ms, twin = get_optional(fields, "watched_for_ms", int), get(fields, "twin_address", str, "")
+        return None if for_ms is None else cls(watched_for_ms=_duration_ms(for_ms), twin_address=twin)
 
 
 def _duration_ms(asked_ms: int) -> int:

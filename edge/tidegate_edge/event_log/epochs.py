@@ -1,0 +1,157 @@
+"""A stream's epochs, and how a log that is an older copy catches up with the core (`uplink.resumption`, ADR 0030).
+
+What the core has is taken out, then what is left is numbered anew behind it. Both go a few runs at a time, so that
+devices are served meanwhile and no more room is needed, and both can be cut off by a crash at any point.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import secrets
+import sqlite3
+from dataclasses import dataclass
+from typing import Any, Final
+
+from crc32c import crc32c
+
+from tidegate_edge.event_log import runs
+from tidegate_edge.event_log.changes import Change
+from tidegate_edge.event_log.event import NO_ROWS, Rows
+from tidegate_edge.event_log.state import LogState, StreamState
+from tidegate_edge.event_log.transaction import Transaction
+from tidegate_wire.identifiers import EventSequence
+from tidegate_wire.records.varint import decode_varint, encode_varint
+from tidegate_wire.uplink.resumption import EPOCHS_MAX, OPEN_END, Behind, Delivered, Epoch
+
+STEP_EVENTS_MAX: Final = 4_096
+STEP_RUNS_MAX: Final = 16
+"""Of one transaction."""
+
+_NAME_BYTES: Final = 8
+_FIELDS_BEFORE_SEQUENCE: Final = 5
+"""Behind the count of headers: names and values of `edge` and `topic`, and the name `sequence`."""
+
+
+def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> LogState:
+    """Begin an epoch in each stream of a log that was just loaded. The disk learns of it with the first change."""
+    for stream in state.streams.values():
+        last = stream.next_sequence - 1
+        epochs = [Epoch(*values) for values in _stored(connection, f"epochs {stream.name}")]
+        if not epochs and stream.events:  # of a version without epochs: named so that copies of it agree
+            newest = b"".join(runs.read(connection, edge, stream, last, last).bodies) or secrets.token_bytes()
+            epochs = [Epoch(hashlib.sha256(newest).digest()[:_NAME_BYTES].hex(), stream.first_kept, last)]
+        _begin(state, stream, [epoch for epoch in epochs if epoch.last >= stream.first_kept], last + 1)
+    return state
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DropDelivered(Change[tuple[int, int | None]]):
+    """One step of taking out what the core has, from a stream without cuts."""
+
+    stream: str
+    delivered: tuple[Delivered, ...]
+    first: int
+
+    def apply(self, transaction: Transaction) -> tuple[int, int | None]:
+        """How many events went, and where the next step begins, if one is needed."""
+        stream = transaction.stream(self.stream)
+        first = max(self.first, stream.first_kept)
+        end = max((one.last for one in self.delivered), default=0)
+        last = min(end, _run_end(transaction, stream, ">= ? ORDER BY 1", first) or end)
+        rows = transaction.read(stream, first, last, STEP_EVENTS_MAX)
+        if not rows:
+            return 0, None
+        gone: set[int] = set()
+        dealt = {count: rows.by_partition(count) for count in {one.device_partitions for one in self.delivered} - {0}}
+        for one in self.delivered:
+            own = dealt[one.device_partitions].get(one.partition, NO_ROWS) if one.device_partitions else rows
+            gone.update(own.between(one.first, one.last).sequences)
+        staying = rows.pick([at for at, sequence in enumerate(rows.sequences) if sequence not in gone])
+        stream.events -= transaction.remove(stream, rows.sequences[0], rows.sequences[-1], but=staying)
+        stream.plan = None
+        return len(gone), rows.sequences[-1] + 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Renumber(Change[int]):
+    """One step of moving events whose sequences are taken behind those of the core, in a stream without cuts.
+
+    The newest move first, so that the order is right after each step. What is left to do stands in `meta`.
+    """
+
+    stream: str
+    behind: Behind
+
+    def apply(self, transaction: Transaction) -> int:
+        """How many events moved; 0: it is done."""
+        stream, key = transaction.stream(self.stream), f"renumbering {self.stream}"
+        transaction.remove(stream, stream.next_sequence, stream.next_sequence)  # empties the head: it can have no gap
+        stream.plan = None
+        first, last, shift = _stored(transaction.connection, key) or (1, 0, 0)
+        if not transaction.read(stream, first, last, 1):
+            first, last = _oldest(transaction, stream, self.behind.shared + 1), stream.next_sequence - 1
+            shift = max(0, self.behind.reached + 1 - first)
+            stream.next_sequence = EventSequence(stream.next_sequence + shift)
+        rows = NO_ROWS
+        while shift and first <= last and not rows:
+            below = max(first - 1, last - STEP_EVENTS_MAX, _run_end(transaction, stream, "<= ? ORDER BY 1 DESC", last))
+            rows, last = transaction.read(stream, below + 1, last), below
+        if rows:
+            transaction.remove(stream, rows.sequences[0], rows.sequences[-1])
+            runs.insert(transaction.connection, stream, _shifted(rows, shift), transaction.now_ms)
+            stream.format1_last = min(stream.format1_last, last)
+            stream.stored_last = max(stream.stored_last, rows.sequences[-1] + shift)
+        else:  # only now: until here a new start finds the log behind, and goes on with this
+            stream.first_uncut = EventSequence(_oldest(transaction, stream, 0))
+        if shift:
+            _begin(transaction.state, stream, list(transaction.state.epochs[self.stream]), first)
+        _store(transaction.state, key, [first, last, shift] if rows else [])
+        return len(rows)
+
+
+def _begin(state: LogState, stream: StreamState, before: list[Epoch], first: int) -> None:
+    ended = [epoch._replace(last=min(epoch.last, first - 1)) for epoch in before if epoch.first < first]
+    epochs = (*ended, Epoch(secrets.token_hex(_NAME_BYTES), first, OPEN_END))
+    epochs = epochs[-max(1, EPOCHS_MAX // len(state.streams)) :]
+    state.epochs = {**state.epochs, stream.name: epochs}
+    _store(state, f"epochs {stream.name}", epochs)
+
+
+def _store(state: LogState, key: str, value: object) -> None:
+    text = json.dumps(value, separators=(",", ":"))
+    state.unwritten_meta = {**state.unwritten_meta, key: f"{crc32c(text.encode())} {text}"}
+
+
+def _stored(connection: sqlite3.Connection, key: str) -> list[Any]:
+    """Empty if it is damaged: without epochs an event may come twice, with wrong ones never."""
+    row = connection.execute("SELECT CAST(value AS BLOB) FROM meta WHERE key = ?", (key,)).fetchone()
+    crc, _, text = ((row and row[0]) or b"").partition(b" ")
+    return list(json.loads(text)) if text and crc == b"%d" % crc32c(text) else []
+
+
+def _oldest(transaction: Transaction, stream: StreamState, first: int) -> int:
+    """The lowest sequence from `first` on that an event has, or will have."""
+    rows = transaction.read(stream, first, runs.UNLIMITED, 1)
+    return rows.sequences[0] if rows else stream.next_sequence
+
+
+def _run_end(transaction: Transaction, stream: StreamState, direction: str, sequence: int) -> int:
+    """The last sequence of the run that is a step away; 0 if there are not so many."""
+    row = transaction.connection.execute(
+        f"SELECT last_sequence FROM runs_{stream.queue} WHERE last_sequence {direction} LIMIT 1 OFFSET ?",
+        (sequence, STEP_RUNS_MAX),
+    ).fetchone()
+    return int(row[0]) if row else 0
+
+
+def _shifted(rows: Rows, shift: int) -> Rows:
+    sequences, bodies = [sequence + shift for sequence in rows.sequences], []
+    for sequence, body in zip(sequences, rows.bodies, strict=True):
+        value_at = sum(decode_varint(body, 0))
+        _, at = decode_varint(body, sum(decode_varint(body, value_at)))
+        for _ in range(_FIELDS_BEFORE_SEQUENCE):
+            at = sum(decode_varint(body, at))
+        digits = b"%d" % sequence
+        bodies.append(body[:at] + encode_varint(len(digits)) + digits + body[sum(decode_varint(body, at)) :])
+    return Rows(sequences, rows.event_times_ms, rows.packet_ids, bodies)

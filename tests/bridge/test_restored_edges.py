@@ -1,0 +1,107 @@
+"""Edges on copies of a card, and with wrong clocks, behind real bridges and a real core."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from tests.bridge import test_with_edges
+from tests.bridge.test_with_edges import stop, until
+from tests.edge.support import event
+from tests.support.ports import free_port
+from tidegate import Event
+from tidegate_edge.event_log.backup import back_up, restore
+from tidegate_edge.uplink import condition
+
+site = test_with_edges.site
+
+
+async def events(site):
+    return [
+        Event(
+            stream="",
+            partition=0,
+            offset=0,
+            device="",
+            event_time_ms=0,
+            payload=one.value,
+            headers=[(name.decode(), value) for name, value in one.headers],
+        )
+        for one in await site.stage.read(site.core, "events")
+    ]
+
+
+@pytest.mark.parametrize("is_bridge_new", [False, True])
+async def test_files_put_back_double_nothing_and_use_no_sequence_again(site, tmp_path, is_bridge_new):
+    async with site.edge() as edge:
+        await site.publish(edge, 50)
+    shutil.copytree(tmp_path / "card", tmp_path / "copy")
+    bridge = await site.bridge()
+    async with site.edge() as edge:
+        await site.publish(edge, 100)
+        await site.all_arrive(edge)
+    if is_bridge_new:
+        await site.until_read("tidegate.producers", lambda values: b"[[0,150]]" in values[-1])
+        await stop(bridge)
+        await site.bridge()
+    for _ in range(2):  # without an uplink, under numbers that are taken
+        async with site.edge(free_port(), card="copy") as edge:
+            await site.publish(edge, 30)
+    async with site.edge(card="copy") as edge:
+        await site.all_arrive(edge)
+        await site.publish(edge, 10)
+        await site.all_arrive(edge)
+    assert [one.sequence for one in await events(site)] == list(range(1, 221))
+    (said,) = site.said("uplink.resumed")
+    assert (said["behind_sequence"], said["already_delivered"], said["renumbered"]) == (150, 50, 60)
+
+
+async def test_a_backup_of_a_running_edge_and_an_empty_card_go_on_behind_the_core(site, tmp_path):
+    await site.bridge()
+    async with site.edge() as edge:
+        for round_number in range(12):  # more batches than a core recognises
+            await site.publish(edge, 5)
+            if round_number == 1:
+                back_up(tmp_path / "card", tmp_path / "backup.db")
+            await site.all_arrive(edge)
+    restore(tmp_path / "backup.db", tmp_path / "card", replace=True)
+    for card in ("card", "empty"):
+        async with site.edge(card=card) as edge:
+            await site.publish(edge, 5)
+            await site.all_arrive(edge)
+    assert [one.sequence for one in await events(site)] == list(range(1, 71))
+
+
+async def test_twins_at_two_bridges_are_named_by_both_edges_and_both_bridges(site):
+    other = free_port()
+    await site.bridge()
+    await site.bridge(listen=f"127.0.0.1:{other}", metrics_listen=f"127.0.0.1:{free_port()}")
+    async with site.edge() as one, site.edge(other, card="clone") as two:
+        first, second = one.uplink.condition, two.uplink.condition
+        await until(
+            lambda: first.twin_address and (first.twin_address, second.twin_address) == (second.address, first.address)
+        )
+        await site.presence(lambda presence: presence.twin_address)
+    assert len(site.said("uplink.twin")) == len(site.said("edge_twin")) == 2
+
+
+async def test_events_say_how_good_their_time_is(site, tmp_path, monkeypatch):
+    clock = SimpleNamespace(time=lambda: time.time() - 3_600, monotonic=time.monotonic)
+    monkeypatch.setattr(condition, "time", clock)
+    monkeypatch.setattr(condition, "TIME_SYNCHRONIZED", tmp_path / "synchronized")
+    async with site.edge() as edge:
+        await edge.log.append([event(0)])
+        await site.bridge()
+        await until(lambda: edge.log.stats.events == 0)
+        await edge.log.append([event(1)._replace(headers=(("unit", "bar"),))])
+        clock.time = time.time
+        await edge.log.append([event(2)])
+        await until(lambda: edge.log.stats.events == 0)
+    unset, off, right = await events(site)
+    assert [one.time_quality for one in (unset, off, right)] == ["unset", "off", "ok"]
+    assert (unset.clock_offset_ms, right.clock_offset_ms) == (None, None)
+    assert off.clock_offset_ms == pytest.approx(-3_600_000, abs=60_000)
+    assert off.user_properties == [("unit", "bar")]

@@ -1,0 +1,149 @@
+"""How an edge whose log is an older copy learns how far it had got (ADR 0030). No I/O.
+
+A sequence alone does not name an event: a log that was put back gives out numbers that its successor has used. Epoch
+and sequence do. Each opening of a log begins an epoch with a random name, so two copies of a log have the same events
+as far as they have the same epochs. No clock is asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+EPOCHS_MAX: Final = 256
+"""In one hello, of all streams together."""
+
+NAME_LENGTH_MAX: Final = 32
+OPEN_END: Final = 2**53 - 1
+"""The last sequence of an epoch that goes on; any reader of JSON can hold it."""
+
+
+class Epoch(NamedTuple):
+    """The events of a stream that one process numbered."""
+
+    name: str
+    first: int
+    last: int
+
+
+class StreamLog(NamedTuple):
+    """What a hello that wants a producer id says of one stream."""
+
+    first_unsent: int
+    """As far as the log knew at the start, no event from here on has left it. 0: that has been cleared up."""
+    by_device: bool
+    epochs: tuple[Epoch, ...]
+
+
+class Reach(NamedTuple):
+    """How far one producer has got in one stream."""
+
+    epochs: tuple[Epoch, ...]
+    """Of its log."""
+    device_partitions: int
+    """0: all events go to one partition. Otherwise each to that of its device, among so many."""
+    sequences: Mapping[int, int]
+    """By partition, of the last event that the core has acknowledged."""
+
+
+class Delivered(NamedTuple):
+    """Events of the asking log that the core has: all of a range, or those of one partition among so many."""
+
+    first: int
+    last: int
+    partition: int = 0
+    device_partitions: int = 0
+
+
+class Behind(NamedTuple):
+    """What a welcome says of a stream in which the edge had got further than its log knows."""
+
+    reached: int
+    """The highest sequence in the core."""
+    shared: int
+    """Up to here a sequence means the same event in the core and in this log."""
+    delivered: tuple[Delivered, ...]
+
+
+def compare(log: StreamLog, reaches: Iterable[Reach]) -> Behind | None:
+    """A log against what the edge's producers have delivered; None if it knows of all that."""
+    own = {epoch.name: epoch for epoch in log.epochs}
+    reached = shared = 0
+    lasts: dict[tuple[int, int, int], int] = {}
+    for reach in reaches:
+        common = [
+            (max(epoch.first, own[epoch.name].first), min(epoch.last, own[epoch.name].last))
+            for epoch in reach.epochs
+            if epoch.name in own
+        ]
+        highest = max(reach.sequences.values(), default=0)
+        reached, shared = max((reached, shared), (highest, max((last for _, last in common), default=0)))
+        partitions = reach.device_partitions
+        if 0 < partitions <= max(reach.sequences, default=0):
+            continue  # the stream has got more partitions meanwhile: nobody knows which event went where
+        for partition, sequence in reach.sequences.items():
+            for first, last in common:
+                key = (first, partition if partitions else 0, partitions)
+                lasts[key] = max(lasts.get(key, 0), min(last, sequence))
+    if not 0 < log.first_unsent <= reached:
+        return None
+    delivered = [Delivered(first, last, *where) for (first, *where), last in sorted(lasts.items()) if first <= last]
+    return Behind(reached, shared, tuple(delivered))
+
+
+def read_epochs(values: Any) -> tuple[Epoch, ...]:
+    """Epochs from JSON.
+
+    Raises:
+        UplinkMessageError: they are none.
+    """
+    if not isinstance(values, list):
+        raise UplinkMessageError("epochs are a list")
+    return tuple(Epoch(*read_row(value, str, int, int)) for value in values)
+
+
+def read_logs(fields: Mapping[str, Any]) -> dict[str, StreamLog]:
+    """`Hello.logs` from JSON.
+
+    Raises:
+        UplinkMessageError: it is something else, or too much.
+    """
+    logs = {}
+    for stream, value in fields.items():
+        first_unsent, by_device, epochs = read_row(value, int, bool, list)
+        logs[stream] = StreamLog(first_unsent, by_device, read_epochs(epochs))
+    if sum(len(log.epochs) or 1 for log in logs.values()) > EPOCHS_MAX:
+        raise UplinkMessageError(f"hello: more than {EPOCHS_MAX} epochs")
+    return logs
+
+
+def read_behind(fields: Mapping[str, Any]) -> dict[str, Behind]:
+    """`Welcome.behind` from JSON.
+
+    Raises:
+        UplinkMessageError: it is something else.
+    """
+    behind = {}
+    for stream, value in fields.items():
+        reached, shared, ranges = read_row(value, int, int, list)
+        behind[stream] = Behind(reached, shared, tuple(Delivered(*read_row(one, int, int, int, int)) for one in ranges))
+    return behind
+
+
+def read_row(values: Any, *kinds: type) -> list[Any]:
+    """A JSON array that begins with values of these types; what a later version puts behind them is passed over.
+
+    Raises:
+        UplinkMessageError: it is something else.
+    """
+    row = values[: len(kinds)] if isinstance(values, list) else []
+    if tuple(map(type, row)) != kinds:
+        raise UplinkMessageError(f"not a list of {', '.join(kind.__name__ for kind in kinds)}")
+    for value in row:
+        if type(value) is int and not 0 <= value <= OPEN_END:
+            raise UplinkMessageError(f"a number is outside 0 to {OPEN_END}")
+        if type(value) is str and not (value.isascii() and len(value) <= NAME_LENGTH_MAX):
+            raise UplinkMessageError(f"an epoch's name has at most {NAME_LENGTH_MAX} characters of ASCII")
+    return row
