@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidegate_cli.commands import backup
 from tidegate_cli.commands.failures import extra_required, failures_reported
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
@@ -57,7 +58,7 @@ Examples:
   tidegate cluster health --core 127.0.0.1:9092 --watch
   tidegate cluster restart --core 127.0.0.1:9092
 
-See whether the core can spare a node, and restart its nodes one after the other.
+See whether the core can spare a node, restart its nodes one after the other, back it up and restore it.
 """
 
 HEALTH_HELP = """\b
@@ -93,6 +94,8 @@ def make_cluster_app() -> typer.Typer:
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=CLUSTER_HELP)
     app.command("health", help=HEALTH_HELP, short_help="Whether all is well.")(health)
     app.command("restart", help=RESTART_HELP, short_help="Restart the nodes in turn.")(restart)
+    app.command("backup", help=backup.BACKUP_HELP, short_help="Copy this node into a backup.")(backup.back_up)
+    app.command("restore", help=backup.RESTORE_HELP, short_help="Put this node back.")(backup.restore)
     return app
 
 

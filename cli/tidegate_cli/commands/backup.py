@@ -1,0 +1,95 @@
+"""`tidegate cluster backup` and `restore`: typed on each node, since they work on its files."""
+
+# ruff: noqa: PLC0415  # `tidegate --help` must not load the core
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from tidegate_cli.commands.failures import extra_required, failures_reported
+from tidegate_cli.commands.terminal import printable
+from tidegate_cli.commands.tls_options import Debug
+from tidegate_wire.errors import ConfigError, IntegrityError
+
+BACKUP_HELP = """\b
+Examples:
+  tidegate cluster backup /mnt/backup/monday
+  tidegate cluster backup /mnt/backup/monday --data-dir ./core
+
+Copy this machine's node into FOLDER/node-N, while it runs or not. The nodes need not do it at the same moment.
+"""
+
+RESTORE_HELP = """\b
+Examples:
+  tidegate cluster restore /mnt/backup/monday --check
+  tidegate cluster restore /mnt/backup/monday --node-id 1 --data-dir ./core
+
+Put this machine's node back, and say what a cluster of the copies in FOLDER lacks. Stop the bridges and all nodes
+first. With --check the exit code is 5 if a copy is damaged, or a partition is in none.
+"""
+
+Folder = Annotated[Path, typer.Argument(help="The backup: a folder for the copies of all nodes.", show_default=False)]
+DataDir = Annotated[Path | None, typer.Option(help="The node's; else from --config.", envvar="TIDEGATE_CORE_DATA_DIR")]
+Config = Annotated[Path, typer.Option(help="The node's settings.", envvar="TIDEGATE_CORE_CONFIG")]
+_CONFIG: Final = Path("/etc/tidegate/core.toml")
+
+
+def back_up(folder: Folder, *, data_dir: DataDir = None, config: Config = _CONFIG, debug: Debug = False) -> None:
+    """Copy a node."""
+    with failures_reported(debug=debug, prints_data=True), extra_required("cluster backup", "core"):
+        from tidegate_core.cluster import backup
+
+        copy = backup.back_up(data_dir or Path(str(_settings(config)["data_dir"])), folder)
+        records = sum(log.records for log in copy.logs.values())
+        typer.echo(f"{folder / copy.name}: {len(copy.logs)} partitions, {records:,} records, {copy.size_bytes:,} bytes")
+
+
+def restore(
+    folder: Folder,
+    *,
+    check: Annotated[bool, typer.Option("--check", help="Read all copies, report, and change nothing.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Move data that is there aside.")] = False,
+    node_id: Annotated[
+        int | None, typer.Option(help="Whose copy; else from --config.", envvar="TIDEGATE_CORE_NODE_ID")
+    ] = None,
+    data_dir: DataDir = None,
+    config: Config = _CONFIG,
+    debug: Debug = False,
+) -> None:
+    """Put a node back."""
+    with failures_reported(debug=debug, prints_data=True), extra_required("cluster restore", "core"):
+        from tidegate_core.cluster import backup
+
+        copies = backup.read_copies(folder)
+        lines, is_complete = backup.describe(copies)
+        for line in lines:
+            typer.echo(printable(line))
+        if check:
+            for copy in copies:
+                backup.check(folder, copy)
+            if not is_complete:
+                raise IntegrityError(f"{folder} lacks whole partitions", hint="put the copies of all nodes into it")
+            typer.echo(f"{folder}: every file is as it was written")
+            return
+        settings = _settings(config) if data_dir is None else {}
+        directory = data_dir or Path(str(settings["data_dir"]))
+        told = (node_id, settings.get("node_id"), backup.node_of(directory))
+        wanted = next((one for one in told if one is not None), None)
+        fitting = [copy for copy in copies if wanted in (None, copy.node_id)]
+        if len(fitting) != 1:
+            what = "which node is this?" if fitting else f"there is no copy of node {wanted}:"
+            raise ConfigError(f"{what} {folder} has {', '.join(copy.name for copy in copies)}", hint="give --node-id")
+        backup.restore(folder, fitting[0], directory, replace=replace)
+        typer.echo(f"{directory}: node {fitting[0].node_id} is restored; start all nodes, then the bridges")
+
+
+def _settings(config: Path) -> Mapping[str, object]:
+    from tidegate_cli.configuration.loading import read_toml
+
+    values = read_toml(config).values if config.exists() else {}
+    if not isinstance(values.get("data_dir"), str):
+        raise ConfigError(f"{config} is not there, or names no data_dir", hint="give the core's --config or --data-dir")
+    return values
