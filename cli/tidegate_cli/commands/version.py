@@ -50,9 +50,7 @@ class Running(NamedTuple):
 def version(
     *,
     everywhere: Annotated[bool, typer.Option("--all", help="Of all nodes, bridges and edges.")] = False,
-    core: Annotated[
-        str | None, typer.Option(help="Nodes of the core, for --all.", metavar="HOST:PORT", envvar="TIDEGATE_CORE")
-    ] = None,
+    core: Annotated[str | None, typer.Option(help="Nodes of the core, for --all.", metavar="HOST:PORT")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object for each.")] = False,
     login: LoginOptions,
     debug: Debug = False,

@@ -11,6 +11,7 @@ from typing import Final
 from tidegate.damage import Damage, read_damage
 from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate.kafka_admin.values import EARLIEST, LATEST, Place
 from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_SETTINGS, EXIT_UNREACHABLE, Finding, failed, ok, warning
 from tidegate_wire.errors import IntegrityError, TidegateError
 from tidegate_wire.kafka.login import Login
@@ -25,6 +26,16 @@ PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 60 * 60 * 1000
 _SHOWN_MAX: Final = 3
 _READ, _WRITE, _DESCRIBE = 3, 4, 8
 _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, LOSS_STREAM)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LossReading:
+    """Who would learn of it if an edge gave events up."""
+
+    groups: tuple[str, ...]
+    """Those that read the loss records now, or have committed an offset in them."""
+    unread: int
+    """Records that none of them has got to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +57,8 @@ class CoreReach:
     producer_expiration_ms: int | None = None
     """After how long without a batch a producer is forgotten; None: the cluster has no such setting."""
     damage: tuple[Damage, ...] = ()
+    losses: LossReading | None = None
+    """None: there is no such stream yet, or we may not ask."""
 
 
 async def measure_core(core: str, login: Login | None = None, *, part: str | None = None) -> CoreReach:
@@ -63,6 +76,8 @@ async def measure_core(core: str, login: Login | None = None, *, part: str | Non
         expiration_ms = await _producer_expiration_ms(admin, nodes)
         heard = [node for node, answer in zip(nodes, answers, strict=True) if not isinstance(answer, BaseException)]
         damage = await read_damage(admin, heard)
+        sees_all = len(heard) == len(nodes) and not cluster.missing_nodes and _DESCRIBE in allowed.cluster
+        losses = await _loss_reading(admin, cluster) if sees_all and part != "bridge" else None
     silent = {}
     for node, answer in zip(nodes, answers, strict=True):
         if isinstance(answer, CoreUnreachable):
@@ -79,7 +94,27 @@ async def measure_core(core: str, login: Login | None = None, *, part: str | Non
         user=(login.name() if login else None) or "ANONYMOUS",
         producer_expiration_ms=expiration_ms,
         damage=tuple(damage),
+        losses=losses,
     )
+
+
+async def _loss_reading(admin: KafkaAdmin, cluster: ClusterInfo) -> LossReading | None:
+    if LOSS_STREAM not in cluster.topics:
+        return None
+    places = {Place(LOSS_STREAM, part.partition) for part in cluster.topics[LOSS_STREAM].partitions}
+    try:
+        coordinators = {group.name: group.coordinator for group in await admin.list_groups()}
+        groups, committed = await admin.describe_groups(coordinators), await admin.committed_offsets(coordinators)
+        starts, ends = await admin.list_offsets(places, EARLIEST), await admin.list_offsets(places, LATEST)
+    except TidegateError:
+        return None
+    readers = {name for name, offsets in committed.items() if places & offsets.keys()}
+    readers |= {name for name, group in groups.items() for one in group.members if places & set(one.partitions)}
+    unread = 0
+    for place in starts.keys() & ends.keys():
+        read_to = max([starts[place].offset, *(offsets.get(place, 0) for offsets in committed.values())])
+        unread += max(0, ends[place].offset - read_to)
+    return LossReading(groups=tuple(sorted(readers)), unread=unread)
 
 
 async def _producer_expiration_ms(admin: KafkaAdmin, nodes: list[int]) -> int | None:
@@ -110,6 +145,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
     found = [ok(check, f"answers in {reach.took_ms:.0f} ms: nodes {', '.join(map(str, sorted(cluster.nodes)))}")]
     found += _judge_access(reach)
     found += _judge_damage(reach)
+    found += _judge_losses(reach)
     if reach.silent_nodes:
         node, why = next(iter(reach.silent_nodes.items()))
         found.append(
@@ -166,6 +202,18 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             )
         )
     return found
+
+
+def _judge_losses(reach: CoreReach) -> list[Finding]:
+    if reach.losses is None:
+        return []
+    groups, unread = _some(list(reach.losses.groups)), reach.losses.unread
+    if groups and not unread:
+        return [ok("losses", f"{LOSS_STREAM} is read by {groups}")]
+    who = f"{LOSS_STREAM} is read by {groups}, but" if groups else f"no consumer group reads {LOSS_STREAM}:"
+    what = f"{unread:,} loss records are unread" if unread else "no program would learn that an edge dropped events"
+    look = f"tidegate tail {LOSS_STREAM} --core {reach.core} --from earliest"
+    return [warning("losses", f"{who} {what}", f"{look}; have a program read it with a group (docs/sdk.md)")]
 
 
 def _judge_damage(reach: CoreReach) -> list[Finding]:

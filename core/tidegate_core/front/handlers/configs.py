@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import IntEnum
+from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate_core.cluster.metadata.assignments import config_of
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from kio.schema.alter_configs.v2.request import AlterConfigsRequest
     from kio.schema.describe_configs.v4.request import DescribeConfigsRequest
     from kio.schema.incremental_alter_configs.v1.request import IncrementalAlterConfigsRequest
+
+_VERSION: Final = version("tidegate")
+"""Read at the start: the one that runs, whichever is installed later."""
 
 
 class ResourceType(IntEnum):
@@ -171,6 +175,7 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "group.max.size": (str(settings.group_members_max), _Type.LONG),
         "group.min.session.timeout.ms": (str(settings.group_session_timeout_min_ms), _Type.LONG),
         "group.max.session.timeout.ms": (str(settings.group_session_timeout_max_ms), _Type.LONG),
+        "tidegate.version": (_VERSION, _Type.STRING),
         "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
     }
     return [
