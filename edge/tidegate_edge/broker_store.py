@@ -24,12 +24,13 @@ import structlog
 
 from tidegate_edge.devices import DeviceTable
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
+from tidegate_edge.event_log.event import count_events
 from tidegate_edge.event_log.transaction import Transaction, committed_notes
 from tidegate_edge.router import Route, Router
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
 from tidegate_wire.mqtt import ReceivedMessage, journal
 from tidegate_wire.mqtt.journal import Changes, Kept, Loss, Page, Row
-from tidegate_wire.mqtt.messages import Append
+from tidegate_wire.mqtt.messages import Append, Arrival, count_messages, messages_of
 from tidegate_wire.mqtt.repeats import merge_rows
 from tidegate_wire.mqtt.topics import filter_matches
 from tidegate_wire.uplink.commands import ANSWER_TOPICS
@@ -125,25 +126,21 @@ class BrokerStore:
         """See `Host`."""
         return batch_bytes(self._settings.id, message)
 
-    def events_among(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+    def is_event(self, topic: str, /) -> bool:
         """See `Host`."""
-        goes_up = self._goes_up
-        if len(messages) == 1:
-            return messages if goes_up(messages[0].topic) else []
-        if all(map(goes_up, {message.topic for message in messages})):
-            return messages
-        return [message for message in messages if goes_up(message.topic)]
+        return self._goes_up(topic)
 
     def gather_s(self) -> float:
         """See `Host`."""
         return self._log.gather_s()
 
-    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
+    async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Host`."""
         now_ms = time.time_ns() // 1_000_000
-        events = self._router.events(messages, now_ms)
-        if len(events) != len(messages):  # before the receipts, by which an answer that comes again is left out
-            await self._take_answers(messages)
+        events = self._router.events(arrivals, now_ms)
+        if count_events(events) != sum(map(count_messages, arrivals)):
+            # Before the receipts, by which an answer that comes again is left out.
+            await self._take_answers(messages_of(arrivals))
         heard = self._devices.heard_in(events)
         await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
         self._devices.note(heard)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
-from itertools import groupby, islice
+from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-from tidegate_edge.event_log import Event
+from tidegate_edge.event_log.event import Incoming
 from tidegate_wire.mqtt.journal import Row
 from tidegate_wire.uplink.presence import DevicePresence
 
@@ -20,9 +20,6 @@ KEPT_INTERVAL_MS: Final = 600_000
 Heard = Mapping[str, tuple[int, int]]
 """By device: how many events a group has, and the time of the last."""
 
-_device = itemgetter(1)
-"""Of an `Event`, which is a tuple; the name would take three times as long."""
-
 
 class DeviceTable:
     """Told of each group of events that was stored. The names outlive a restart,
@@ -30,7 +27,6 @@ class DeviceTable:
     """
 
     def __init__(self) -> None:
-        assert Event._fields[1] == "device"
         self._counts: dict[str, int] = {}
         """Ordered by when they were last heard, the latest last."""
         self._last_ms: dict[str, int] = {}
@@ -43,12 +39,11 @@ class DeviceTable:
         self.note({device: (0, time_ms) for device, time_ms in sorted(rows, key=itemgetter(1))})
 
     @staticmethod
-    def heard_in(events: Sequence[Event]) -> Heard:
+    def heard_in(events: Sequence[Incoming]) -> Heard:
         """What a group says of its devices."""
         heard: dict[str, tuple[int, int]] = {}
-        for device, run in groupby(events, _device):
-            own = list(run)
-            heard[device] = (heard.get(device, (0, 0))[0] + len(own), own[-1].event_time_ms)
+        for one in events:
+            heard[one.device] = (heard.get(one.device, (0, 0))[0] + len(one.packet_ids), one.event_time_ms)
         return heard
 
     def changes(self, heard: Heard, now_ms: int) -> list[tuple[Row, Row | None]]:

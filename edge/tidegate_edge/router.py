@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
-from tidegate_edge.event_log import Event
-from tidegate_wire.mqtt import ReceivedMessage
+from tidegate_edge.event_log.event import Event, EventBurst, Incoming
+from tidegate_wire.mqtt.messages import Arrival, Burst
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 from tidegate_wire.uplink.event import device_headers
 
@@ -18,6 +18,9 @@ TIME_PROPERTY: Final = "time"
 EVENT_TIME_MS_MIN: Final = 946_684_800_000
 EVENT_TIME_MS_MAX: Final = 4_102_444_800_000
 """The years 2000 to 2099: what lies outside is a clock that was never set, or seconds taken for milliseconds."""
+
+_BURST_MIN: Final = 4
+"""Fewer events are encoded sooner one by one."""
 
 TOPICS_REMEMBERED: Final = 8_192
 """Topics whose stream is remembered; then all are looked up again."""
@@ -57,22 +60,29 @@ class Router:
         stream = self._known[topic] = self._find(topic)
         return stream
 
-    def events(self, messages: Sequence[ReceivedMessage], now_ms: int) -> list[Event]:
-        """What of a group of messages is to be stored, in order; all were received at `now_ms`."""
-        events: list[Event] = []
-        known, new = self._known, tuple.__new__  # twice as fast as `Event(...)`
-        for message in messages:
-            topic = message.topic
-            stream = known[topic] if topic in known else self.stream_of(topic)
-            if stream is None:
-                continue
-            time_ms, headers = now_ms, None
-            if message.user_properties or message.content_type is not None:
-                time_ms, headers = _event_time_ms(message.user_properties, now_ms), device_headers(message)
-            device, payload = message.client_id, message.payload
-            fields = (stream, device, topic, time_ms, now_ms, payload, message.packet_id, headers, message.dup)
-            events.append(new(Event, fields))
+    def events(self, arrivals: Sequence[Arrival], now_ms: int) -> list[Incoming]:
+        """What of a group is to be stored, each stream's in order; all was received at `now_ms`."""
+        events: list[Incoming] = []
+        for one in arrivals:
+            if isinstance(one, Burst):
+                events += self._by_stream(one, now_ms)
+            elif (stream := self.stream_of(one.topic)) is not None:
+                time_ms, headers = now_ms, None
+                if one.user_properties or one.content_type is not None:
+                    time_ms, headers = _event_time_ms(one.user_properties, now_ms), device_headers(one)
+                device, topic = one.client_id, one.topic
+                events.append(
+                    Event(stream, device, topic, time_ms, now_ms, one.payload, one.packet_id, headers, one.dup)
+                )
         return events
+
+    def _by_stream(self, burst: Burst, now_ms: int) -> Iterator[Incoming]:
+        streams = set(map(self.stream_of, set(burst.topics)))
+        of_each = list(map(self.stream_of, burst.topics)) if len(streams) > 1 else []
+        for stream in filter(None, streams):
+            own = burst.where([name == stream for name in of_each]) if of_each else burst
+            events = EventBurst(stream, own.client_id, own.topics, now_ms, own.payloads, own.packet_ids)
+            yield from (events,) if len(own.topics) >= _BURST_MIN else events.one_by_one()
 
     def _find(self, topic: str) -> str | None:
         levels = topic.split("/")

@@ -88,9 +88,9 @@ def test_gathering_has_its_limit_and_lets_a_device_with_a_full_window_catch_up()
     budget = WearBudget(0, bytes_per_day=1_000_000, interval_ms_max=50)
     assert max(run(budget, 0, 10, 40)) == 0.05
     budget.wrote(11, COMMIT_BYTES)
-    budget.stored(f"d{number}" for number in range(100))
+    budget.stored((f"d{number}", 1) for number in range(100))
     assert budget.gather_s(11) == 0.05
-    budget.stored(["gateway"] * 20)
+    budget.stored([("gateway", 5)] * 4)
     assert budget.gather_s(11) == 0
 
 

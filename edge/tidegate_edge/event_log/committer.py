@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from tidegate_edge.errors import CutConflict, EventLogFailed
 from tidegate_edge.event_log.changes import Change, Flush
-from tidegate_edge.event_log.event import Event, EventEncoder
+from tidegate_edge.event_log.event import EventEncoder, Incoming
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.space import Reserve, free_bytes, is_out_of_space
 from tidegate_edge.event_log.state import LogLimits, LogState
@@ -58,7 +58,7 @@ class Locked(Exception):  # noqa: N818  # a state
 class Group(NamedTuple):
     """What is committed together, or waits together for room."""
 
-    events: Sequence[Event]
+    events: Sequence[Incoming]
     note: bytes
 
 

@@ -15,14 +15,16 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from io import BytesIO
-from itertools import accumulate
+from itertools import accumulate, repeat
 from operator import sub
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from tidegate_wire.records.varint import SMALL_VARINTS, SMALL_VARINTS_COUNT, decode_varint, encode_varint
+from tidegate_wire.records.builder import look_up
+from tidegate_wire.records.varint import SMALL_VARINTS, decode_varint, encode_varint
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC, partition_for
 
 RUN_BYTES: Final = 32 * 1024
@@ -31,6 +33,7 @@ RUN_BYTES: Final = 32 * 1024
 RUN_HEADER: Final = struct.Struct(">IqI")
 _OFFSET: Final = struct.Struct(">I")
 _INDEX_BYTES: Final = 14
+_THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 
 TEMPLATES_BYTES_MAX: Final = 8 * 1024 * 1024
 """Memory for the fixed parts of records, some 500 bytes for a pair of device and topic; then all are made again."""
@@ -39,7 +42,7 @@ Headers = tuple[tuple[str, str], ...]
 
 
 class Event(NamedTuple):
-    """One event on its way into the log. A tuple because an edge makes one for every message it receives."""
+    """One event on its way into the log."""
 
     stream: str
     device: str
@@ -56,6 +59,37 @@ class Event(NamedTuple):
     """Those that follow the edge's own (`device_headers`)."""
     dup: bool = False
     """The device says that it sent this before."""
+
+    @property
+    def packet_ids(self) -> tuple[int]:
+        """As of an `EventBurst`."""
+        return (self.packet_id,)
+
+
+class EventBurst(NamedTuple):
+    """Events that came together from one device, without headers or a time of their own; by column."""
+
+    stream: str
+    device: str
+    topics: list[str]
+    event_time_ms: int
+    """And when they were received."""
+    payloads: list[bytes]
+    packet_ids: list[int]
+
+    def one_by_one(self) -> list[Event]:
+        """The same events."""
+        stream, device, topics, time_ms, payloads, packet_ids = self
+        rows = zip(topics, payloads, packet_ids, strict=True)
+        return [Event(stream, device, topic, time_ms, time_ms, payload, id_, None) for topic, payload, id_ in rows]
+
+
+Incoming = Event | EventBurst
+
+
+def count_events(events: Iterable[Incoming]) -> int:
+    """How many there are, one by one."""
+    return sum([len(one.packet_ids) for one in events])
 
 
 class Damage(sqlite3.DatabaseError):
@@ -76,6 +110,8 @@ class Rows:
         return len(self.bodies)
 
     def __getitem__(self, part: slice) -> Rows:
+        if part.indices(len(self.bodies)) == (0, len(self.bodies), 1):
+            return self
         return Rows(self.sequences[part], self.event_times_ms[part], self.packet_ids[part], self.bodies[part])
 
     def __add__(self, later: Rows) -> Rows:
@@ -191,6 +227,7 @@ def unpack_runs(stream: str, data: bytes) -> Rows:
         bodies = BytesIO(run)  # read without a step of the interpreter for each
         bodies.seek(numbers[0])
         rows.bodies += map(bodies.read, map(sub, numbers[1 : count + 1], numbers))
+        rows._size_bytes = (rows._size_bytes or _bodies_at(0)) + len(run) - _bodies_at(0)
         start += len(run)
     return rows
 
@@ -203,32 +240,46 @@ class EventEncoder:
         self._templates: dict[tuple[str, str], tuple[bytes, bytes]] = {}
         self._templates_bytes = 0
 
-    def encode(self, sequences: Iterable[int], events: Sequence[Event]) -> Rows:
-        """The events under these sequences."""
-        numbers, times_ms, packet_ids, bodies = list(sequences), [], [], []
-        templates, join, small = self._templates, b"".join, SMALL_VARINTS
-        last_ms = last_device = last_topic = None
-        received = key = plain_lead = b""
-        for sequence, event in zip(numbers, events, strict=True):
-            _, device, topic, time_ms, received_ms, payload, packet_id, headers, _ = event
-            if received_ms != last_ms:
-                last_ms, received = received_ms, _texts(HEADER_RECEIVED, str(received_ms))
-            if topic != last_topic or device != last_device:
-                last_device, last_topic = device, topic
-                key, plain_lead = templates.get((device, topic)) or self._template(device, topic)
-            lead, tail = plain_lead, received
-            if headers:
-                lead = encode_varint(4 + len(headers)) + lead[1:]
-                tail += join([_texts(*header) for header in headers])
-            size, digits = len(payload), b"%d" % sequence
-            length = small[size] if size < SMALL_VARINTS_COUNT else encode_varint(size)
-            bodies.append(join((key, length, payload, lead, small[len(digits)], digits, tail)))
-            times_ms.append(time_ms)
-            packet_ids.append(packet_id)
-        return Rows(numbers, times_ms, packet_ids, bodies)
+    def encode(self, sequences: Iterable[int], events: Sequence[Incoming]) -> Rows:
+        """The events under these sequences, which are consecutive within a burst."""
+        rows = Rows(list(sequences), [], [], [])
+        bodies = rows.bodies
+        for one in events:
+            if isinstance(one, Event):
+                bodies.append(self._body(one, rows.sequences[len(bodies)]))
+                rows.event_times_ms.append(one.event_time_ms)
+                rows.packet_ids.append(one.packet_id)
+            else:
+                first, count = rows.sequences[len(bodies)], len(one.payloads)
+                bodies += self._bodies(one, range(first, first + count))
+                rows.event_times_ms += [one.event_time_ms] * count
+                rows.packet_ids += one.packet_ids
+        assert len(bodies) == len(rows.sequences)
+        return rows
+
+    def _body(self, event: Event, sequence: int) -> bytes:
+        key, lead = self._template(event.device, event.topic)
+        tail, digits = _received(event.receive_time_ms), b"%d" % sequence
+        if event.headers:
+            lead = encode_varint(4 + len(event.headers)) + lead[1:]
+            tail += b"".join([_texts(*header) for header in event.headers])
+        length = encode_varint(len(event.payload))
+        return b"".join((key, length, event.payload, lead, SMALL_VARINTS[len(digits)], digits, tail))
+
+    def _bodies(self, burst: EventBurst, sequences: range) -> Iterator[bytes]:
+        """What `_body` would make of each, without a step of the interpreter for any."""
+        leads = {}
+        for topic in set(burst.topics):
+            key, leads[topic] = self._template(burst.device, topic)
+        sizes = list(map(len, burst.payloads))
+        fronts = {size: key + encode_varint(size) for size in set(sizes)}
+        columns = (look_up(fronts, sizes), burst.payloads, look_up(leads, burst.topics), *_decimals(sequences))
+        return map(b"".join, zip(*columns, repeat(_received(burst.event_time_ms))))
 
     def _template(self, device: str, topic: str) -> tuple[bytes, bytes]:
         """What stands before the payload, and between it and the sequence."""
+        if known := self._templates.get((device, topic)):
+            return known
         if self._templates_bytes >= TEMPLATES_BYTES_MAX:
             self._templates.clear()
             self._templates_bytes = 0
@@ -246,10 +297,26 @@ def _bodies_at(count: int) -> int:
 
 
 def _texts(*texts: str) -> bytes:
-    encoded = b""
-    for text in map(str.encode, texts):
-        encoded += (SMALL_VARINTS[len(text)] if len(text) < SMALL_VARINTS_COUNT else encode_varint(len(text))) + text
-    return encoded
+    return b"".join([encode_varint(len(text)) + text for text in map(str.encode, texts)])
+
+
+@lru_cache(1)
+def _received(time_ms: int) -> bytes:
+    return _texts(HEADER_RECEIVED, str(time_ms))
+
+
+def _decimals(sequences: range) -> tuple[list[bytes], list[bytes]]:
+    """Each as a header's value, in two parts: its length and its thousands, which many share, and the rest."""
+    fronts: list[bytes] = []
+    ends: list[bytes] = []
+    while sequences:
+        thousands, rest = divmod(sequences[0], 1000)
+        digits = b"%d" % sequences[0]
+        some = _THREE_DIGITS[rest : rest + len(sequences)] if thousands else [digits]
+        fronts += [SMALL_VARINTS[len(digits)] + digits[:-3]] * len(some)
+        ends += some
+        sequences = sequences[len(some) :]
+    return fronts, ends
 
 
 def _field(body: bytes, at: int) -> bytes:

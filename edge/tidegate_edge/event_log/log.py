@@ -15,7 +15,7 @@ from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
 from tidegate_edge.event_log.cuts import CutBatch
 from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import Event, Rows
+from tidegate_edge.event_log.event import EventBurst, Incoming, Rows
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, suspect
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear
@@ -85,7 +85,7 @@ class EventLog:
         self._writer = Writer(database, committer, on_commit=self._committed, on_failure=self._fail)
         return self
 
-    async def append(self, events: Sequence[Event], note: bytes = b"") -> None:
+    async def append(self, events: Sequence[Incoming], note: bytes = b"") -> None:
         """Return once the events are on disk, in the order given, and with them the note (`Transaction.add_note`).
 
         Waits while the log or the disk is full. If the caller is cancelled they may be stored all the same.
@@ -95,7 +95,8 @@ class EventLog:
             EventLogClosed: it is closed, or was closed before there was room.
         """
         if clock := self.clock():
-            events = [event._replace(headers=((HEADER_CLOCK, clock), *(event.headers or ()))) for event in events]
+            singly = [event for one in events for event in (one.one_by_one() if isinstance(one, EventBurst) else [one])]
+            events = [event._replace(headers=((HEADER_CLOCK, clock), *(event.headers or ()))) for event in singly]
         await self._writer.append(Group(events, note))
 
     async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:

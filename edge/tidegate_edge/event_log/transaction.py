@@ -10,7 +10,7 @@ from typing import Final
 from crc32c import crc32c
 
 from tidegate_edge.event_log import runs
-from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventEncoder, Rows, pack_run
+from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventEncoder, Incoming, Rows, count_events, pack_run
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.state import LogLimits, LogState, LossReason, StreamState
 from tidegate_wire.identifiers import EventSequence
@@ -63,18 +63,18 @@ class Transaction:
             self.state.unwritten |= {name}
         return stream
 
-    def append(self, events: Sequence[Event]) -> None:
+    def append(self, events: Sequence[Incoming]) -> None:
         """Give the events their sequences, and encode them."""
         names = {event[0] for event in events}
         for name in names:
             own = events if len(names) == 1 else [event for event in events if event[0] == name]
             stream = self.stream(name)
-            following = EventSequence(stream.next_sequence + len(own))
+            following = EventSequence(stream.next_sequence + count_events(own))
             rows = self._encoder.encode(range(stream.next_sequence, following), own)
             size_bytes = rows.size_bytes
             stream.head += rows
             stream.next_sequence = following
-            stream.events += len(own)
+            stream.events += len(rows)
             stream.plan = stream.plan and stream.plan.after_append(size_bytes)
             self._appended_bytes += size_bytes
 

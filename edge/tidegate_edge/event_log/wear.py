@@ -7,7 +7,6 @@ token bucket: while it has credit every event is synced at once; in debt, the ne
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -77,11 +76,13 @@ class WearBudget:
         self._written_bytes += size_bytes
         self._written_s = now_s
 
-    def stored(self, devices: Iterable[str]) -> None:
-        """A group was stored; `devices` names the sender of each event in it that awaits an acknowledgement."""
-        self._is_device_behind = (
-            self._credit_bytes < 0 and max(Counter(devices).values(), default=0) >= DEVICE_WINDOW_MIN
-        )
+    def stored(self, senders: Iterable[tuple[str, int]]) -> None:
+        """A group was stored; of each part of it the device, and how many events await an acknowledgement."""
+        waiting: dict[str, int] = {}
+        if self._credit_bytes < 0:
+            for device, count in senders:
+                waiting[device] = waiting.get(device, 0) + count
+        self._is_device_behind = max(waiting.values(), default=0) >= DEVICE_WINDOW_MIN
 
     def gather_s(self, now_s: float) -> float:
         """How long a group that begins now is to fill."""

@@ -15,6 +15,7 @@ from tidegate_edge.errors import EventLogClosed, EventLogFailed
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.committer import Blocked, Committed, Committer, DiskFull, Group, Locked
 from tidegate_edge.event_log.database import Database
+from tidegate_edge.event_log.event import count_events
 from tidegate_edge.event_log.space import written_bytes
 from tidegate_edge.event_log.state import CommitStats, LogStats
 from tidegate_edge.event_log.wear import WearBudget
@@ -210,7 +211,7 @@ class Writer:
         events = 0
         for group, _ in self._groups:
             groups.append(group)
-            events += len(group.events)
+            events += count_events(group.events)
             if events >= EVENTS_PER_COMMIT_MAX:
                 break
         started_s = time.monotonic()
@@ -246,12 +247,13 @@ class Writer:
     def _count(self, stored: Sequence[Group], started_s: float) -> None:
         now_s = time.monotonic()
         self.commits.seconds.observe(now_s - started_s)
-        if events := sum(len(group.events) for group in stored):
+        if events := sum(count_events(group.events) for group in stored):
             self.commits.events.observe(events)
         if now_s - self._counted_s >= WEAR_INTERVAL_S:
             self.count_wear(now_s)
         if events:
-            self.budget.stored(event.device for group in stored for event in group.events if event.packet_id)
+            incoming = (one for group in stored for one in group.events)
+            self.budget.stored((one.device, sum(map(bool, one.packet_ids))) for one in incoming)
 
     def count_wear(self, now_s: float) -> None:
         """Tell the budget what was written since it was last told."""

@@ -18,8 +18,8 @@ class Disk(MemoryHost):
         weakref.finalize(self, self.database.close)
         self.notes, self.events, self.losses = [], [], []
 
-    def events_among(self, messages):
-        return [message for message in messages if not message.topic.startswith("local/")]
+    def is_event(self, topic):
+        return not topic.startswith("local/")
 
     def tables(self):
         fold(self.database, self.notes)

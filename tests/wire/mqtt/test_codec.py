@@ -21,7 +21,7 @@ from tidegate_wire.mqtt.errors import (
     ReasonCode,
     UnsupportedVersionError,
 )
-from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.messages import Burst, ReceivedMessage
 from tidegate_wire.mqtt.packets import (
     Connack,
     Connect,
@@ -109,32 +109,30 @@ def test_the_fast_way_takes_the_same_messages_as_the_slow_way(data: st.DataObjec
     stream = b"".join(encode(packet, version) for packet in sent)
     cut = data.draw(st.integers(0, len(stream)))
     decoder = Decoder(version=version)
-    messages: list[ReceivedMessage] = []
-    packet_ids: list[bytes] = []
+    messages = Burst("c", [], [], [])
     received: list[Packet] = []
     messages_max, bytes_max = data.draw(st.integers(1, 5)), data.draw(st.integers(1, 500))
     for piece in (stream[:cut], stream[cut:]):
         decoder.append(piece)
         while True:
             before = len(messages)
-            decoder.take_publishes("c", messages, packet_ids, messages_max=messages_max, bytes_max=bytes_max)
+            decoder.take_publishes(messages, messages_max=messages_max, bytes_max=bytes_max)
             assert len(messages) - before <= messages_max
-            received.extend(map(as_publish, messages[before:]))
+            received.extend(map(as_publish, list(messages)[before:]))
             packet = decoder.next_packet()
             if packet is None and len(messages) == before:
                 break
             if packet is not None:
                 received.append(packet)
     assert received == sent
-    assert packet_ids == [message.packet_id.to_bytes(2, "big") for message in messages if message.qos]
 
 
 def test_the_fast_way_leaves_what_is_wrong_to_the_slow_way() -> None:
     for wrong in (b"\x32\x05\0\1a\0\0", b"\x32\x05\0\1#\0\1", b"\x30\x02\0\5", b"\x30\x03\0\0x", b"\x30\x80\0\0\1a"):
         decoder = Decoder(version=V311)
         decoder.append(b"\x30\x04\0\1ax" + wrong + bytes(10))
-        messages: list[ReceivedMessage] = []
-        decoder.take_publishes("c", messages, [], messages_max=10, bytes_max=1000)
+        messages = Burst("c", [], [], [])
+        decoder.take_publishes(messages, messages_max=10, bytes_max=1000)
         assert [message.payload for message in messages] == [b"x"]
         with pytest.raises(MqttError):
             decoder.next_packet()
@@ -312,10 +310,9 @@ def test_packets_that_are_alike_but_for_any_one_byte_are_taken_as_they_are_one_b
         fast, slow = Decoder(version=version), Decoder(version=version)
         fast.append(data)
         slow.append(data)
-        messages, packet_ids = [], []
-        fast.take_publishes("c", messages, packet_ids, messages_max=11, bytes_max=1_000)
-        for message, packet_id in zip(messages, packet_ids, strict=True):
-            assert int.from_bytes(packet_id) == message.packet_id
+        messages = Burst("c", [], [], [])
+        fast.take_publishes(messages, messages_max=11, bytes_max=1_000)
+        for message in messages:
             assert slow.next_packet() == Publish(
                 topic=message.topic, payload=message.payload, qos=1, packet_id=message.packet_id
             )

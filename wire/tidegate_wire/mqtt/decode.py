@@ -1,7 +1,7 @@
 """Bytes to packets, incrementally; and the fast way for what an endpoint mostly receives.
 
 `Decoder.next_packet` decodes any packet. `Decoder.take_publishes` takes the run of plain PUBLISH packets at the head of
-the buffer straight into `ReceivedMessage`s, and stops before whatever is not plain: DUP, retain, QoS 2, a property,
+the buffer straight into a `Burst`, and stops before whatever is not plain: DUP, retain, QoS 2, a property,
 a packet that is not whole, or one that is wrong. `next_packet` is always right about that one.
 """
 
@@ -11,7 +11,6 @@ import re
 import struct
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import repeat
 from typing import Final
 
 from tidegate_wire.mqtt.access import PermittedTopics
@@ -25,7 +24,7 @@ from tidegate_wire.mqtt.errors import (
     ReasonCode,
     UnsupportedVersionError,
 )
-from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.messages import Burst
 from tidegate_wire.mqtt.packets import (
     Ack,
     Auth,
@@ -232,17 +231,14 @@ class Decoder:
 
     def take_publishes(  # noqa: C901, PLR0912, PLR0915 - the hot path: a call would cost as much as the rest
         self,
-        client_id: str,
-        messages: list[ReceivedMessage],
-        packet_ids: list[bytes],
+        burst: Burst,
         *,
         messages_max: int,
         bytes_max: int,
         packet_bytes_max: int = VARINT_MAX,
     ) -> int:
-        """Append the plain QoS 0 and 1 messages at the head to `messages`, and the packet ids to acknowledge (two
-        bytes each) to `packet_ids`; stops at either limit, which the last message may pass, and before a packet
-        above `packet_bytes_max`. Returns the bytes taken.
+        """Append the plain QoS 0 and 1 messages at the head to `burst`; stops at either limit, which the last message
+        may pass, and before a packet above `packet_bytes_max`. Returns the bytes taken.
         """
         buffer = self._buffer
         start = offset = self._offset
@@ -252,8 +248,7 @@ class Decoder:
         plain_topics = self.plain_topics
         known = plain_topics.known
         v5 = self.version is _V5
-        add_message = messages.append
-        add_packet_id = packet_ids.append
+        topics, payloads, packet_ids = burst.topics, burst.payloads, burst.packet_ids
         while offset < stop and messages_max > 0:
             first_byte = buffer[offset]
             if first_byte != 0x32 and first_byte != 0x30:  # noqa: PLR1714 - faster than a set
@@ -294,19 +289,16 @@ class Decoder:
                     topic = plain_topics.decode(raw_topic)
                 except MqttError:
                     break  # next_packet comes to it, in its turn
-            if packet_id:
-                add_message(ReceivedMessage(client_id, topic, buffer[payload_start:end], 1, False, False, packet_id))
-                add_packet_id(buffer[topic_end : topic_end + 2])
-            else:
-                add_message(ReceivedMessage(client_id, topic, buffer[payload_start:end]))
+            topics.append(topic)
+            payloads.append(buffer[payload_start:end])
+            packet_ids.append(packet_id)
             messages_max -= 1
             stride = end - offset
             if offset == start and packet_id and (count := min(messages_max, (stop + 4 - end) // stride)) >= _ALIKE_MIN:
                 head, between = buffer[offset:topic_end], buffer[topic_end + 2 : payload_start]
-                ids, payloads = _cut_alike(buffer[end : end + count * stride], head, between, stride)
-                numbers = struct.unpack(f">{len(ids)}H", b"".join(ids))
-                no = repeat(False)
-                messages += map(ReceivedMessage, repeat(client_id), repeat(topic), payloads, repeat(1), no, no, numbers)
+                ids, alike = _cut_alike(buffer[end : end + count * stride], head, between, stride)
+                topics += [topic] * len(ids)
+                payloads += alike
                 packet_ids += ids
                 messages_max -= len(ids)
                 end += len(ids) * stride
@@ -383,13 +375,15 @@ class Decoder:
         return Oversized(head, end - reader.offset, str(excess), reason_code)
 
 
-def _cut_alike(data: bytes, head: bytes, between: bytes, stride: int) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+def _cut_alike(data: bytes, head: bytes, between: bytes, stride: int) -> tuple[tuple[int, ...], tuple[bytes, ...]]:
     """Packet ids and payloads, if `data` is all packets of `stride` bytes with these bytes around the id; else none."""
     if data.startswith(head, len(data) - stride):
-        layout = f"{len(head)}s2s{len(between)}s{stride - len(head) - 2 - len(between)}s"
-        heads, ids, betweens, payloads = zip(*struct.iter_unpack(layout, data), strict=True)
-        if heads.count(head) == betweens.count(between) == len(ids) and b"\0\0" not in ids:
-            return ids, payloads
+        count, id_end = len(data) // stride, len(head) + 2
+        layout = f"{len(head)}sH{len(between)}x{stride - id_end - len(between)}s"
+        fields = struct.Struct(">" + layout * count).unpack(data)
+        ids = fields[1::3]
+        if b"".join(fields[::3]) == head * count and all(ids) and data[id_end::stride].startswith(between * count):
+            return ids, fields[2::3]
     return (), ()
 
 

@@ -316,8 +316,8 @@ class MqttEndpoint:
         server = self._server
         error: BaseException | None = None
         try:
-            if group.messages or group.receipts:
-                await self._host.append(group.messages, group.receipts)
+            if group.arrivals or group.receipts:
+                await self._host.append(group.arrivals, group.receipts)
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
         if not isinstance(error, asyncio.CancelledError) and (pending := [task for task in earlier if not task.done()]):
@@ -333,7 +333,7 @@ class MqttEndpoint:
             server.refused(group, error.client_ids, now_s)
         else:
             trace = None if isinstance(error, TidegateError | asyncio.CancelledError) else error
-            log.error("mqtt_append_failed", messages=len(group.messages), reason=str(error), exc_info=trace)
+            log.error("mqtt_append_failed", messages=group.count, reason=str(error), exc_info=trace)
             server.failed(group, now_s)
         self._end_turn()
 

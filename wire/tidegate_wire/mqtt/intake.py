@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate_wire.mqtt.journal import Row
 from tidegate_wire.mqtt.limits import EndpointLimits
-from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.messages import Arrival, ReceivedMessage, count_messages, messages_of
 from tidegate_wire.mqtt.stats import EndpointStats
 
 if TYPE_CHECKING:
@@ -42,10 +42,12 @@ class Acks:
 class Group:
     """The messages of one call of `append`."""
 
-    __slots__ = ("acks", "held_bytes", "messages", "packet_bytes", "receipts")
+    __slots__ = ("acks", "arrivals", "count", "held_bytes", "packet_bytes", "receipts")
 
     def __init__(self) -> None:
-        self.messages: list[ReceivedMessage] = []
+        self.arrivals: list[Arrival] = []
+        self.count = 0
+        """Of messages."""
         self.acks: dict[Publisher, Acks] = {}
         """Every connection with a message in this group, also if it is owed nothing (QoS 0)."""
         self.packet_bytes = 0
@@ -54,7 +56,12 @@ class Group:
         """What says on disk that these messages are stored."""
 
     def __bool__(self) -> bool:
-        return bool(self.messages or self.acks)
+        return bool(self.count or self.acks)
+
+    @property
+    def messages(self) -> list[ReceivedMessage]:
+        """One by one."""
+        return messages_of(self.arrivals)
 
     def acks_for(self, publisher: Publisher) -> Acks:
         """What `publisher` is owed for this group."""
@@ -65,10 +72,10 @@ class Group:
 
     def drop_clients(self, client_ids: Set[str]) -> tuple[int, int]:
         """Take out the messages of some clients; returns their number and how much less the group holds."""
-        kept = [message for message in self.messages if message.client_id not in client_ids]
-        dropped = len(self.messages) - len(kept)
-        held = self.held_bytes * dropped // max(1, len(self.messages))
-        self.messages = kept
+        dropped = sum(count_messages(arrival) for arrival in self.arrivals if arrival.client_id in client_ids)
+        held = self.held_bytes * dropped // max(1, self.count)
+        self.arrivals = [arrival for arrival in self.arrivals if arrival.client_id not in client_ids]
+        self.count -= dropped
         self.held_bytes -= held
         return dropped, held
 
@@ -114,15 +121,17 @@ class Intake:
         """The group that fills, with room for one message at least."""
         group = self._filling
         limits = self._limits
-        if len(group.messages) >= limits.group_messages_max or group.packet_bytes >= limits.group_bytes_max:
+        if group.count >= limits.group_messages_max or group.packet_bytes >= limits.group_bytes_max:
             self._full.append(group)
             group = self._filling = Group()
         return group
 
-    def add(self, group: Group, messages: Sequence[ReceivedMessage], packet_bytes: int) -> None:
+    def add(self, group: Group, arrival: Arrival, packet_bytes: int) -> None:
         """Add messages to the group that fills."""
-        held = packet_bytes + len(messages) * MESSAGE_OVERHEAD_BYTES
-        group.messages += messages
+        count = count_messages(arrival)
+        held = packet_bytes + count * MESSAGE_OVERHEAD_BYTES
+        group.arrivals.append(arrival)
+        group.count += count
         group.packet_bytes += packet_bytes
         group.held_bytes += held
         self._stats.held_bytes += held
@@ -157,7 +166,7 @@ class Intake:
         stats = self._stats
         self._appending.remove(group)
         stats.groups_appended += 1
-        stats.messages_appended += len(group.messages)
+        stats.messages_appended += group.count
         stats.held_bytes -= group.held_bytes
         for publisher, acks in group.acks.items():
             publisher.acknowledge(acks)
@@ -168,7 +177,7 @@ class Intake:
         self._appending.remove(group)
         stats.append_failures += 1
         stats.held_bytes -= group.held_bytes
-        stats.messages_unappended += len(group.messages)
+        stats.messages_unappended += group.count
         client_ids = {publisher.client_id for publisher in group.acks}
         abandoned = list(group.acks.items())
         for later in self._appending:  # it may be about to answer a repeat of what was not stored

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
+from itertools import compress
 from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
@@ -60,6 +61,55 @@ class ReceivedMessage:
         return size
 
 
+class Burst:
+    """Plain messages that came from one client in one read: QoS 0 or 1, without DUP, retain or properties.
+
+    They stay in columns all the way to the disk, so that no step has to make an object for each.
+    """
+
+    __slots__ = ("client_id", "packet_ids", "payloads", "topics")
+
+    def __init__(self, client_id: str, topics: list[str], payloads: list[bytes], packet_ids: list[int]) -> None:
+        self.client_id = client_id
+        self.topics = topics
+        self.payloads = payloads
+        self.packet_ids = packet_ids
+        """0 for QoS 0."""
+
+    def __len__(self) -> int:
+        return len(self.payloads)
+
+    def __iter__(self) -> Iterator[ReceivedMessage]:
+        for topic, payload, packet_id in zip(self.topics, self.payloads, self.packet_ids, strict=True):
+            yield ReceivedMessage(self.client_id, topic, payload, 1 if packet_id else 0, False, False, packet_id)
+
+    def where(self, is_taken: Sequence[object]) -> Burst:
+        """Those in whose place stands something true."""
+        topics, payloads = list(compress(self.topics, is_taken)), list(compress(self.payloads, is_taken))
+        return Burst(self.client_id, topics, payloads, list(compress(self.packet_ids, is_taken)))
+
+    def on_topics(self, is_wanted: Callable[[str], bool]) -> Burst | None:
+        """Those whose topic is wanted; None if there is none."""
+        verdicts = set(map(is_wanted, set(self.topics)))
+        if len(verdicts) > 1:
+            return self.where(list(map(is_wanted, self.topics)))
+        return self if True in verdicts else None
+
+
+Arrival = ReceivedMessage | Burst
+"""What a group is made of."""
+
+
+def count_messages(arrival: Arrival) -> int:
+    """How many it stands for."""
+    return len(arrival.payloads) if isinstance(arrival, Burst) else 1
+
+
+def messages_of(arrivals: Iterable[Arrival]) -> list[ReceivedMessage]:
+    """One by one, in their order."""
+    return [message for one in arrivals for message in (one if isinstance(one, Burst) else (one,))]
+
+
 class PublishRefused(Exception):  # noqa: N818  # says what it is
     """Raised by `append` when it took a group but for everything that some clients sent in it: only these clients are
     closed without acknowledgement.
@@ -102,13 +152,13 @@ class Host(Protocol):
     def event_bytes(self, message: ReceivedMessage) -> int:
         """A message's size on its further way: without properties, topic and payload above that of an empty one."""
 
-    def events_among(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
-        """Those that are to be appended, by their topics; the others stay local."""
+    def is_event(self, topic: str, /) -> bool:
+        """Whether a topic's messages are to be appended; the others stay local."""
 
     def gather_s(self) -> float:
         """How long a group or a page is to fill, to spare the disk."""
 
-    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
+    async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
         """As `Append`. Receipts are changes, as on a page, that are to be kept if and only if the messages are."""
 
     async def keep(self, page: Page) -> None:
@@ -130,18 +180,18 @@ class MemoryHost:
         """See `Host`."""
         return message.content_bytes
 
-    def events_among(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
-        """All of them."""
-        return messages
+    def is_event(self, _topic: str, /) -> bool:
+        """All are."""
+        return True
 
     def gather_s(self) -> float:
         """There is no disk to spare."""
         return 0.0
 
-    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
+    async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Host`."""
         assert not receipts
-        await self._append(messages)
+        await self._append(messages_of(arrivals))
 
     async def keep(self, page: Page) -> None:
         """See `Host`."""

@@ -6,6 +6,7 @@ the group that appends the message, or, where the message stays local, for what 
 
 from __future__ import annotations
 
+import struct
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
@@ -19,7 +20,7 @@ from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import MqttError, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.intake import Acks, Group
 from tidegate_wire.mqtt.journal import Loss
-from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.messages import Arrival, Burst, ReceivedMessage
 from tidegate_wire.mqtt.packets import Oversized, ProtocolVersion, Puback, Pubcomp, Publish, Pubrec
 from tidegate_wire.mqtt.repeats import WITNESSES, Verdict
 from tidegate_wire.mqtt.session import Qos2, Session
@@ -78,7 +79,7 @@ class Publisher:
     def _needs_intake(self) -> bool:
         """Whether the next PUBLISH, or its acknowledgement, may have to be held."""
         topic = None if self.groups else self._decoder.peek_topic()
-        return not topic or bool(self._server.host.events_among([ReceivedMessage(self.client_id, topic, b"")]))
+        return not topic or self._server.host.is_event(topic)
 
     def take_plain(self, now_s: float) -> bool:
         """Take the plain PUBLISH packets at the decoder's head, all in one go; returns whether there were any."""
@@ -87,28 +88,26 @@ class Publisher:
         if self._unjudged or intake.is_full:
             return False
         group = intake.open_group()
-        messages_max = limits.group_messages_max - len(group.messages)
-        messages: list[ReceivedMessage] = []
-        packet_ids: list[bytes] = []
+        messages_max = limits.group_messages_max - group.count
+        burst = Burst(self.client_id, [], [], [])
         packet_bytes = self._decoder.take_publishes(
-            self.client_id,
-            messages,
-            packet_ids,
+            burst,
             messages_max=min(messages_max, self._allowance()) if self._is_v5 else messages_max,
             bytes_max=limits.group_bytes_max - group.packet_bytes,
             packet_bytes_max=min(limits.payload_bytes_max, server.host.event_bytes_max - self._overhead_bytes),
         )
         if not packet_bytes:
             return False
-        server.stats.messages_received += len(messages)
+        server.stats.messages_received += len(burst.payloads)
         writes = server.journal.writes
-        server.broker.publish_plain(messages, now_s)
-        events = server.host.events_among(messages)
-        if events:
+        if server.stats.subscriptions_now:
+            server.broker.publish_plain([*burst], now_s)
+        events = burst.on_topics(server.host.is_event)
+        if events is not None:
             self._append(group, events, packet_bytes, now_s)
-        if packet_ids:
-            is_owed = events is messages or any(event.qos for event in events)
-            self._answer(_PUBACK + _PUBACK.join(packet_ids), group if is_owed else None, writes, len(packet_ids))
+        if packet_ids := list(filter(None, burst.packet_ids)):
+            is_owed = events is not None and any(events.packet_ids)
+            self._answer(_pubacks(packet_ids), group if is_owed else None, writes, len(packet_ids))
         return True
 
     def on_publish(self, packet: Publish, now_s: float) -> None:
@@ -264,7 +263,7 @@ class Publisher:
     # Taking
 
     def _is_sifted(self, message: ReceivedMessage) -> bool:
-        return self._window is not None and message.qos > 0 and bool(self._server.host.events_among([message]))
+        return self._window is not None and message.qos > 0 and self._server.host.is_event(message.topic)
 
     def _take_judged(self, verdicts: Sequence[Verdict], now_s: float) -> None:
         """Take what waits, up to the first message that the window still holds."""
@@ -281,7 +280,7 @@ class Publisher:
         if state is not None:  # the session knows for certain
             is_repeat = state is not Qos2.DELIVERED
         writes = server.journal.writes
-        group = server.intake.open_group() if server.host.events_among([message]) else None
+        group = server.intake.open_group() if server.host.is_event(message.topic) else None
         server.stats.messages_received += 1
         if is_repeat:  # answered through a group or the journal all the same: the first one may not be safe yet
             server.stats.duplicates_answered += 1
@@ -292,7 +291,7 @@ class Publisher:
             if group is not None and not qos and server.must_shed:
                 server.shed(message, now_s)
             elif group is not None:
-                self._append(group, [message], message.content_bytes, now_s)
+                self._append(group, message, message.content_bytes, now_s)
         if qos == 2:
             if state is not Qos2.STORED:
                 session.set_qos2(packet_id, Qos2.STORED if group is None else Qos2.APPENDING, _crc(message))
@@ -303,7 +302,7 @@ class Publisher:
         if qos:
             self._answer(_ack(qos, packet_id), group, writes, int(qos == 1))
 
-    def _append(self, group: Group, events: Sequence[ReceivedMessage], packet_bytes: int, now_s: float) -> None:
+    def _append(self, group: Group, events: Arrival, packet_bytes: int, now_s: float) -> None:
         self._server.intake.add(group, events, packet_bytes)
         group.acks_for(self)
         window = self._window
@@ -400,6 +399,12 @@ class Publisher:
 
 def _ack(qos: int, packet_id: int) -> bytes:
     return (_PUBACK if qos == 1 else _PUBREC) + packet_id.to_bytes(2, "big")
+
+
+def _pubacks(packet_ids: list[int]) -> bytes:
+    words = [int.from_bytes(_PUBACK)] * (2 * len(packet_ids))
+    words[1::2] = packet_ids
+    return struct.pack(f">{len(words)}H", *words)
 
 
 def _crc(message: ReceivedMessage) -> int:

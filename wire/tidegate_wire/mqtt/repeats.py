@@ -20,14 +20,16 @@ Positions count a device's entries and only rise: what forgets entries may reach
 
 from __future__ import annotations
 
+import struct
+import sys
 from array import array
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
 from tidegate_wire.mqtt.journal import Journal, Row
-from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.messages import Arrival, Burst, ReceivedMessage
 
 ENTRIES_PER_DEVICE_MAX: Final = 60_000
 """MQTT 3.1.1 has no Receive Maximum, and paho-mqtt sends all that it has queued when it comes back. Fewer than there
@@ -45,20 +47,29 @@ FIRST_ID_MAX: Final = 8
 """An id so low may be the first of a wake even if it follows the last one: SUBSCRIBE and QoS 0 use up ids too."""
 
 _ENTRY_BYTES: Final = 8
+_LOW, _HIGH = (0, 1) if sys.byteorder == "little" else (1, 0)
+"""The places of an entry's halves in memory."""
 
 Verdict = tuple[ReceivedMessage, bool]
 """A message, and whether it is a repeat."""
 
 
-def _entries(messages: Iterable[ReceivedMessage]) -> array[int]:
-    entries = array("Q")
-    topic, seed = "", 0
-    for message in messages:
-        if message.qos:
-            if message.topic is not topic:
-                topic, seed = message.topic, crc32(message.topic.encode())
-            entries.append(message.packet_id << 32 | crc32(message.payload, seed))
-    return entries
+def _entry(packet_id: int, topic: str, payload: bytes) -> int:
+    return packet_id << 32 | crc32(payload, crc32(topic.encode()))
+
+
+def _entries(arrival: Arrival) -> array[int]:
+    """Of the messages that are acknowledged."""
+    if not isinstance(arrival, Burst):
+        return array("Q", [_entry(arrival.packet_id, arrival.topic, arrival.payload)] if arrival.qos else [])
+    burst = arrival if all(arrival.packet_ids) else arrival.where(arrival.packet_ids)
+    topics, count = burst.topics, len(burst.topics)
+    if count < 2 or topics.count(topics[0]) < count:
+        return array("Q", map(_entry, burst.packet_ids, topics, burst.payloads))
+    halves = [0] * (2 * count)
+    halves[_LOW::2] = map(crc32, burst.payloads, [crc32(topics[0].encode())] * count)
+    halves[_HIGH::2] = burst.packet_ids
+    return array("Q", struct.pack(f"={len(halves)}I", *halves))
 
 
 class Window:
@@ -115,13 +126,13 @@ class Window:
         self.held = []
         self._begin()
 
-    def add(self, messages: Sequence[ReceivedMessage], now_s: float, length_max: int) -> Row | None:
+    def add(self, arrival: Arrival, now_s: float, length_max: int) -> Row | None:
         """Remember new messages; returns the change to keep in the transaction that stores them."""
-        entries = _entries(messages)
+        entries = _entries(arrival)
         if not entries:
             return None
         if not self.reached:
-            self._opens_with_new(entries[0] >> 32, dup=messages[0].dup)
+            self._opens_with_new(entries[0] >> 32, dup=not isinstance(arrival, Burst) and arrival.dup)
         if now_s - self._mark[0] >= HEARD_AFTER_S:
             self._trim(self._mark[1])
             self._mark = (now_s, self.acknowledged)
@@ -197,7 +208,7 @@ class Window:
 
     def _find(self, message: ReceivedMessage) -> int | None:
         position = self._index().get(message.packet_id, -1)
-        is_there = position >= self.start and self.entries[position - self.start] == _entries([message])[0]
+        is_there = position >= self.start and self.entries[position - self.start] == _entries(message)[0]
         return position if is_there else None
 
     def _index(self) -> dict[int, int]:

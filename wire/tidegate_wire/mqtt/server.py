@@ -203,7 +203,7 @@ class Server:
         host = self.host
         if len(message.payload) > self.limits.payload_bytes_max:
             return "larger than message_bytes_max"
-        if host.event_bytes(message) > host.event_bytes_max and host.events_among([message]):
+        if host.event_bytes(message) > host.event_bytes_max and host.is_event(message.topic):
             return f"too large for the uplink, which takes {host.event_bytes_max} bytes (the bridge's batch_bytes_max)"
         return None
 
@@ -233,9 +233,9 @@ class Server:
     def _take_will(self, message: ReceivedMessage, now_s: float) -> None:
         self.stats.messages_received += 1
         self.broker.publish(message, now_s)
-        if not self.host.events_among([message]):
+        if not self.host.is_event(message.topic):
             return
         if self.must_shed and self.intake.is_overfull:
             self.shed(message, now_s)
         else:
-            self.intake.add(self.intake.open_group(), [message], message.content_bytes)
+            self.intake.add(self.intake.open_group(), message, message.content_bytes)

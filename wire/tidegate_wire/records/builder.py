@@ -7,8 +7,9 @@ All lengths are zigzag varints; -1 is null. What precedes the body (`RecordBatch
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Mapping, Sequence
+from operator import add, itemgetter
+from typing import Final, TypeVar
 
 from crc32c import crc32c
 
@@ -25,6 +26,9 @@ from tidegate_wire.records.header import (
     Compression,
 )
 from tidegate_wire.records.varint import SMALL_VARINTS, SMALL_VARINTS_COUNT, encode_varint
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 Header = tuple[bytes, bytes | None]
 
@@ -43,6 +47,11 @@ def encode_headers(headers: Sequence[Header]) -> bytes:
 def encode_record_body(key: bytes | None, value: bytes | None, headers: bytes = NO_HEADERS) -> bytes:
     """A record's body; `headers` comes from `encode_headers`."""
     return b"".join((_nullable(key), _nullable(value), headers))
+
+
+def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
+    """The value of each key, from a table of just these keys: what many records share is worked out once."""
+    return [*table.values()] * len(keys) if len(table) < 2 else itemgetter(*keys)(table)
 
 
 def _nullable(value: bytes | None) -> bytes:
@@ -129,11 +138,11 @@ class RecordBatchBuilder:
         if start == 0:
             self._base_timestamp_ms = self._max_timestamp_ms = timestamps_ms[0]
         deltas = {ms: _ATTRIBUTES + encode_varint(ms - self._base_timestamp_ms) for ms in set(timestamps_ms)}
-        times = [deltas[ms] for ms in timestamps_ms]
+        times = look_up(deltas, timestamps_ms)
         offsets = [*SMALL_VARINTS[start:end], *map(encode_varint, range(max(start, SMALL_VARINTS_COUNT), end))]
-        sizes = [len(time) + len(offset) + len(body) for time, offset, body in zip(times, offsets, bodies, strict=True)]
+        sizes = list(map(add, map(len, bodies), map(add, map(len, times), map(len, offsets))))
         parts = [b""] * (4 * len(bodies))
-        parts[0::4] = [SMALL_VARINTS[size] if size < SMALL_VARINTS_COUNT else encode_varint(size) for size in sizes]
+        parts[0::4] = look_up({size: encode_varint(size) for size in set(sizes)}, sizes)
         parts[1::4], parts[2::4], parts[3::4] = times, offsets, bodies
         self._parts.append(b"".join(parts))
         self._max_timestamp_ms = max(self._max_timestamp_ms, *deltas)

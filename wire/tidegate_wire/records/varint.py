@@ -17,6 +17,10 @@ SMALL_VARINTS_COUNT: Final = 8192
 
 def encode_varint(value: int) -> bytes:
     """`value` (an int32 or int64) as a zigzag varint."""
+    if 0 <= value < SMALL_VARINTS_COUNT:
+        return SMALL_VARINTS[value]
+    if 0 < value < 1 << 20:  # the times within a batch, up to a quarter of an hour
+        return (0x80_80_00 | (value & 0x3F) << 17 | value << 2 & 0x7F_00 | value >> 13).to_bytes(3)
     assert -(2**63) <= value < 2**63, value
     rest = (value << 1) ^ (value >> 63)
     encoded = bytearray()
@@ -28,8 +32,8 @@ def encode_varint(value: int) -> bytes:
 
 
 SMALL_VARINTS: Final = (
-    *map(encode_varint, range(64)),
-    *map(bytes, [(low, high) for high in range(1, 0x80) for low in range(0x80, 0x100, 2)]),  # each start makes them
+    *map(int.to_bytes, range(0, 0x80, 2)),
+    *[(low | high).to_bytes(2) for high in range(1, 0x80) for low in range(0x8000, 0x10000, 0x200)],
 )
 """`SMALL_VARINTS[n] == encode_varint(n)`: a look-up is several times as fast."""
 

@@ -1,0 +1,50 @@
+"""Messages that travel by column come to the same as they do one by one."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tidegate_edge.devices import DeviceTable
+from tidegate_edge.event_log.event import EventEncoder, count_events, pack_run, unpack_runs
+from tidegate_edge.router import Route, Router
+from tidegate_wire.mqtt.journal import Journal
+from tidegate_wire.mqtt.messages import Burst, messages_of
+from tidegate_wire.mqtt.repeats import Repeats
+
+NOW_MS = 1_800_000_000_000
+
+
+@st.composite
+def bursts(draw):
+    topics = draw(st.lists(st.sampled_from(["a", "b/°", "alarm", "$SYS/x", "t" * 70]), min_size=1, max_size=3))
+    payloads = st.binary(max_size=3) | st.sampled_from([b"x" * 63, b"x" * 64, b"x" * 8192])
+    messages = st.tuples(st.sampled_from(topics), payloads, st.sampled_from([0, 1, 256, 65_535]))
+    columns = zip(*draw(st.lists(messages, min_size=1, max_size=12)), strict=True)
+    return Burst(draw(st.sampled_from(["pump", "fan"])), *map(list, columns))
+
+
+@given(st.lists(bursts(), max_size=3), st.sampled_from([1, 8, 98, 998, 1_998, 9_999, 10**12 - 2]))
+def test_they_become_the_same_records(arrivals, first):
+    def stored(arrivals, stream):
+        events = Router([Route(stream="alarms", filters=("alarm",))], "events").events(arrivals, NOW_MS)
+        own = [one for one in events if one.stream == stream]
+        rows = EventEncoder("edge-1").encode(range(first, first + count_events(own)), own)
+        read = unpack_runs(stream, b"".join(pack_run(stream, run) for run in rows.runs()))
+        assert (read, read.size_bytes) == (rows, rows.size_bytes)
+        return rows, DeviceTable.heard_in(events)
+
+    for stream in ("alarms", "events"):
+        assert stored(arrivals, stream) == stored(messages_of(arrivals), stream)
+
+
+@given(bursts())
+def test_they_leave_the_same_window_of_repeats(burst):
+    together, singly = (Repeats(Journal(is_durable=True)).open("pump") for _ in range(2))
+    together.add(burst, 0.0, 100)
+    for message in burst:
+        singly.add(message, 0.0, 100)
+    assert together.entries == singly.entries
+
+
+@given(bursts())
+def test_those_of_some_topics_keep_their_order(burst):
+    assert list(burst.on_topics(str.isalpha) or ()) == [message for message in burst if message.topic.isalpha()]
