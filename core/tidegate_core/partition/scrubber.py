@@ -29,6 +29,9 @@ from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
 ROUND_PAUSE_S: Final = 10.0
 """Between two passes through everything: a small log need not be read all the time."""
 
+ROUND_PAUSE_BYTES: Final = 40 * 1024 * 1024
+"""The pause is no longer than reading so much takes: who sets a faster scrub gets one of a small log too."""
+
 LATE_S: Final = 0.05
 """A loop that is so late has clients who wait: the scrub does too."""
 
@@ -110,7 +113,7 @@ class Scrubber:
                 except Exception:
                     _log.exception("scrub_failed", topic=partition.topic, partition=partition.index)
             self.stats.passes += 1
-            await asyncio.sleep(ROUND_PAUSE_S)
+            await asyncio.sleep(min(ROUND_PAUSE_S, ROUND_PAUSE_BYTES / self._bytes_per_second))
 
     async def scrub(self, partition: Partition) -> None:
         """Check everything that a partition has now."""
