@@ -16,8 +16,8 @@ PAGE: Final = Path(__file__).parent.parent / "docs" / "performance.md"
 HEAD: Final = """\
 # How fast it is, and beside whom
 
-Each table is one run of a suite of `make bench`, its peers in that run and with the same clients;
-`python -m bench.page` writes this page from them. Rates vary by a third and more between runs.
+Each table is a suite of `make bench`, its peers in the same run and with the same clients: one run, or with `--runs`
+the medians. `python -m bench.page` writes this page from them. Rates vary by a third and more between runs.
 Compare numbers within a table: another machine, above all another disk, gives others.
 
 Machine: {machine}. Peers: {peers}.
@@ -44,7 +44,9 @@ def _section(result: Mapping[str, Any]) -> str:
         for row in result["measurements"]
     ]
     table = ["| | | | |", "|---|---:|---|---|", *rows]
-    return "\n".join([f"## {name}\n", f"{about} (`python -m bench {name}`)\n", *table, ""])
+    runs = f" --runs {result['runs']}" if result["runs"] > 1 else ""
+    limit = [module.LIMIT] if hasattr(module, "LIMIT") else []
+    return "\n".join([f"## {name}\n", f"{about} (`python -m bench {name}{runs}`)\n", *table, "", *limit])
 
 
 def main() -> None:

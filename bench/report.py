@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -23,6 +24,11 @@ class Measurement:
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
+
+
+def medians(runs: Sequence[Sequence[Measurement]]) -> list[Measurement]:
+    """For each row of a benchmark the middle one of its runs, with the note that goes with that value."""
+    return [sorted(rows, key=lambda row: row.value)[len(rows) // 2] for rows in zip(*runs, strict=True)]
 
 
 def number_text(value: float) -> str:

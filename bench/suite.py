@@ -32,6 +32,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
         *(latency, startup, memory, monitor),
     )
 }
-"""Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of."""
+"""Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of, and
+`LIMIT`, where it has one, what keeps them from being better."""
 
 RESULTS: Final = Path(__file__).parent / "results"

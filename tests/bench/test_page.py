@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bench.page import PAGE, page
+from bench.report import Measurement, medians
 from bench.suite import BENCHMARKS
 
 MACHINE = {
@@ -25,10 +26,11 @@ def test_a_result_becomes_a_section_with_a_row_for_each_number() -> None:
         {"subject": "tidegate edge", "value": 115_000.4, "unit": "PUBACK/s", "note": "on disk"},
         {"subject": "growth", "value": -1.25, "unit": "MiB", "note": ""},
     ]
-    text = page([{"benchmark": "puback", "machine": MACHINE, "measurements": rows}])
+    text = page([{"benchmark": "puback", "machine": MACHINE, "runs": 3, "measurements": rows}])
     assert "fdatasync p50 400 us" in text
     assert "Peers: mosquitto 2.0.11, librdkafka 2.6." in text
     assert "## puback" in text
+    assert "`python -m bench puback --runs 3`" in text
     assert "| tidegate edge | 115,000 | PUBACK/s | on disk |" in text
     assert "| growth | -1.25 | MiB |  |" in text
 
@@ -36,3 +38,11 @@ def test_a_result_becomes_a_section_with_a_row_for_each_number() -> None:
 def test_the_page_has_every_benchmark() -> None:
     text = PAGE.read_text(encoding="utf-8")
     assert [line[3:] for line in text.splitlines() if line.startswith("## ")] == list(BENCHMARKS)
+
+
+def test_each_row_is_the_median_of_its_own_runs() -> None:
+    runs = [
+        [Measurement(subject=name, value=value, unit="") for name, value in zip("ab", values, strict=True)]
+        for values in [(9, 20), (1, 30), (5, 10)]
+    ]
+    assert [(row.subject, row.value) for row in medians(runs)] == [("a", 5), ("b", 20)]
