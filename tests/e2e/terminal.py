@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
+import time
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -48,11 +50,15 @@ class Terminal:
 
     def wait_for(self, text: str, timeout_s: float = 60.0) -> str:
         """Wait until the screen shows `text`; returns the screen."""
-        try:
-            wait_until(lambda: text in self.screen(), timeout_s, f"the screen shows {text!r}")
-        except AssertionError as error:
-            raise AssertionError(f"{error}:\n{self.screen()}") from None
-        return self.screen()
+        return self.wait_for_match(re.escape(text), f"the screen shows {text!r}", timeout_s)
+
+    def wait_for_match(self, pattern: str, what: str, timeout_s: float = 60.0) -> str:
+        """The first screen on which `pattern` is found: the next one may be half drawn."""
+        deadline_s = time.monotonic() + timeout_s
+        while not re.search(pattern, screen := self.screen()):
+            assert time.monotonic() < deadline_s, f"{what}: not within {timeout_s} s:\n{screen}"
+            time.sleep(0.1)  # each look is a process
+        return screen
 
     def exit_code(self, timeout_s: float = 60.0) -> int:
         """Wait for the program to end."""

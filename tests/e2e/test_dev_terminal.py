@@ -22,7 +22,7 @@ def test_a_person_sees_the_welcome_a_line_that_moves_and_faults_as_pictures(tmp_
         screen = terminal.wait_for("Ctrl+C stops everything")
         assert re.search(r"Tidegate runs here +up in \d", screen)
         terminal.wait_for("0 waiting")
-        wait_until(lambda: re.search(r"[3-5]\d/s core", terminal.screen()) is not None, 30, "events flow to the core")
+        terminal.wait_for_match(r"[3-5]\d/s core", "events flow to the core")
         assert "\x1b[" in terminal.screen(colours=True)
 
         other = tmp_path / "other"
@@ -31,7 +31,7 @@ def test_a_person_sees_the_welcome_a_line_that_moves_and_faults_as_pictures(tmp_
             cutting.wait_for("━━ ✂ ━━")
             wait_until(lambda: "█" in cutting.screen(), 30, "the bar grows")
             terminal.wait_for("✂")
-            assert "none lost" in cutting.wait_for("✓")
+            cutting.wait_for_match("(?s)✓.*none lost", "it is proved")
             assert cutting.exit_code() == 0
 
         terminal.press("C-c")
@@ -56,10 +56,10 @@ def test_the_monitor_opens_on_it_and_all_ends_when_it_is_left(tmp_path: Path) ->
         command = [*TIDEGATE, "dev", "--tui"]
         with Terminal(command, tmp_path, dev.environment, columns=110) as terminal:
             terminal.wait_for("connected")
-            wait_until(lambda: re.search(r"[3-5]\d/s", terminal.screen()) is not None, 60, "events are seen to flow")
+            terminal.wait_for_match(r"[3-5]\d/s", "events are seen to flow")
             terminal.press("q")
             assert terminal.exit_code() == 0
-            assert "everything is stopped" in terminal.screen()
+            terminal.wait_for("everything is stopped")
         assert dev.command("status").returncode == 3
 
 

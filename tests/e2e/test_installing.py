@@ -37,7 +37,7 @@ def test_the_readme_names_three_ways():
 @pytest.mark.parametrize("command", [command for command, _ in WAYS], ids=[words for _, words in WAYS])
 def test_an_edge_installed_this_way_starts_elsewhere(site, command, tmp_path):
     command = command.replace("URL", f"file://localhost{site}/checkout")
-    typed(f". ../venv/bin/activate; pip uninstall -qy tidegate; {command}", site / "checkout")
+    typed(f". ../venv/bin/activate; export PIP_COMPILE=0; pip uninstall -qy tidegate; {command}", site / "checkout")
     ready = tmp_path / "ready.json"
     arguments = topology.edge("e", "127.0.0.1:0", f"127.0.0.1:{free_port()}", tmp_path / "data")
     arguments += ["--metrics-listen", "127.0.0.1:0", "--ready-file", str(ready)]

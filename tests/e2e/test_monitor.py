@@ -17,14 +17,7 @@ from tests.support.processes import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.peer("tmux")]
 
 TIDEGATE = [sys.executable, "-m", "tidegate"]
-
-
-def _matches(terminal: Terminal, pattern: str, what: str, timeout_s: float = 60.0) -> str:
-    try:
-        wait_until(lambda: re.search(pattern, terminal.screen()) is not None, timeout_s, what)
-    except AssertionError as error:
-        raise AssertionError(f"{error}:\n{terminal.screen()}") from None
-    return terminal.screen()
+ELECTION = r"\S+-\d+ +node \d"
 
 
 @pytest.mark.timeout(300)
@@ -35,29 +28,32 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
         command = [*TIDEGATE, "tui", "--core", fields["kafka"]]
         with Terminal(command, tmp_path, dev.environment, columns=140) as terminal:
             terminal.wait_for("connected")
-            _matches(terminal, r"20 connected", "the devices are counted")
-            _matches(terminal, r"[3-5]\d/s", "events are seen to flow")
+            terminal.wait_for_match(r"20 connected", "the devices are counted")
+            terminal.wait_for_match(r"[3-5]\d/s", "events are seen to flow")
             terminal.wait_for("All is well")
 
             with _acting(dev, "cut-uplink", "12") as cutting:
-                _matches(terminal, r"dev-edge has been away since", "the edge is said to be offline")
-                _matches(terminal, r"holds about [\d,]+ events?", "what it buffers is estimated, and said to be")
+                terminal.wait_for_match(r"dev-edge has been away since", "the edge is said to be offline")
+                terminal.wait_for_match(r"holds about [\d,]+ events?", "what it buffers is estimated, and said to be")
                 assert cutting.wait(90) == 0
             terminal.wait_for("All is well", 90)
 
             terminal.press("7")
-            _matches(terminal, r"dev-edge +events", "the edge's events are audited")
-            _matches(terminal, "Every acknowledged event is accounted for", "it is compared")
+            terminal.wait_for_match(r"dev-edge +events", "the edge's events are audited")
+            terminal.wait_for_match("Every acknowledged event is accounted for", "it is compared")
 
             terminal.press("8")
-            terminal.wait_for("None since the monitor looks")
+            # A busy machine may have had elections of its own.
+            screen = terminal.wait_for_match(f"None since the monitor looks|{ELECTION}", "elections are shown")
+            before = re.findall(ELECTION, screen)
             with _acting(dev, "kill-leader") as killing:
-                _matches(terminal, r"(?i)down|unreachable", "a node is seen to be down")
+                terminal.wait_for_match(r"(?i)down|unreachable", "a node is seen to be down")
                 assert killing.wait(90) == 0
-            _matches(terminal, r"events-\d +node \d", "an election is listed")
+            wait_until(lambda: re.findall(ELECTION, terminal.screen()) not in ([], before), 60, "an election is listed")
+            terminal.wait_for_match(r"events-\d +node \d", "it is one of the stream's")
 
             terminal.press("7")
-            _matches(terminal, r"(?i)every acknowledged event is accounted for", "nothing was lost", 90)
+            terminal.wait_for_match(r"(?i)every acknowledged event is accounted for", "nothing was lost", 90)
             terminal.press("q")
             assert terminal.exit_code() == 0
 
@@ -69,13 +65,13 @@ def test_a_core_that_is_gone_is_said_to_be_and_its_last_values_stay_until_it_is_
         fields = dev.status()
         command = [*TIDEGATE, "tui", "--core", fields["kafka"]]
         with Terminal(command, tmp_path, dev.environment, columns=140) as terminal:
-            _matches(terminal, r"20 connected", "the devices are counted")
+            terminal.wait_for_match(r"20 connected", "the devices are counted")
             assert dev.interrupt() == 0
-            screen = _matches(terminal, r"The core is lost", "the core is said to be gone")
-            assert "20 unheard" in screen, "the last values stay: the edge was stopped before the core"
+            terminal.wait_for_match(r"The core is lost", "the core is said to be gone")
+            terminal.wait_for_match("20 unheard", "the last values stay: the edge was stopped before the core")
             dev.start_and_wait()
-            _matches(terminal, r"● connected|\* connected", "it is back by itself", 90)
-            _matches(terminal, r"[3-5]\d/s", "events are seen to flow again", 90)
+            terminal.wait_for_match(r"● connected|\* connected", "it is back by itself", 90)
+            terminal.wait_for_match(r"[3-5]\d/s", "events are seen to flow again", 90)
             terminal.press("q")
             assert terminal.exit_code() == 0
 

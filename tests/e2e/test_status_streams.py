@@ -21,14 +21,14 @@ OPTIONS: dict[Any, list[str]] = {
 
 
 def read(gateway: Gateway, stream: str) -> list[tuple[str, dict[str, Any]]]:
-    """Key and fields of every record that the stream has now; none if it is not there yet."""
+    """Key and fields of every record that the stream has now; none if it is not there or not led yet."""
     consumer = Consumer(
         {"bootstrap.servers": gateway.address("core"), "group.id": "reader", "enable.auto.commit": False}
     )
     records: list[tuple[str, dict[str, Any]]] = []
     try:
         metadata = consumer.list_topics(stream, timeout=10).topics[stream]
-        if metadata.error is not None:
+        if metadata.error is not None or metadata.partitions[0].leader < 0:
             return []
         assert len(metadata.partitions) == 1, "one partition keeps the order of all keys"
         partition = TopicPartition(stream, 0, 0)

@@ -63,9 +63,10 @@ def test_a_full_backlog_that_drops_the_oldest_accounts_for_each_event_also_over_
     """With batches in flight whose acks are lost: what is on its way must not be dropped, it would be counted twice."""
     chance = seeded()
     with limited_gateway(tmp_path, "--when-full", "drop_oldest", *limit) as (gateway, relay):
-        fleet = gateway.start_fleet(devices=10, rate_hz=200.0, seconds=6)
-        wait_until(lambda: gateway.read(DEFAULT_STREAM) != [], 20, "events reach the core")
-        relay.drop_publishes(b"/ack")
+        assert gateway.start_fleet(devices=10, rate_hz=200.0, seconds=0.5, name="first").wait(40) == 0
+        gateway.wait_drained(30)
+        relay.drop_publishes(b"/ack")  # before the fleet begins: all of its events stay, and are more than the limit
+        fleet = gateway.start_fleet(devices=10, rate_hz=200.0, seconds=5)
         wait_until(lambda: relay.packets_dropped > 5, 20, "batches are in flight")
         relay.cut()
         lost = "SELECT value FROM meta WHERE key = 'lost_events'"

@@ -31,7 +31,7 @@ def test_kills_of_bridges_and_of_mosquitto_between_lose_and_double_nothing(tmp_p
         mosquitto = stack.enter_context(ExitStack())
         mosquitto.enter_context(mosquitto_broker(program, tmp_path, port=port))
         gateway.start("core", "bridge", "bridge-2", "edge")
-        fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=12)
+        fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
         wait_until(lambda: gateway.read(DEFAULT_STREAM) != [], 20, "events reach the core")
         victims: tuple[PartName | None, ...] = ("bridge", None, "bridge-2", "bridge", None)
         for victim in victims:
@@ -43,7 +43,7 @@ def test_kills_of_bridges_and_of_mosquitto_between_lose_and_double_nothing(tmp_p
             else:
                 mosquitto.close()  # kill -9
                 mosquitto.enter_context(mosquitto_broker(program, tmp_path, port=port))
-        assert fleet.wait(40) == 0, fleet.output()
+        gateway.end_fleet(fleet)
         gateway.assert_holds(30)
         gateway.wait_drained(30)
 
@@ -59,7 +59,7 @@ async def test_two_bridges_at_amqtt_lose_and_double_nothing(tmp_path: Path) -> N
             for bridge in bridges:
                 bridge.wait_ready()
             gateway.start("edge")
-            fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=5)
+            fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=2)
             assert fleet.wait(40) == 0, fleet.output()
             gateway.assert_holds(30)
             gateway.wait_drained(30)

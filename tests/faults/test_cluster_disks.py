@@ -67,7 +67,7 @@ def test_a_leader_whose_disk_is_full_makes_way_and_comes_back(tmp_path: Path) ->
 
 
 def wait_leads_nothing(under: Trial, node_id: int) -> None:
-    wait_until(lambda: not under.led_by(node_id), HEALED_S, f"node {node_id}, whose disk is full, leads nothing")
+    wait_until(lambda: not under.led_by(node_id), HEALED_S, f"node {node_id}, whose disk is bad, leads nothing")
 
 
 @pytest.mark.timeout(round_timeout_s(1, 60))
@@ -159,6 +159,7 @@ def test_a_leader_whose_disk_fails_its_syncs_stops_and_the_others_go_on(tmp_path
             led = under.led_by(victim)
             with failing_syncs(under.cluster.part(victim).pid, tmp_path / f"strace-{number}"):
                 under.recovered(under.hit(), led)
+                wait_leads_nothing(under, victim)
                 time.sleep(OBSERVED_S)
                 leads_on = set(under.led_by(victim)) & set(led)
                 assert not leads_on, f"node {victim} leads {leads_on} although its syncs fail"
@@ -295,7 +296,7 @@ def test_a_bit_that_flips_in_an_old_segment_is_found_and_repaired_though_nobody_
                 file.write(bytes([whole[position] ^ 1 << chance.randrange(8)]))
             under.hit()
             wait_until(lambda: is_scrubbed(cluster.output(victim)[before:], path), 120, "the flipped bit is found")  # noqa: B023 # called at once
-            wait_until(lambda: path.exists() and path.read_bytes() == whole, 60, "the replica is whole again")  # noqa: B023
+            wait_until(lambda: content_of(path) == whole, 60, "the replica is whole again")  # noqa: B023
             wait_until(lambda: not list(data_dir.glob("*.damaged")), 30, "what was set aside is removed")  # noqa: B023
             under.healed()
         kill_another(under, victim, chance)
@@ -342,8 +343,19 @@ def flip_under(path: Path, chance: Random) -> None:
 
 def is_anew(directory: Path, inode: int) -> bool:
     """Whether another directory stands there, and nothing is kept of the damaged one."""
-    is_other = directory.exists() and directory.stat().st_ino != inode
+    try:
+        is_other = directory.stat().st_ino != inode
+    except FileNotFoundError:
+        return False
     return is_other and not list(directory.parent.glob(f"{directory.name}.*.damaged"))
+
+
+def content_of(path: Path) -> bytes:
+    """Nothing, of a file that its node has just set aside."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
 
 
 def is_scrubbed(output: str, path: Path) -> bool:
@@ -374,7 +386,7 @@ def wait_content(data_dir: Path, pattern: str) -> Path:
     found: list[Path] = []
 
     def is_there() -> bool:
-        sizes = {path: len(path.read_bytes().rstrip(b"\0")) for path in data_dir.glob(pattern)}
+        sizes = {path: len(content_of(path).rstrip(b"\0")) for path in data_dir.glob(pattern)}
         found[:] = [path for path, size in sizes.items() if size == max(sizes.values())]
         return bool(found) and (sizes[found[0]] >= FLIPPED_BYTES_MIN or found[0].suffix == ".snapshot")
 

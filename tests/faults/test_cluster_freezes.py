@@ -68,7 +68,7 @@ def test_a_producer_with_defaults_and_the_bridge_go_on_while_their_leader_hangs(
         cluster.create_topic(TOPIC, 1)
         gateway.ports["core"] = cluster.plans[1].address.port
         gateway.start("bridge", "edge")
-        fleet = gateway.start_fleet(devices=2, rate_hz=10, seconds=0)
+        fleet = gateway.start_fleet(devices=2, rate_hz=10)
         wait_until(lambda: gateway.acknowledged() > 0, 60, "devices publish")
         wait_until(lambda: bool(gateway.read(TOPIC)), 60, "events pass the bridge")
         errors = []
@@ -77,6 +77,7 @@ def test_a_producer_with_defaults_and_the_bridge_go_on_while_their_leader_hangs(
         )
         producer.produce(TOPIC, b"before")
         producer.flush(60)
+        cluster.wait_preferred(TOPIC)
         victim = cluster.leader(TOPIC, 0)
         others = [node_id for node_id in cluster.node_ids if node_id != victim]
         gateway.ports["core"] = cluster.plans[others[0]].address.port

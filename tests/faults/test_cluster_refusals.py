@@ -55,7 +55,9 @@ def assert_refused(directory: Path, plan: NodePlan, node_id: int, voters: str, *
 
 def copy_data(cluster: Cluster, node_id: int, plan: NodePlan, **meta: str | int) -> None:
     """What a node has, with other words about whose it is."""
+    cluster.freeze(node_id)  # or a file may be renamed between being listed and being copied
     shutil.copytree(cluster.plans[node_id].data_dir, plan.data_dir, ignore=shutil.ignore_patterns("lock"))
+    cluster.thaw(node_id)
     path = plan.data_dir / "meta.json"
     path.write_text(json.dumps(json.loads(path.read_text(encoding="utf-8")) | meta), encoding="utf-8")
 

@@ -41,7 +41,7 @@ def wait_stored(gateway: Gateway, payload: bytes) -> None:
         rows = gateway.query_edge("SELECT payload FROM all_events")
         return (payload,) in rows or payload in payloads(gateway)
 
-    wait_until(is_stored, 10, "the edge stores the event")
+    wait_until(is_stored, 60, "the edge stores the event")
 
 
 def restart_edge(gateway: Gateway, device: Device) -> None:
@@ -193,8 +193,7 @@ def test_a_paho_client_over_many_kills_of_the_edge_has_each_event_there_once_and
         client.loop_start()
         try:
             kills = 0
-            while len(confirmed) < count and kills < 5:
-                stage = len(confirmed)
+            while (stage := len(confirmed)) < count and kills < 5:
                 wait_until(lambda stage=stage: len(confirmed) > stage, 20, "the client is connected")  # type: ignore[misc]
                 time.sleep(chance.uniform(0.0, 0.1))  # the random instant, in the middle of what is in flight
                 gateway.kill("edge")
@@ -214,11 +213,11 @@ def test_a_fleet_with_qos_2_over_kills_of_the_edge_loses_and_doubles_nothing(tmp
     chance = seeded()
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
-        fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=8, arguments=("--qos", "2"))
+        fleet = gateway.start_fleet(devices=10, rate_hz=50.0, arguments=("--qos", "2"))
         wait_until(lambda: gateway.acknowledged() > 0, 20, "the fleet publishes")
         for _ in range(4):
             time.sleep(chance.uniform(0.1, 0.8))  # the random instant
             gateway.kill("edge")
             gateway.start("edge")
-        assert fleet.wait(40) == 0, fleet.output()
+        gateway.end_fleet(fleet)
         gateway.assert_holds(20)

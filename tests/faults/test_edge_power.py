@@ -33,7 +33,7 @@ def test_power_cuts_under_load_lose_and_double_nothing(site):
     gateway, disks = site
     chance = seeded()
     gateway.start("core", "bridge", "edge")
-    fleet = gateway.start_fleet(devices=10, rate_hz=30.0, seconds=600)
+    fleet = gateway.start_fleet(devices=10, rate_hz=30.0)
     for cuts_left in (3, 2, 1, 0):
         wanted = gateway.published() + chance.randrange(100, 300)
         wait_until(lambda wanted=wanted: gateway.acknowledged() > wanted, 60, "the edge takes events")

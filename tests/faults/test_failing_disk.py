@@ -22,7 +22,7 @@ def test_an_edge_whose_sync_fails_ends_with_a_clear_error_and_delivers_what_it_a
     chance = seeded()
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
-        fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=8)
+        fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
         wait_until(lambda: gateway.acknowledged() > 100, 20, "the edge takes events")
         edge = gateway.part("edge")
         with failing_syncs(edge.pid, tmp_path / "strace.log", first=chance.randrange(1, 60)):
@@ -35,7 +35,7 @@ def test_an_edge_whose_sync_fails_ends_with_a_clear_error_and_delivers_what_it_a
         assert acknowledged > 0
         gateway.start("edge")
         wait_until(lambda: gateway.verify().acknowledged > acknowledged, 20, "the edge takes events again")
-        assert fleet.wait(40) == 0, fleet.output()
+        gateway.end_fleet(fleet)
         gateway.assert_holds(20)
 
 

@@ -54,7 +54,7 @@ def assert_nothing_is_acknowledged(gateway: Gateway) -> None:
 @pytest.mark.slow
 def test_an_edge_whose_disk_another_program_fills_goes_on_by_itself_when_there_is_room(tmp_path: Path) -> None:
     with edge_on_small_disk(tmp_path) as (gateway, disk, _):
-        fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=6)
+        fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
         wait_until(lambda: gateway.acknowledged() > 200, 20, "the edge takes events")
         disk.fill()
         edge = gateway.part("edge")
@@ -65,7 +65,7 @@ def test_an_edge_whose_disk_another_program_fills_goes_on_by_itself_when_there_i
         before = gateway.acknowledged()
         disk.make_room()
         wait_until(lambda: gateway.acknowledged() > before, 20, "the edge takes events again")
-        assert fleet.wait(40) == 0, fleet.output()
+        gateway.end_fleet(fleet)
         assert edge.running()
         gateway.assert_holds(20)
 
@@ -75,7 +75,7 @@ def test_an_edge_whose_backlog_fills_its_disk_goes_on_when_the_uplink_is_back(tm
     with edge_on_small_disk(tmp_path) as (gateway, disk, relay):
         relay.cut()
         (disk.path / "somebody-elses").write_bytes(bytes(disk.free_bytes - _MIB))
-        fleet = gateway.start_fleet(devices=20, rate_hz=500.0, seconds=600, arguments=("--flash-events", "60000"))
+        fleet = gateway.start_fleet(devices=20, rate_hz=500.0, arguments=("--flash-events", "60000"))
         edge = gateway.part("edge")
         wait_until(lambda: "event_log.appends_wait" in edge.output(), 60, "the backlog fills the disk")
         assert disk.free_bytes < EDGE_DISK_BYTES / 4
@@ -92,19 +92,21 @@ def test_an_edge_whose_backlog_fills_its_disk_goes_on_when_the_uplink_is_back(tm
 def test_an_edge_killed_while_its_disk_is_full_loses_nothing(tmp_path: Path) -> None:
     with edge_on_small_disk(tmp_path) as (gateway, disk, relay):
         relay.cut()
-        fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=6)
+        fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
         wait_until(lambda: gateway.acknowledged() > 200, 20, "the edge takes events")
         disk.fill()
         edge = gateway.part("edge")
         wait_until(lambda: "event_log.appends_wait" in edge.output(), 20, "the edge says that its disk is full")
         gateway.kill("edge")
+        acknowledged = gateway.acknowledged()
         disk.fill()
         relay.mend()
         gateway.start("edge")
         wait_until(lambda: len(gateway.read(DEFAULT_STREAM)) > 0, 20, "the edge sends what it has")
-        gateway.wait_drained(20)
+        older = f"SELECT 1 FROM all_events WHERE sequence <= {acknowledged} LIMIT 1"  # new ones may take their room
+        wait_until(lambda: not gateway.query_edge(older), 20, "the edge frees what it had")
         disk.make_room()
-        assert fleet.wait(40) == 0, fleet.output()
+        gateway.end_fleet(fleet)
         gateway.assert_holds(20)
 
 
@@ -120,7 +122,7 @@ def test_a_core_with_a_full_disk_refuses_and_serves_reads_and_goes_on_when_there
         )
         with Gateway(tmp_path, wiring) as gateway:
             gateway.start("core", "bridge", "edge")
-            fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=6)
+            fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
             wait_until(lambda: len(gateway.read(DEFAULT_STREAM)) > 200, 20, "events reach the core")
             disk.fill()
             wait_until(lambda: gateway.backlog() > 500, 20, "events wait at the edge")
@@ -133,9 +135,9 @@ def test_a_core_with_a_full_disk_refuses_and_serves_reads_and_goes_on_when_there
             time.sleep(OBSERVED_S)
             during = gateway.read(DEFAULT_STREAM)
             assert [event.payload for event in during[: len(before)]] == [event.payload for event in before]
-            assert gateway.acknowledged() > acknowledged or not fleet.running(), "the edge takes events all the while"
+            wait_until(lambda: gateway.acknowledged() > acknowledged, 20, "the edge takes events all the while")
             disk.make_room()
-            assert fleet.wait(40) == 0, fleet.output()
+            gateway.end_fleet(fleet)
             gateway.assert_holds(30)
             gateway.wait_drained(20)
             assert gateway.losses() == [], "a full disk is no reason to give a batch up"

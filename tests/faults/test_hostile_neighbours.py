@@ -156,7 +156,7 @@ def test_honest_devices_lose_nothing_among_hostile_ones_and_memory_is_bounded(tm
     with Gateway(tmp_path) as gateway, ExitStack() as stack:
         gateway.start("core", "bridge", "edge")
         edge = psutil.Process(gateway.part("edge").pid)
-        fleet = gateway.start_fleet(devices=20, rate_hz=20.0, seconds=10)
+        fleet = gateway.start_fleet(devices=20, rate_hz=20.0)
         wait_until(lambda: gateway.acknowledged() > 400, 20, "the fleet runs")
         before = edge.memory_info().rss
         attackers = Attackers(gateway.ports["edge"])
@@ -174,13 +174,12 @@ def test_honest_devices_lose_nothing_among_hostile_ones_and_memory_is_bounded(tm
         attackers.start("take over of each other 2", take_over(attackers, "twin"))
         highest = before
         acknowledged = gateway.acknowledged()
-        while fleet.running():
+        while not all(attackers.rounds.values()):
             highest = max(highest, edge.memory_info().rss)
             attackers.pause(0.1)
-        assert all(attackers.rounds.values()), attackers.rounds
-        attackers.stop()
-        assert fleet.wait(1) == 0, fleet.output()
         assert gateway.acknowledged() > acknowledged, "the edge took nothing during the attacks"
+        attackers.stop()
+        gateway.end_fleet(fleet)
         assert gateway.part("edge").running()
         gateway.assert_holds(20)
         growth = highest - before

@@ -22,7 +22,7 @@ def test_twenty_kills_under_load_lose_and_double_nothing(tmp_path: Path) -> None
     chance = seeded()
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
-        fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=600)  # until it is stopped below
+        fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ)  # until it is stopped below
         for round_number in range(ROUNDS):
             victim = VICTIMS[round_number % len(VICTIMS)]
             time.sleep(chance.uniform(0.2, 1.2))  # the load runs: this is the random instant, not a synchronisation

@@ -58,11 +58,12 @@ def test_a_stream_that_the_bridge_does_not_allow_waits_at_the_edge_until_it_does
 ) -> None:
     with two_streams(tmp_path) as (gateway, relay), Device(gateway.ports["edge"], "pump-7") as device:
         allowing = gateway.wiring.options["bridge"] = []
-        gateway.start("core", "bridge", "edge")
+        gateway.start("core", "edge")
         device.connect()
         relay.drop_publishes(b"/ack")
         sent = events(b"in-flight", 50)
         device.publish_acknowledged(sent, topic=OTHER_TOPIC)
+        gateway.start("bridge")  # now, so that they are one batch: none goes behind a first one without its ack
         wait_read(gateway, OTHER_STREAM, sent)
         gateway.kill("bridge")
         relay.mend()
@@ -74,7 +75,7 @@ def test_a_stream_that_the_bridge_does_not_allow_waits_at_the_edge_until_it_does
         allowed = events(b"allowed", 500)
         device.publish_acknowledged(allowed)
         wait_read(gateway, DEFAULT_STREAM, allowed)
-        assert "uplink.stream_not_" in gateway.part("edge").output()
+        wait_until(lambda: "uplink.stream_not_" in gateway.part("edge").output(), 20, "the edge says why it waits")
         assert payloads(gateway, OTHER_STREAM) == sent
         gateway.kill("edge")
         gateway.start("edge")

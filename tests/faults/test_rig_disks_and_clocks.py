@@ -72,15 +72,16 @@ def write(path: Path, data: bytes, *, is_synced: bool) -> None:
 
 
 def last_line(process: Process) -> str:
-    return (process.output().splitlines() or [""])[-1]
+    """The last whole one: `print` writes word by word."""
+    return process.output().rpartition("\n")[0].rpartition("\n")[2]
 
 
 @pytest.mark.peer("strace")
 def test_syncs_of_a_running_process_get_slow_and_quick_again_and_then_fail(tmp_path: Path) -> None:
     with Process([sys.executable, "-c", SYNC_FOREVER, str(tmp_path / "file")], tmp_path / "log") as process:
-        wait_until(lambda: "took_ms" in process.output(), 10, "it syncs")
+        wait_until(lambda: "took_ms" in last_line(process), 10, "it syncs")
         with slow_syncs(process.pid, tmp_path / "strace", delay_ms=500):
-            wait_until(lambda: last_line(process).startswith("took_ms 5"), 10, "syncs take half a second")
+            wait_until(lambda: int(last_line(process).split()[1]) >= 500, 10, "syncs take half a second")
         wait_until(lambda: int(last_line(process).split()[1]) < 400, 10, "syncs are quick again")
         with failing_syncs(process.pid, tmp_path / "strace", first=2):
             assert process.wait(10) == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import socket
 import sys
@@ -45,16 +46,16 @@ def echoing(directory: Path, network: Network) -> Iterator[None]:
             process.kill()
 
 
-def answers(network: Network, source: int, target: int, sent: int = 1, wait_s: float = 0.2) -> int:
-    """How many datagrams come back, of so many sent from one place to another."""
+def answers(network: Network, source: int, target: int, sent: int = 1, due: int = 0) -> int:
+    """How many datagrams come back, of so many sent from one place to another; those that are `due` may be late."""
     with network.inside(source), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as here:
         here.connect((network.hosts[target], PORT))
-        here.settimeout(wait_s)
         received = 0
         try:
             for number in range(sent):
                 here.send(b"%d" % number)
             while True:
+                here.settimeout(30 if received < due else 0.2)
                 here.recv(100)
                 received += 1
         except (TimeoutError, ConnectionRefusedError):
@@ -63,23 +64,28 @@ def answers(network: Network, source: int, target: int, sent: int = 1, wait_s: f
 
 def test_packets_pass_between_all_places_and_a_cut_stops_just_the_ways_it_names(tmp_path: Path) -> None:
     with Network(3) as network, echoing(tmp_path, network):
-        assert answers(network, 1, 2) == 1
+        assert answers(network, 1, 2, due=1) == 1
         network.cut(1, 2)
         assert answers(network, 1, 2) == answers(network, 2, 1) == 0
-        assert answers(network, 1, 3) == answers(network, CLIENTS, 1) == answers(network, CLIENTS, 2) == 1
+        assert (
+            answers(network, 1, 3, due=1)
+            == answers(network, CLIENTS, 1, due=1)
+            == answers(network, CLIENTS, 2, due=1)
+            == 1
+        )
         network.heal()
-        assert answers(network, 1, 2) == 1
+        assert answers(network, 1, 2, due=1) == 1
 
         network.isolate(1)
         assert answers(network, CLIENTS, 1) == answers(network, 3, 1) == 0
-        assert answers(network, 2, 3) == 1
+        assert answers(network, 2, 3, due=1) == 1
         network.heal()
 
         network.deafen(1, [2, 3])  # it is heard by 2, whose echo it does not hear
         assert answers(network, 1, 2) == answers(network, 2, 1) == 0
-        assert answers(network, CLIENTS, 1) == 1
+        assert answers(network, CLIENTS, 1, due=1) == 1
         network.heal()
-        assert answers(network, 1, 2) == 1
+        assert answers(network, 1, 2, due=1) == 1
 
 
 def interrupted() -> None:
@@ -89,25 +95,26 @@ def interrupted() -> None:
 
 
 def test_the_machines_own_network_and_namespaces_stay_as_they_were() -> None:
-    devices, namespaces = set(socket.if_nameindex()), set(Path("/run/netns").glob("*"))
+    own = f"tidegate-{os.getpid()}-*"  # tests in other processes make theirs meanwhile
+    devices, namespaces = set(socket.if_nameindex()), set(Path("/run/netns").glob(own))
     with pytest.raises(KeyboardInterrupt):
         interrupted()
     assert set(socket.if_nameindex()) == devices
-    assert set(Path("/run/netns").glob("*")) == namespaces
+    assert set(Path("/run/netns").glob(own)) == namespaces
 
 
 def test_an_emulated_switch_delays_and_drops_between_nodes_and_lets_clients_be(tmp_path: Path) -> None:
     with Network(2, Impairment(delay_ms=100)) as network, echoing(tmp_path, network):
         started_s = time.monotonic()
-        assert answers(network, 1, 2, wait_s=2) == 1
-        assert time.monotonic() - started_s > 0.2, "there and back"
+        assert answers(network, 1, 2, due=1) == 1
+        assert time.monotonic() - started_s > 0.4, "there and back, and the wait for another answer"
         network.impair(Impairment(loss=0.5))
-        assert 10 < answers(network, 1, 2, sent=100) < 40, "half of them there, half of those back"
-        assert answers(network, CLIENTS, 2, sent=20) == 20
+        assert 20 < answers(network, 1, 2, sent=200, due=21) < 80, "half of them there, half of those back"
+        assert answers(network, CLIENTS, 2, sent=20, due=20) == 20
         network.impair(Impairment(duplicate=1.0))
-        assert answers(network, 1, 2) == 4
+        assert answers(network, 1, 2, due=4) == 4
         network.impair(Impairment())
-        assert answers(network, 1, 2, sent=20) == 20
+        assert answers(network, 1, 2, sent=20, due=20) == 20
 
 
 def test_a_link_loses_doubles_and_reorders_as_often_as_it_is_told() -> None:

@@ -27,7 +27,6 @@ pytestmark = pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + 120)
 
 DEVICES = 10
 RATE_HZ = 200.0
-SECONDS = 8.0
 BACKLOG_EVENTS = 4_000
 """So many that the edge needs more batches for them than Kafka remembers of a producer."""
 
@@ -47,16 +46,16 @@ def gateway(kafka: ApacheKafka, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 
 def test_every_event_arrives_once_though_kafka_and_an_edge_die(kafka: ApacheKafka, gateway: Gateway) -> None:
-    fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=SECONDS)
-    wait_until(lambda: gateway.acknowledged() > BACKLOG_EVENTS // 4, 30, "events flow")
+    fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ)
+    wait_until(lambda: gateway.acknowledged() - gateway.backlog() > BACKLOG_EVENTS // 4, 60, "events reach Kafka")
     kafka.kill()
     wait_until(lambda: gateway.backlog() > BACKLOG_EVENTS, 30, "the edge keeps what Kafka does not take")
-    kafka.start()
+    gateway.end_fleet(fleet)
     backlog = gateway.backlog()
+    kafka.start()
     wait_until(lambda: gateway.backlog() < backlog, 60, "the edge drains")
     gateway.kill("edge")
     gateway.start("edge")
-    assert fleet.wait(60) == 0
     gateway.assert_holds(60)
     assert "OutOfOrderSequence" not in kafka.output(), "a batch was sent again that Kafka recognises no more"
 
@@ -65,13 +64,14 @@ def test_a_gateway_moves_there_by_one_address(kafka: ApacheKafka, gateway: Gatew
     """An edge of the same name was there before, so that Kafka knows its producer ids, at higher sequences."""
     with Gateway(tmp_path) as moving:
         moving.start("core", "bridge", "edge")
-        fleet = moving.start_fleet(devices=DEVICES, rate_hz=50.0, seconds=4.0, name="moving")
-        wait_until(lambda: moving.acknowledged("moving") > 500, 30, "events flow")
+        fleet = moving.start_fleet(devices=DEVICES, rate_hz=50.0, name="moving")
+        wait_until(lambda: len(moving.read("events")) > 500, 30, "events flow")
         moving.stop("bridge")
         before = moving.read("events")
         moving.ports["core"] = kafka.address.port
         moving.start("bridge")
-        assert fleet.wait(60) == 0
+        moving.end_fleet(fleet, "moving")
+        assert moving.start_fleet(devices=DEVICES, rate_hz=50.0, seconds=0.1, name="moving").wait(60) == 0  # its flash
         moving.wait_drained(30)
         after = [event for event in moving.read("events") if (event.device or "").startswith("moving")]
         read = {(event.device, event.payload) for event in (*before, *after)}

@@ -32,6 +32,7 @@ from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
 from kafka.admin import NewTopic as KafkaPythonTopic
 
 from tests.support.peers import require_peer
+from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, wait_until
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
@@ -42,7 +43,15 @@ _numbers = itertools.count()
 
 
 def start_core(directory: Path, name: str = "core") -> tuple[TidegatePart, str]:
-    arguments = ["core", "--node-id", "1", "--listen", "127.0.0.1:0", "--data-dir", str(directory / "data")]
+    arguments = [
+        "core",
+        "--node-id",
+        "1",
+        "--listen",
+        f"127.0.0.1:{free_port()}",
+        "--data-dir",
+        str(directory / "data"),
+    ]
     core = TidegatePart(arguments, directory, name=name)
     return core, core.wait_ready()["listen"]
 

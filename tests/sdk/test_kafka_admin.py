@@ -44,6 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         nodes.start()
         nodes.create_topic(STREAM, PARTITIONS)
         nodes.wait_in_step(STREAM, PARTITIONS)
+        nodes.wait_preferred(STREAM)
         yield nodes
 
 
@@ -61,7 +62,7 @@ class _Member:
 
     def __init__(self, core: str, group: str, stream: str) -> None:
         self.consumer = Consumer(
-            {"bootstrap.servers": core, "group.id": group, "client.id": "reader", "auto.offset.reset": "earliest"}
+            {"bootstrap.servers": core, "group.id": group, "client.id": "reader", "enable.auto.commit": False}
         )
         self.consumer.subscribe([stream])
 

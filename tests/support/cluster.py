@@ -18,7 +18,7 @@ from confluent_kafka.cimpl import NewTopic
 
 from tests.support.kafka_requests import ClusterView, view_caught_up, view_cluster
 from tests.support.ports import free_ports
-from tests.support.processes import READY_TIMEOUT_S, TidegatePart, accepts_connections, wait_until
+from tests.support.processes import READY_TIMEOUT_S, TidegatePart, accepts_connections, of_threads, wait_until
 from tidegate_cli.local import topology
 from tidegate_wire.address import Address
 from tidegate_wire.kafka.messages import MessageError
@@ -127,6 +127,10 @@ class Cluster:
         """Nodes whose process is there, frozen ones too."""
         return tuple(node_id for node_id, part in self._parts.items() if part.running())
 
+    def awake(self) -> set[int]:
+        """Nodes that run and are not frozen."""
+        return set(self.running()) - self._frozen
+
     def kill(self, *node_ids: int) -> None:
         """kill -9, all of them before any is waited for."""
         for node_id in node_ids:
@@ -153,8 +157,7 @@ class Cluster:
 
     def _stands_still(self, node_id: int) -> bool:
         """Every thread is stopped, none is still in a system call that writes."""
-        tasks = Path(f"/proc/{self._parts[node_id].pid}/task").iterdir()
-        states = [(task / "stat").read_text(encoding="utf-8").rpartition(")")[2].split()[0] for task in tasks]
+        states = [stat.rpartition(")")[2].split()[0] for stat in of_threads(self._parts[node_id].pid, "stat")]
         return set(states) <= {"T", "t"}
 
     def thaw(self, *node_ids: int) -> None:
@@ -197,7 +200,7 @@ class Cluster:
         By default all nodes that run are asked.
         """
         newest: dict[int, tuple[int, int]] = {}
-        for node_id in asked or tuple(node_id for node_id in self.running() if node_id not in self._frozen):
+        for node_id in asked or self.awake():
             view = self.view(node_id, topic)
             for index, partition in ((view and view.partitions) or {}).items():
                 newest[index] = max(newest.get(index, (-1, -1)), (partition.leader_epoch, partition.leader))
@@ -209,7 +212,7 @@ class Cluster:
 
         def is_known() -> bool:
             found.update(self.leaders(topic))
-            return partition in found
+            return found.get(partition) in self.awake()
 
         wait_until(is_known, SERVES_TIMEOUT_S, f"{topic}-{partition} has a leader")
         return found[partition]
@@ -220,10 +223,10 @@ class Cluster:
 
         def is_known() -> bool:
             nonlocal found
-            views = [self.view(node_id, "") for node_id in self.running() if node_id not in self._frozen]
+            views = [self.view(node_id, "") for node_id in self.awake()]
             told = [view.controller for view in views if view is not None]
             found = max(told, key=told.count, default=-1)
-            return found >= 0 and told.count(found) * 2 > len(self.node_ids)
+            return found in self.awake() and told.count(found) * 2 > len(self.node_ids)
 
         wait_until(is_known, SERVES_TIMEOUT_S, "most nodes know the controller")
         return found
@@ -231,15 +234,25 @@ class Cluster:
     def wait_serving(
         self, topic: str, partitions: int, timeout_s: float = SERVES_TIMEOUT_S, *, without: Iterable[int] = ()
     ) -> None:
-        """Return when every partition has a leader that runs and is none of `without`."""
+        """Return when each node that is awake, but for `without`, names one of them as leader of every partition."""
         excluded = set(without)
 
         def serves() -> bool:
-            leaders = self.leaders(topic, *(set(self.running()) - self._frozen - excluded))
-            usable = set(self.running()) - self._frozen - excluded
-            return len(leaders) == partitions and set(leaders.values()) <= usable
+            usable = self.awake() - excluded
+            told = (self.leaders(topic, node_id) for node_id in usable)
+            return all(len(leaders) == partitions and set(leaders.values()) <= usable for leaders in told)
 
         wait_until(serves, timeout_s, f"all of {topic} has leaders")
+
+    def wait_preferred(self, topic: str) -> None:
+        """Return when all nodes say that the preferred replicas lead: any other leader is about to hand over."""
+
+        def says_so(node_id: int) -> bool:
+            view = self.view(node_id, topic)
+            parts = (view and view.partitions) or {}
+            return bool(parts) and all(part.leader == part.replicas[0] for part in parts.values())
+
+        wait_until(lambda: all(map(says_so, self.awake())), SERVES_TIMEOUT_S, f"the leaders of {topic} are at rest")
 
     def wait_in_step(self, topic: str, partitions: int, timeout_s: float = SERVES_TIMEOUT_S) -> None:
         """Return when every node had everything of every partition at some moment after this call."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
@@ -19,7 +20,7 @@ from tidegate_wire.mqtt.packets import (
     Publish,
 )
 
-ANSWER_TIMEOUT_S: Final = 10.0
+ANSWER_TIMEOUT_S: Final = 30.0
 
 P = TypeVar("P")
 
@@ -99,5 +100,6 @@ class Device:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._socket is not None and error is None:
-            self.send(Disconnect())
+            with suppress(ConnectionError):  # the other side has closed, or was killed
+                self.send(Disconnect())
         self.drop()

@@ -115,11 +115,14 @@ class Gateway:
         *,
         devices: int,
         rate_hz: float,
-        seconds: float,
+        seconds: float = 0,
         name: str = "d",
         arguments: tuple[str, ...] = (),
     ) -> Process:
-        """Devices whose names begin with `name`, which publish to the edge and write a ledger of their own."""
+        """Devices whose names begin with `name`, which publish to the edge and write a ledger of their own.
+
+        Without `seconds` they go on until `end_fleet`, so that each fault meets them however slow the machine is.
+        """
         ledger = self.directory / f"ledger-{name}.jsonl"
         if ledger not in self._ledgers:
             self._ledgers.append(ledger)
@@ -128,6 +131,17 @@ class Gateway:
         )
         command += ["--ledger", str(ledger), "--reconnect-seconds-max", "1", *arguments]
         return self._stack.enter_context(Process(command, self.directory / f"sim-{name}.log"))
+
+    def end_fleet(self, fleet: Process, name: str = "d") -> None:
+        """Stop a fleet, once every event that it has published by now is acknowledged, and one more."""
+
+        def events(state: str) -> set[tuple[str, int]]:
+            entries = read_ledger(self.directory / f"ledger-{name}.jsonl")
+            return {(entry.device, entry.sequence) for entry in entries if entry.state == state}
+
+        published = events("published")
+        wait_until(lambda: events("acknowledged") > published, 60, "all that was published is acknowledged")
+        assert fleet.terminate() == 0, fleet.output()
 
     def published(self, name: str = "d") -> int:
         """How many events a fleet has published up to now."""

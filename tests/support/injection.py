@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.processes import of_threads, wait_until
 
 SYNCS: Final = ("fdatasync", "fsync")
 _ATTEMPTS: Final = 3
@@ -80,5 +80,4 @@ def _has_begun(tracer: subprocess.Popen[str], pid: int) -> bool:
 
 def _is_traced(pid: int) -> bool:
     """Whether every thread is; strace takes them one by one."""
-    states = [task.read_text(encoding="utf-8") for task in Path(f"/proc/{pid}/task").glob("*/status")]
-    return all("TracerPid:\t0\n" not in state for state in states)
+    return all("TracerPid:\t0\n" not in state for state in of_threads(pid, "status"))

@@ -4,7 +4,8 @@ usage: link_emulator.py SEED CLEAN_ADDRESS NAMESPACE=ADDRESS NAMESPACE=ADDRESS .
 
 Opens a TUN device in each namespace and carries IPv4 packets between them by their target address. Says `up` when the
 devices are there; their addresses are the starter's to give. Each line on stdin is an `Impairment` as JSON, for packets
-between any two places but CLEAN_ADDRESS. Ends with its stdin. Imports nothing but the standard library.
+between any two places but CLEAN_ADDRESS, and is answered with `set`. Ends with its stdin. Imports nothing but the
+standard library.
 """
 
 from __future__ import annotations
@@ -102,6 +103,8 @@ class Switch:
                     return
                 else:  # a line is shorter than what a pipe takes at once, so it comes whole
                     self._link.impairment = Impairment(**json.loads(lines.splitlines()[-1]))
+                    sys.stdout.write("set\n")
+                    sys.stdout.flush()
 
     def _wait_s(self) -> float | None:
         return max(0.0, self._in_flight[0][0] - time.monotonic()) if self._in_flight else None

@@ -127,6 +127,7 @@ class Network:
         assert self._emulator.stdin is not None
         self._emulator.stdin.write(json.dumps(asdict(impairment)) + "\n")
         self._emulator.stdin.flush()
+        assert self._emulator.stdout.readline() == "set\n"
 
     # Making it.
 

@@ -10,9 +10,9 @@ import socket
 from collections.abc import Iterator
 from typing import Final
 
-_PORTS: Final = range(15_000, 32_000)
+_PORTS: Final = range(20_000, 32_000)
 """Below those that the kernel takes for outgoing connections: a port stays free until its program is there, and while
-it is down."""
+it is down. Above those that `tidegate dev` takes by itself."""
 _PORTS_EACH: Final = 1_000
 """For each of the processes that tests run in, so that no two of them choose the same."""
 

@@ -128,9 +128,13 @@ class Relay:
         self.port = server.sockets[0].getsockname()[1]
         self._started.set()
         await self._stop.wait()
-        server.close()
+        # A connection that was accepted a moment ago is no link yet, and needs its server until it is reset.
+        self._loop.remove_reader(server.sockets[0].fileno())
+        self._is_cut = True
         self._reset_all()
-        await asyncio.gather(*(link.over.wait() for link in self._links))
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(others)
+        server.close()
 
     def _reset_all(self) -> None:
         for link in self._links:
@@ -151,7 +155,6 @@ class Relay:
         finally:
             self._links.discard(link)
             link.reset()
-            link.over.set()
 
 
 class _Link:
@@ -161,7 +164,6 @@ class _Link:
         self.is_dead_up = False
         self.is_dead_down = False
         self.bytes_until_reset: int | None = None
-        self.over = asyncio.Event()
         self._relay = relay
         self._writers = [client]
         self._ways: set[asyncio.Task[None]] = set()

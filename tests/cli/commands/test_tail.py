@@ -10,14 +10,13 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.processes import of_threads, wait_until
 
 
 @contextmanager
@@ -164,8 +163,7 @@ def _blocked_in_write(pid: int) -> bool:
 
 
 def _looks_for_the_core(pid: int) -> bool:
-    names = [path.read_text(encoding="ascii") for path in Path(f"/proc/{pid}/task").glob("*/comm")]
-    return any(name.startswith("rdk:broker") for name in names)
+    return any(name.startswith("rdk:broker") for name in of_threads(pid, "comm"))
 
 
 def _ignores_or_defaults(pid: int) -> bool:

@@ -101,11 +101,18 @@ class Admin:
 
 @pytest.fixture
 async def admin(tmp_path: Path) -> AsyncIterator[Admin]:
-    async with running_cluster(tmp_path) as nodes, AsyncExitStack() as stack:
+    """Of nodes that know each other, and so patient that a slow disk makes no election."""
+    async with running_cluster(tmp_path, election_timeout_ms=2000) as nodes, AsyncExitStack() as stack:
         clients = {
             node_id: await stack.enter_async_context(RawClient.connect(address))
             for node_id, address in nodes.addresses.items()
         }
+
+        async def acquainted() -> bool | None:
+            told = [await client.ask(Api.METADATA, 12, topics=[]) for client in clients.values()]
+            return all(len(answer.brokers) == len(clients) for answer in told) or None
+
+        await eventually(acquainted)
         yield Admin(nodes, clients)
 
 
@@ -291,7 +298,7 @@ async def test_topics_are_changed_and_deleted_through_any_node(admin: Admin) -> 
         return configs["retention.ms"].value == "60000" or None
 
     await eventually(seen)
-    await admin.everywhere("t")
+    await admin.leader_of("t", 2)
     topic = await admin.topic("t")
     assert [len(part.replica_nodes) for part in topic.partitions] == [2, 2, 2]
     deleted = await client.ask(Api.DELETE_TOPICS, 6, topics=[{"name": None, "topic_id": created.topic_id}])
@@ -451,6 +458,7 @@ async def elect(client: RawClient, kind: int = PREFERRED, topics: Any = None) ->
 
 async def test_the_preferred_leader_is_elected_wherever_the_partition_is_led(admin: Admin) -> None:
     await admin.create("t", (1, 2, 3))
+    await admin.everywhere("t")
     client = await admin.follower()
     wanted = [{"topic": "t", "partitions": (0, 7)}]
     assert await reassign(client, (2, 3, 1)) is ErrorCode.none

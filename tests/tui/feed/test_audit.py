@@ -96,18 +96,19 @@ async def test_an_outage_of_a_stream_spread_by_device_leaves_nothing_missing_dou
 async def test_what_an_edge_dropped_is_explained_by_its_loss_records(tmp_path: Path) -> None:
     with _gateway(tmp_path, "--when-full", "drop_oldest", "--backlog-events-max", "2000") as (gateway, relay):
         async with watching(gateway.address("core"), audit_from=TailFrom.EARLIEST) as feed:
-            first = gateway.start_fleet(devices=5, rate_hz=20, seconds=2, name="a")
+            first = gateway.start_fleet(devices=5, rate_hz=20, seconds=0.5, name="a")
             await asyncio.to_thread(first.wait, 30)
             await see(feed, lambda seen: _has_read(seen, gateway.published("a")))
             relay.cut()
-            second = gateway.start_fleet(devices=10, rate_hz=100, seconds=5, name="b")
+            second = gateway.start_fleet(devices=10, rate_hz=200, seconds=2.5, name="b")
             await asyncio.to_thread(second.wait, 60)
             relay.mend()
             await asyncio.to_thread(gateway.wait_drained, 60)
-            last = gateway.start_fleet(devices=5, rate_hz=20, seconds=2, name="c")
+            last = gateway.start_fleet(devices=5, rate_hz=20, seconds=0.5, name="c")
             await asyncio.to_thread(last.wait, 30)
-            picture = await see(feed, lambda seen: (_row(seen) or seen.integrity[0]).lost > 0, SETTLED_S)
-            lost = sum(loss.count for loss in picture.losses)
+            lost = sum(loss.count for loss in await asyncio.to_thread(gateway.losses))
+            assert lost > 0
+            await see(feed, lambda seen: sum(loss.count for loss in seen.losses) == lost)
             picture = await see(feed, lambda seen: (_row(seen) or seen.integrity[0]).lost == lost, SETTLED_S)
             row = _row(picture)
             assert row is not None

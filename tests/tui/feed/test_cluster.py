@@ -25,6 +25,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         nodes.start()
         nodes.create_topic(STREAM, PARTITIONS)
         nodes.wait_in_step(STREAM, PARTITIONS)
+        nodes.wait_preferred(STREAM)
         yield nodes
 
 
@@ -33,10 +34,11 @@ def _partitions(picture: Picture) -> tuple[PartitionView, ...]:
 
 
 def _is_well(picture: Picture) -> bool:
+    """And at rest: any other leader than the preferred one is about to hand over."""
     parts = _partitions(picture)
     return (
         bool(parts)
-        and all(part.leader is not None and len(part.in_step) == 3 for part in parts)
+        and all(part.leader == part.replicas[0] and len(part.in_step) == 3 for part in parts)
         and all(node.health is Health.OK for node in picture.nodes)
     )
 

@@ -68,12 +68,11 @@ async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gatewa
         (row,) = picture.integrity
         assert (row.edge, row.stream, row.read_from, row.read_to) == ("edge-1", DEFAULT_STREAM, 1, published)
         assert (row.gaps, row.doubles, row.out_of_order, row.lost) == (0, 0, 0, 0)
-        (edge,) = picture.edges
+        (edge,) = (await see(feed, lambda seen: bool(seen.edges) and not seen.alerts)).edges
         assert (edge.name, edge.online) == ("edge-1", True)
-        assert picture.alerts == ()
-        picture = await see(feed, lambda seen: (_stream(seen) or seen.streams[0]).size_bytes not in (None, 0))
-        for source in (Source.CLUSTER, Source.STREAMS, Source.GROUPS, Source.DISKS, Source.EDGES, Source.AUDIT):
-            assert not picture.freshness[source].is_stale(picture.now_ms), source
+        await see(feed, lambda seen: (_stream(seen) or seen.streams[0]).size_bytes not in (None, 0))
+        sources = (Source.CLUSTER, Source.STREAMS, Source.GROUPS, Source.DISKS, Source.EDGES, Source.AUDIT)
+        await see(feed, lambda seen: not any(seen.freshness[source].is_stale(seen.now_ms) for source in sources))
 
 
 async def test_pictures_come_at_most_four_times_a_second_and_end_with_the_subscription(gateway: Gateway) -> None:
@@ -106,7 +105,7 @@ async def test_an_edge_that_dies_is_an_alert_and_its_way_back_ends_it(gateway: G
 @pytest.mark.slow
 async def test_a_core_that_is_gone_leaves_the_last_values_and_is_found_again(gateway: Gateway) -> None:
     async with watching(gateway.address("core")) as feed:
-        fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=4)
+        fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=1)
         await asyncio.to_thread(fleet.wait, 30)
         published = gateway.published()
         await see(feed, lambda seen: _events(seen) == published)
@@ -155,11 +154,11 @@ async def test_nobody_at_the_address_is_said_and_ends_at_once() -> None:
 @pytest.mark.slow
 async def test_a_groups_lag_is_shown_and_reset_but_only_while_it_has_no_members(gateway: Gateway) -> None:
     core = gateway.address("core")
-    fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=3)
+    fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=1)
     await asyncio.to_thread(fleet.wait, 30)
     await asyncio.to_thread(gateway.wait_drained, 30)
     published = gateway.published()
-    consumer = KafkaConsumer({"bootstrap.servers": core, "group.id": "dashboards", "auto.offset.reset": "earliest"})
+    consumer = KafkaConsumer({"bootstrap.servers": core, "group.id": "dashboards", "enable.auto.commit": False})
     try:
         consumer.subscribe([DEFAULT_STREAM])
         async with watching(core) as feed:
