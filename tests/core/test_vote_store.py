@@ -37,8 +37,9 @@ _SECOND: Mapping[ReplicaKey, VoteState] = {_KEYS[0]: vote(5, 1), _KEYS[2]: vote(
 
 
 @pytest.fixture
-def quick_path() -> Iterator[Path]:
-    """In memory where that can be, for tests that write thousands of files."""
+def quick_path(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """For tests that write thousands of files: in memory where that can be, and with fewer empty slots."""
+    monkeypatch.setattr(f"{VoteJournal.__module__}.SLOTS_MIN", 63)
     memory = Path("/dev/shm")  # the directory in it has a name of its own
     with TemporaryDirectory(dir=memory if memory.is_dir() else None) as directory:
         yield Path(directory)

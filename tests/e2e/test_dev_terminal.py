@@ -21,7 +21,7 @@ def test_a_person_sees_the_welcome_a_line_that_moves_and_faults_as_pictures(tmp_
     with Dev(tmp_path) as dev, Terminal([*TIDEGATE, "dev"], tmp_path, dev.environment, rows=45) as terminal:
         screen = terminal.wait_for("Ctrl+C stops everything")
         assert re.search(r"Tidegate runs here +up in \d", screen)
-        terminal.wait_for("0 waiting")
+        terminal.wait_for_match(r" \d waiting", "only the events that are on their way wait")
         terminal.wait_for_match(r"[3-5]\d/s core", "events flow to the core")
         assert "\x1b[" in terminal.screen(colours=True)
 

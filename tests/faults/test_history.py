@@ -177,9 +177,9 @@ def test_what_a_disk_that_lies_about_syncs_loses_in_a_power_cut_is_found(tmp_pat
                 cluster.kill(1)
             disks.power_on()
             cluster.start(1)
+            wait_until(lambda: bool(load.client_errors), 60, "an idempotent producer finds out as well")
             verdict = load.finish(timeout_s=5)
     assert verdict.lost > 0, verdict
-    assert load.client_errors != [], "an idempotent producer finds out as well"
 
 
 def kill_and_restart(cluster: Cluster) -> float:

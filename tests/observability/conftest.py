@@ -27,7 +27,7 @@ class ObservedGateway:
         return {part: scrape(address) for part, address in self.metrics.items()}
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def observed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObservedGateway]:
     """Events have gone all the way through it, a group has read them, and it stands still."""
     names: tuple[PartName, ...] = ("core", "bridge", "edge")

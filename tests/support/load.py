@@ -46,6 +46,10 @@ READER_TIMEOUT_MS: Final = 6000
 
 GROUP: Final = "readers"
 
+_IN_FLIGHT_MAX: Final = 5
+"""With so many events of a partition unanswered, an idempotent producer of librdkafka sends no more, and spins if it
+has more: that takes a whole processor from a cluster that is slow already. So they wait here."""
+
 _TICK_S: Final = 0.02
 _OBSERVE_S: Final = 0.25
 
@@ -214,8 +218,6 @@ class Load:
         )
         try:
             self._publish(producer, devices)
-            while len(producer) and self._reading.is_set():
-                producer.poll(0.1)
         except KafkaException as error:
             self.client_errors.append(str(error.args[0]))
         while len(producer):
@@ -224,25 +226,39 @@ class Load:
                 producer.poll(0.1)
 
     def _publish(self, producer: Producer, devices: list[tuple[str, int]]) -> None:
+        """Until the devices have stopped, and each of their events has its answer."""
+        waiting: dict[int, list[Sent]] = {index: [] for _, index in devices}
+        in_flight = dict.fromkeys(waiting, 0)
+
+        def answered(event: Sent, error: KafkaError | None, message: Message) -> None:
+            in_flight[event.partition] -= 1
+            _delivered(event, error, message)
+
         sequence = 0
         next_s = time.monotonic()
-        while self._producing.is_set():
-            if time.monotonic() < next_s:
-                time.sleep(min(_TICK_S, max(0.0, next_s - time.monotonic())))
-                producer.poll(0)
-                continue
-            next_s += 1 / self._rate_hz
-            for device, index in devices:
-                event = Sent(device, sequence, index, time.monotonic())
-                self.history.sent.append(event)
-                producer.produce(
-                    self.topic,
-                    partition=index,
-                    key=device.encode(),
-                    value=encode(device, sequence),
-                    on_delivery=partial(_delivered, event),
-                )
-            sequence += 1
+        while self._reading.is_set() and (self._producing.is_set() or any(in_flight.values())):
+            time.sleep(_TICK_S)
+            producer.poll(0)
+            while self._producing.is_set() and next_s <= time.monotonic():
+                for device, index in devices:
+                    event = Sent(device, sequence, index, time.monotonic())
+                    self.history.sent.append(event)
+                    waiting[index].append(event)
+                next_s += 1 / self._rate_hz
+                sequence += 1
+            for index, events in waiting.items():
+                if in_flight[index] and in_flight[index] + len(events) > _IN_FLIGHT_MAX:
+                    continue
+                in_flight[index] += len(events)
+                for event in events:
+                    producer.produce(
+                        self.topic,
+                        partition=index,
+                        key=event.device.encode(),
+                        value=encode(event.device, event.sequence),
+                        on_delivery=partial(answered, event),
+                    )
+                events.clear()
 
     def _read(self, name: str) -> None:
         consumer = Consumer(

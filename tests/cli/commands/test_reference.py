@@ -34,6 +34,7 @@ def examples(text: str) -> Iterator[list[str]]:
 
 
 APP = make_app(completed={part.name for part in PARTS})
+WHOLE = typer.main.get_command(APP)
 HELPS = {words: CliRunner().invoke(APP, [*words[1:], "--help"], prog_name="tidegate").output for words, _ in commands()}
 EXAMPLES = sorted({tuple(call) for text in HELPS.values() for call in examples(text)})
 
@@ -48,7 +49,7 @@ def test_a_commands_help_begins_with_examples_of_it(words: tuple[str, ...]) -> N
 
 @pytest.mark.parametrize("call", EXAMPLES, ids=" ".join)
 def test_each_example_is_one_that_the_command_takes(call: tuple[str, ...]) -> None:
-    parse(typer.main.get_command(make_app(completed={part.name for part in PARTS})), list(call))
+    parse(WHOLE, list(call))
 
 
 def test_the_test_of_examples_finds_a_wrong_one() -> None:
