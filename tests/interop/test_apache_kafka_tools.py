@@ -39,8 +39,9 @@ def kafka(cluster: Cluster) -> KafkaTools:
     return KafkaTools(cluster.bootstrap)
 
 
-def test_apache_kafkas_own_test_of_a_brokers_compatibility_passes(kafka: KafkaTools) -> None:
+def test_apache_kafkas_own_test_of_a_brokers_compatibility_passes(cluster: Cluster, kafka: KafkaTools) -> None:
     """Java's clients produce, read, look offsets up by time, make and delete topics, and describe settings."""
+    cluster.create_topic("compatible", 1)  # the tool has ten seconds for all it does, and expects one order
     supported = dict.fromkeys(
         ("offsets-for-times", "cluster-id", "create-topics", "describe-configs", "idempotent-producer"), "True"
     )
@@ -50,10 +51,11 @@ def test_apache_kafkas_own_test_of_a_brokers_compatibility_passes(kafka: KafkaTo
     assert "SUCCESS" in said
 
 
-def test_topics_are_made_changed_described_and_deleted(kafka: KafkaTools) -> None:
+def test_topics_are_made_changed_described_and_deleted(cluster: Cluster, kafka: KafkaTools) -> None:
     kafka.run("kafka-topics", "--create", "--topic", "t", "--partitions", "2", "--config", "retention.ms=100000")
     kafka.run("kafka-topics", "--alter", "--topic", "t", "--partitions", "3")
     kafka.run("kafka-configs", "--alter", "--topic", "t", "--add-config", "cleanup.policy=[compact,delete]")
+    cluster.wait_in_step("t", 3)
     described = kafka.run("kafka-topics", "--describe", "--topic", "t")
     assert re.search(r"PartitionCount: 3\s+ReplicationFactor: 3\s+Configs: cleanup.policy=compact,delete", described)
     assert len(re.findall(r"Partition: \d\s+Leader: [123]\s+Replicas: \d,\d,\d\s+Isr: \d,\d,\d", described)) == 3
