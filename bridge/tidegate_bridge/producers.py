@@ -13,19 +13,22 @@ import random
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 import structlog
+from kio.static.primitive import i64
 
 from tidegate_bridge.compacted import CompactedWriter, StreamReader
-from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.errors import CoreRefused, CoreUnreachable
+from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.progress import ProducerRecord, Progress
-from tidegate_wire.identifiers import ProducerId
-from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.identifiers import Offset, ProducerId
+from tidegate_wire.records import BatchError, BatchHeader, RecordBatchBuilder
 from tidegate_wire.uplink.event import PRODUCERS_STREAM, partition_for
-from tidegate_wire.uplink.resumption import Behind, Reach, StreamLog
+from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
 
 PRODUCERS_MAX: Final = 1_000_000
 """Producer ids in the table, some 150 MB; 5,000 edges that start daily reach it in half a year. The oldest go first."""
@@ -37,6 +40,9 @@ TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact,delet
 
 LOOK_S: Final = 0.5
 """How often a bridge looks for progress that is to be written."""
+
+_LATEST: Final = i64(-1)
+"""The timestamp that asks ListOffsets for a log's end."""
 
 _log = structlog.get_logger()
 
@@ -121,7 +127,46 @@ class Producers:
             return {}
         with suppress(CoreRefused):  # a bridge that may not read has said so at its start
             await self.read_to_end()
-        return self.progress.behind(edge, self._client.cluster_id, logs)
+        found = {}
+        for stream, reaches in self.progress.reaches(edge, self._client.cluster_id).items():
+            if stream not in logs or compare(log := logs[stream], reaches.values()) is None:
+                continue
+            names = {epoch.name for epoch in log.epochs}
+            checked = [
+                await self._checked(stream, producer_id, reach) if names & {one.name for one in reach.epochs} else reach
+                for producer_id, reach in reaches.items()
+            ]
+            if (behind := compare(log, checked)) is not None:
+                found[stream] = behind
+        return found
+
+    async def _checked(self, stream: str, producer_id: int, reach: Reach) -> Reach:
+        """The core may have been put back, or the stream made anew: then an edge's backup is what has the events."""
+        marks = dict(reach.marks)
+        for partition, (sequence, offset) in reach.marks.items():
+            if offset is not None and not await self._has_batch(stream, partition, Offset(offset), producer_id):
+                marks[partition] = Mark(sequence, None)
+        return reach._replace(marks=marks)
+
+    async def _has_batch(self, stream: str, partition: int, offset: Offset, producer_id: int) -> bool:
+        """Or had, until retention or compaction took it. Without the right to read, whether the log reaches so far."""
+        if partition >= (self._client.partition_count(stream) or 0) or offset >= await self._end(stream, partition):
+            return False
+        with suppress(CoreRefused, BatchError):
+            header = BatchHeader.parse((await self._client.fetch(stream, partition, offset)).records)
+            return header.base_offset > offset or header.producer_id == producer_id
+        return True
+
+    async def _end(self, stream: str, partition: int) -> Offset:
+        request = api.earliest_offset_request(stream, partition)
+        (topic,) = request.topics
+        latest = replace(topic, partitions=(replace(topic.partitions[0], timestamp=_LATEST),))
+        leader = await self._client.leader(stream, partition)
+        code, offset = api.read_offset(await leader.call(replace(request, topics=(latest,))))
+        if code.retriable:
+            self._client.forget_leader(stream, partition)
+            raise CoreUnreachable(f"partition {partition} of {stream}: {code.name}")
+        return offset
 
     async def close(self) -> None:
         """Stop reading."""

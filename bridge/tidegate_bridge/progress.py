@@ -1,12 +1,13 @@
 """How far each producer of an edge has got: what an edge is told whose log is an older copy (ADR 0030). No I/O.
 
 It stands in the producer's record of `tidegate.producers`, which is written again now and then. A record that lags
-says less than is true, so that an event may come twice; it never says more.
+says less than is true, so that an event may come twice; nor may it say more, so the core is asked whether it
+still has a producer's last batch before an edge drops anything.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, Self
@@ -18,7 +19,7 @@ from tidegate_wire.records.reader import RECORDS_BYTES_MAX
 from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint
 from tidegate_wire.uplink.event import HEADER_SEQUENCE
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
-from tidegate_wire.uplink.resumption import OPEN_END, Behind, Reach, StreamLog, compare, read_epochs, read_row
+from tidegate_wire.uplink.resumption import OPEN_END, Mark, Reach, read_epochs, read_row
 
 RECORDS_OF_EDGE_MAX: Final = 400
 """The newest producers of an edge that are remembered: two starts a day, for as long as the topic keeps them."""
@@ -46,7 +47,10 @@ class ProducerRecord:
 
     def encode(self) -> bytes:
         """As JSON."""
-        streams = {name: [*reach[:2], sorted(reach.sequences.items())] for name, reach in self.streams.items()}
+        streams = {
+            name: [*reach[:2], [[partition, *mark] for partition, mark in reach.marks.items()]]
+            for name, reach in self.streams.items()
+        }
         progress = {"cluster": self.cluster, "streams": streams} if streams else {}
         return to_json({"edge": self.edge, "issued_ms": self.issued_ms, **progress})
 
@@ -60,15 +64,16 @@ class ProducerRecord:
         fields = from_json(value, "producer")
         self = cls(get(fields, "edge", str), get(fields, "issued_ms", int), get(fields, "cluster", str, ""))
         for name, row in get(fields, "streams", dict, {}).items():
-            epochs, partitions, pairs = read_row(row, list, int, list)
-            self.streams[name] = Reach(read_epochs(epochs), partitions, dict(read_row(one, int, int) for one in pairs))
+            epochs, partitions, rows = read_row(row, list, int, list)
+            marks = {partition: Mark(*mark) for partition, *mark in (read_row(one, int, int, int) for one in rows)}
+            self.streams[name] = Reach(read_epochs(epochs), partitions, marks)
         return self
 
-    def advance(self, stream: str, partition: int, sequence: int) -> None:
+    def advance(self, stream: str, partition: int, mark: Mark) -> None:
         """The core has acknowledged that event."""
         reach = self.streams.get(stream)
-        if reach is not None and sequence > reach.sequences.get(partition, 0):
-            self.streams[stream] = reach._replace(sequences={**reach.sequences, partition: sequence})
+        if reach is not None and mark.sequence > reach.marks.get(partition, Mark(0, None)).sequence:
+            self.streams[stream] = reach._replace(marks={**reach.marks, partition: mark})
 
 
 @dataclass(slots=True)
@@ -79,7 +84,8 @@ class _Writing:
     write_after_s: float = WRITE_AFTER_S_MIN
     due_s: float | None = None
     """None: its record is written."""
-    unread: dict[tuple[str, int], CheckedBatch] = field(default_factory=dict)
+    unread: dict[tuple[str, int], tuple[CheckedBatch, int]] = field(default_factory=dict)
+    """By stream and partition, each with its offset."""
 
 
 class Progress:
@@ -101,16 +107,20 @@ class Progress:
         if not record.streams:
             return
         known = self._record(record.edge, producer_id)
-        if known is not None and known.issued_ms == record.issued_ms:  # a core that was put back gives an id again
+        if known is not None and known.issued_ms > record.issued_ms:  # a core that was put back gives an id again
+            return
+        if known is not None and known.issued_ms == record.issued_ms:
             for stream, reach in known.streams.items():
-                for partition, sequence in reach.sequences.items():
-                    record.advance(stream, partition, sequence)
+                for partition, mark in reach.marks.items():
+                    record.advance(stream, partition, mark)
         elif known is not None:
             self._read_batches(record.edge)
         self._keep(producer_id, record)
 
-    def stored(self, batch: CheckedBatch, now_s: float) -> None:
-        """The core has acknowledged a batch."""
+    def stored(self, batch: CheckedBatch, offset: int | None, now_s: float) -> None:
+        """The core has acknowledged a batch; without an offset, one that it has had for long."""
+        if offset is None or offset < 0:
+            return
         producer_id = batch.header.producer_id
         writing = self._writing.get(batch.edge)
         if writing is None or writing.producer_id != producer_id:
@@ -119,12 +129,12 @@ class Progress:
             self._write_down(batch.edge)
             writing = self._writing[batch.edge] = _Writing(producer_id)
         key = batch.stream, batch.partition
-        before = writing.unread.get(key)
-        if before is not None and before.header.base_sequence >= batch.header.base_sequence:
+        before, before_offset = writing.unread.get(key, (None, -1))
+        if before_offset >= offset:
             self._read_batches(batch.edge)  # one that was sent again must not hide a later one
         elif before is not None:
             self._unread_bytes -= len(before.record_batch)
-        writing.unread[key] = batch
+        writing.unread[key] = batch, offset
         self._unread_bytes += len(batch.record_batch)
         if writing.due_s is None:
             writing.due_s = now_s + writing.write_after_s
@@ -138,16 +148,15 @@ class Progress:
             if writing.due_s is not None and (now_s >= writing.due_s or is_away(edge)):
                 self._write_down(edge)
 
-    def behind(self, edge: str, cluster: str, logs: Mapping[str, StreamLog]) -> dict[str, Behind]:
-        """The streams in which the edge had got further than its log knows."""
+    def reaches(self, edge: str, cluster: str) -> dict[str, dict[int, Reach]]:
+        """How far the edge has got in that cluster, by stream and producer id."""
         self._write_down(edge)
-        records = [ProducerRecord.decode(value) for value in self._records.get(edge, {}).values()]
-        reaches = [record.streams for record in records if record.cluster == cluster]
-        return {
-            name: behind
-            for name, log in logs.items()
-            if (behind := compare(log, [streams[name] for streams in reaches if name in streams])) is not None
-        }
+        found: dict[str, dict[int, Reach]] = {}
+        for producer_id, value in self._records.get(edge, {}).items():
+            record = ProducerRecord.decode(value)
+            for stream, reach in record.streams.items() if record.cluster == cluster else ():
+                found.setdefault(stream, {})[producer_id] = reach
+        return found
 
     def _write_down(self, edge: str) -> None:
         writing = self._writing.get(edge)
@@ -162,11 +171,11 @@ class Progress:
         if writing is None or not writing.unread:
             return
         batches, writing.unread = writing.unread.values(), {}
-        self._unread_bytes -= sum(len(batch.record_batch) for batch in batches)
+        self._unread_bytes -= sum(len(batch.record_batch) for batch, _ in batches)
         if (record := self._record(edge, writing.producer_id)) is not None:
-            for batch in batches:
+            for batch, offset in batches:
                 with suppress(BatchError, ValueError):  # not laid out as an edge does it
-                    record.advance(batch.stream, batch.partition, _last_sequence(batch))
+                    record.advance(batch.stream, batch.partition, Mark(_last_sequence(batch), offset))
             self._keep(writing.producer_id, record)
 
     def _record(self, edge: str, producer_id: int) -> ProducerRecord | None:

@@ -305,7 +305,7 @@ class UplinkService:
         def settled(offset: int | None, error: AckError | None) -> None:
             self._window.release(edge, size_bytes)
             if error is None:
-                self._producers.progress.stored(checked, time.monotonic())
+                self._producers.progress.stored(checked, offset, time.monotonic())
                 self.stats.stored += 1
                 self.stats.stored_events += checked.header.record_count
                 self.stats.stored_bytes += size_bytes

@@ -44,7 +44,7 @@ async def test_files_put_back_double_nothing_and_use_no_sequence_again(site, tmp
         await site.publish(edge, 100)
         await site.all_arrive(edge)
     if is_bridge_new:
-        await site.until_read("tidegate.producers", lambda values: b"[[0,150]]" in values[-1])
+        await site.until_read("tidegate.producers", lambda values: b"[[0,150," in values[-1])
         await stop(bridge)
         await site.bridge()
     for _ in range(2):  # without an uplink, under numbers that are taken
@@ -73,6 +73,48 @@ async def test_a_backup_of_a_running_edge_and_an_empty_card_go_on_behind_the_cor
             await site.publish(edge, 5)
             await site.all_arrive(edge)
     assert [one.sequence for one in await events(site)] == list(range(1, 71))
+
+
+@pytest.mark.parametrize("written_since", [0, 21])
+async def test_what_a_core_that_was_put_back_has_lost_comes_again_from_an_edges_backup(site, tmp_path, written_since):
+    await site.bridge()  # it runs throughout, and remembers what the core forgets
+    async with site.edge() as edge:
+        await site.publish(edge, 10)
+        await site.all_arrive(edge)
+    async with site.edge(free_port()) as edge:
+        await site.publish(edge, 20)
+    shutil.copytree(tmp_path / "card", tmp_path / "copy")
+    await stop(site.core_task)
+    shutil.copytree(tmp_path / "core", tmp_path / "old-core")
+    await site.start_core()
+    async with site.edge() as edge:
+        await site.all_arrive(edge)
+    await stop(site.core_task)
+    shutil.rmtree(tmp_path / "core")
+    shutil.move(tmp_path / "old-core", tmp_path / "core")
+    await site.start_core()
+    for _ in range(written_since):
+        await site.write("events", "another", b"x")
+        site.published.insert(10, b"x")
+    async with site.edge(card="copy") as edge:
+        await site.all_arrive(edge)
+
+
+async def test_a_backup_brings_wanted_settings_back_and_sends_all_again_if_told_to(site, tmp_path):
+    async with site.edge() as edge:
+        await site.publish(edge, 10)
+    (tmp_path / "card" / "wanted-settings.json").write_text("{}")
+    back_up(tmp_path / "card", tmp_path / "backup.db")
+    restore(tmp_path / "backup.db", tmp_path / "copy", resend=True)
+    await site.bridge()
+    for card in ("card", "copy"):
+        wanted = tmp_path / card / "wanted-settings.json"
+        assert wanted.read_text() == "{}"
+        wanted.unlink()
+        async with site.edge(card=card) as edge:
+            await site.all_arrive(edge)
+        site.published *= 2
+    assert [one.sequence for one in await events(site)] == list(range(1, 21))
 
 
 async def test_twins_at_two_bridges_are_named_by_both_edges_and_both_bridges(site):

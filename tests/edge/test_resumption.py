@@ -15,7 +15,7 @@ from tidegate_edge.event_log.cuts import CutPlan
 from tidegate_edge.uplink.resumption import Resumption
 from tidegate_wire.records import BatchHeader, read_records
 from tidegate_wire.uplink.messages import Hello, UplinkMessageError, Welcome
-from tidegate_wire.uplink.resumption import Reach
+from tidegate_wire.uplink.resumption import Reach, compare
 
 LIMITS = LogLimits(disk_free_bytes_min=0, reserve_bytes=0)
 WELCOME = Welcome(session="", producer_id=None, producer_epoch=0, streams=(), batch_bytes_max=1, window_batches_max=1)
@@ -51,7 +51,8 @@ class World:
 
         resumption = Resumption(log, {"s": bool(self.partitions)})
         logs = Hello.decode(replace(HELLO, logs=resumption.logs()).encode()).logs
-        welcome = Welcome.decode(replace(WELCOME, behind=self.progress.behind("e", "", logs)).encode())
+        behind = compare(logs["s"], self.progress.reaches("e", "").get("s", {}).values())
+        welcome = Welcome.decode(replace(WELCOME, behind={"s": behind} if behind else {}).encode())
         log.change = until_cut
         await resumption.catch_up(resumption.welcomed(welcome))
         log.change = change
@@ -88,6 +89,7 @@ class World:
                     CheckedBatch(
                         edge="e", stream="s", partition=batch.partition, header=header, record_batch=data, sent_ms=0
                     ),
+                    len(self.core),
                     0,
                 )
         await log.change(SettleCut(cut=cut[0].cut, returned=returned))

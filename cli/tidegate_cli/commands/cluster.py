@@ -188,7 +188,12 @@ def health(
 
         if watch:
             ask_core(core, login, keep_watching)
-        found = ask_core(core, login, nodes.check_health)
+        try:
+            found = ask_core(core, login, nodes.check_health)
+        except (UnreachableError, RefusedError) as error:
+            if as_json:
+                typer.echo(json.dumps({"problems": [str(error)]}))
+            raise
         typer.echo(report(found))
     if found.problems:
         raise typer.Exit(UnreachableError.exit_code)

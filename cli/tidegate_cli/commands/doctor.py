@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -61,6 +62,8 @@ def doctor(
         str | None, typer.Option(help="Where to listen.", metavar="HOST:PORT", show_default=False)
     ] = None,
     data_dir: Annotated[Path | None, typer.Option(help="Where data would be.", show_default=False)] = None,
+    edge_id: Annotated[str | None, typer.Option("--id", help="The edge's id.", show_default=False)] = None,
+    node_id: Annotated[int | None, typer.Option(help="The node's number.", show_default=False)] = None,
     login: LoginOptions,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
@@ -71,6 +74,8 @@ def doctor(
             sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
             login = LoginOptions({name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"})
         given = {
+            "id": edge_id,
+            "node_id": None if node_id is None else str(node_id),
             "core": core,
             "uplink": uplink,
             "listen": listen,
@@ -150,7 +155,9 @@ def _settings(
     if file is None and missing_alone:
         names = ", ".join(mistake.split()[1] for mistake in gathered.mistakes)
         return [skipped("settings", f"no --config file, and no {names}", f"tidegate init {chosen.name}")], values
-    return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in gathered.mistakes], values
+    misspelt = re.findall(r"did you mean (\w+)\?", " ".join(gathered.mistakes))
+    causes = [one for one in gathered.mistakes if not any(f": {name} is missing: " in one for name in misspelt)]
+    return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in causes], values
 
 
 def _show(finding: Finding, *, as_json: bool) -> None:

@@ -139,6 +139,7 @@ def restore(
     file: File,
     *,
     replace: Annotated[bool, typer.Option("--replace", help="Move an event log that is there aside.")] = False,
+    resend: Annotated[bool, typer.Option("--resend", help="Send its backlog even if it was delivered.")] = False,
     data_dir: DataDir = None,
     config: Config = _CONFIG,
     debug: Debug = False,
@@ -148,7 +149,7 @@ def restore(
         from tidegate_edge.event_log.backup import restore
 
         directory = data_dir or _data_dir(config)
-        made = restore(file, directory, replace=replace)
+        made = restore(file, directory, replace=replace, resend=resend)
         say(f"{directory}: {made.events:,} events of {made.edge} restored; start the edge")
 
 

@@ -120,6 +120,8 @@ def _json_line(event: Event) -> str:
         "event_time_ms": event.event_time_ms,
         "receive_time": None if event.receive_time_ms is None else _time(event.receive_time_ms),
     }
+    if event.time_quality != "ok":
+        fields |= {"time_quality": event.time_quality, "clock_offset_ms": event.clock_offset_ms}
     try:
         fields["payload"] = event.payload.decode()
     except UnicodeDecodeError:

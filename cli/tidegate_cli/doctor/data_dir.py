@@ -102,6 +102,8 @@ def judge_data_dir(found: DataDir) -> Finding:
         remedy = f"sudo install -d -o $USER {found.path}, or name another with --data-dir"
         if "No space left" in found.problem:
             remedy = f"make room (du -xh {found.path} | sort -h | tail), or name another with --data-dir"
+        elif "Read-only" in found.problem:
+            remedy = "see dmesg for errors of the disk, fsck it and mount it writable, or name another with --data-dir"
         return failed("data directory", found.problem, remedy)
     return ok("data directory", f"{found.path} {'is writable' if found.there else 'is not there yet, and can be made'}")
 

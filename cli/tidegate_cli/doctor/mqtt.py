@@ -100,8 +100,12 @@ def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str) -> Finding:
     """Connect, and where the other end hangs up find out whether that is about TLS."""
     reach = asyncio.run(measure_mqtt(url, tls))
     if reach.answer is MqttAnswer.STRANGE and url.is_tls and not reach.reason.startswith("it answers"):
-        found = "it ends the connection behind the TLS handshake, as for a certificate that is revoked"
-        return failed(f"{name} {url.address}", found, "its log says why; `tidegate site list` says who is revoked")
+        found = "it ends the connection behind the TLS handshake, as for a certificate that is revoked, or as a core"
+        return failed(
+            f"{name} {url.address}",
+            found,
+            "is it a bridge's port? Its log says why; `tidegate site list` says who is revoked",
+        )
     if reach.answer is MqttAnswer.STRANGE and not url.is_tls and speaks_tls(url.address):
         reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it speaks TLS")
     elif reach.answer is MqttAnswer.UNREACHABLE and url.is_tls and speaks_tls(url.address) is False:

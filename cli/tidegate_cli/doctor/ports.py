@@ -61,7 +61,9 @@ def find_holders(port: int) -> Iterator[str]:
         if process.name.isdecimal() and _has_one_of(process, sockets):
             with contextlib.suppress(OSError):
                 command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-                command = re.sub(r"^\S*python\S* \S*/(?=tidegate )", "", command)  # or long paths are all that is shown
+                command = re.sub(
+                    r"^\S*python\S* (\S*/|-m )(?=tidegate )", "", command
+                )  # or long paths are all that is shown
                 yield f"{process.name} {command[:_COMMAND_LENGTH_MAX]}"
 
 
@@ -89,10 +91,11 @@ def judge_port(state: PortState, *, part: str) -> Finding:
     check = f"port {state.address}"
     flag = state.setting if "[" in state.setting else "--" + state.setting.replace("_", "-")
     if not state.error:
-        return ok(check, "any free one" if state.address.port == 0 else "free")
+        only = "; for IPv6 alone, 0.0.0.0 is for IPv4" if state.address.host == "::" else ""
+        return ok(check, ("any free one" if state.address.port == 0 else "free") + only)
     if state.error == errno.EADDRINUSE:
         who = ", ".join(state.holders) or "somebody whom only root can see (sudo ss -ltnp)"
-        if any("tidegate" in holder.split() or f"tidegate {part}" in holder for holder in state.holders):
+        if any(re.search(rf"\btidegate {part}", holder) for holder in state.holders):
             return warning(check, f"taken by {who}", f"all is well if that is this {part}; else {flag} HOST:PORT")
         return failed(check, f"taken by {who}", f"end it, or listen elsewhere with {flag} HOST:PORT")
     if state.error == errno.EACCES:

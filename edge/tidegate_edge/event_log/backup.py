@@ -6,15 +6,21 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed
 from tidegate_edge.event_log.database import read_only
+from tidegate_edge.event_log.epochs import disown_epochs
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, verify
 from tidegate_edge.event_log.space import replace_database, sync
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.files import replace_file
+
+WANTED_NAME: Final = "wanted-settings.json"
+"""The settings that came from the centre lie beside the log. In a backup they are the row of `meta` of this name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +52,8 @@ def back_up(data_dir: Path, target: Path) -> Backup:
         with closing(read_only(path)) as source, closing(sqlite3.connect(partial)) as copy:
             source.backup(copy)
             copy.execute("PRAGMA journal_mode = DELETE")  # one file, which can be read on a read-only medium
+            with suppress(FileNotFoundError), copy:
+                copy.execute("REPLACE INTO meta VALUES (?, ?)", (WANTED_NAME, (data_dir / WANTED_NAME).read_bytes()))
         backup = _examine(partial, path)
         sync(partial)
         partial.replace(target)
@@ -53,8 +61,10 @@ def back_up(data_dir: Path, target: Path) -> Backup:
     return backup
 
 
-def restore(source: Path, data_dir: Path, *, replace: bool = False) -> Backup:
+def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool = False) -> Backup:
     """Make a backup the log of `data_dir`. With `replace`, a log that is there moves to a folder `replaced-N`.
+
+    With `resend` its backlog goes to the core even if it was delivered since. Wanted settings that are there stay.
 
     Raises:
         EventLogInUse: an edge runs on the directory.
@@ -77,9 +87,18 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False) -> Backup:
                 )
             with closing(read_only(source)) as original, closing(sqlite3.connect(partial)) as copy:
                 original.backup(copy)
+                with copy:
+                    wanted = copy.execute("SELECT value FROM meta WHERE key = ?", (WANTED_NAME,)).fetchone()
+                    copy.execute("DELETE FROM meta WHERE key = ?", (WANTED_NAME,))
+                    if resend:
+                        disown_epochs(copy)
+            files = [partial, lock.path]
+            if wanted is not None and not (data_dir / WANTED_NAME).exists():
+                replace_file(data_dir / WANTED_NAME, wanted[0], mode=0o600)
+                files.append(data_dir / WANTED_NAME)
             if os.geteuid() == 0:  # the edge runs as whoever owns its directory
                 owner = data_dir.stat()
-                for made in (partial, lock.path):
+                for made in files:
                     shutil.chown(made, owner.st_uid, owner.st_gid)
             replace_database(path, partial, "replaced")
         finally:

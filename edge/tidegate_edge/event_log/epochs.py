@@ -28,6 +28,7 @@ STEP_EVENTS_MAX: Final = 4_096
 STEP_RUNS_MAX: Final = 16
 """Of one transaction."""
 
+_SALT: Final = "SELECT CAST(value AS BLOB) FROM meta WHERE key = 'epoch_salt' AND value NOT NULL"
 _NAME_BYTES: Final = 8
 _FIELDS_BEFORE_SEQUENCE: Final = 5
 """Behind the count of headers: names and values of `edge` and `topic`, and the name `sequence`."""
@@ -40,9 +41,16 @@ def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> 
         epochs = [Epoch(*values) for values in _stored(connection, f"epochs {stream.name}")]
         if not epochs and stream.events:  # of a version without epochs: named so that copies of it agree
             newest = b"".join(runs.read(connection, edge, stream, last, last).bodies) or secrets.token_bytes()
+            newest += b"".join(salt for (salt,) in connection.execute(_SALT))
             epochs = [Epoch(hashlib.sha256(newest).digest()[:_NAME_BYTES].hex(), stream.first_kept, last)]
         _begin(state, stream, [epoch for epoch in epochs if epoch.last >= stream.first_kept], last + 1)
     return state
+
+
+def disown_epochs(connection: sqlite3.Connection) -> None:
+    """Make a closed log's events unknown to every bridge, so that all of them are sent."""
+    connection.execute("DELETE FROM meta WHERE key GLOB 'epochs *'")
+    connection.execute("REPLACE INTO meta VALUES ('epoch_salt', ?)", (secrets.token_hex(_NAME_BYTES),))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,13 +25,13 @@ class Resumption:
         self._first_unsent = {name: stream.first_uncut for name, stream in event_log.stats.streams.items()}
 
     def logs(self) -> dict[str, StreamLog]:
-        """For a hello that wants a producer id."""
+        """For a hello that wants a producer id, which can vouch for no event that has left the log before."""
         stats = self._log.stats
         return {
             name: StreamLog(
                 0 if stats.streams[name].batches else self._first_unsent.get(name, 0),
                 self._by_device.get(name, False),
-                epochs,
+                tuple(one._replace(first=max(one.first, stats.streams[name].first_kept)) for one in epochs),
             )
             for name, epochs in list(stats.epochs.items())[:EPOCHS_MAX]
         }

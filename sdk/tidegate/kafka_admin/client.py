@@ -55,6 +55,14 @@ _MOVED: Final = frozenset(
 )
 """Another node has it by now, or soon: looking it up again may help."""
 
+_REMEDIES: Final = {
+    "not of an authority": "give the authority.crt that signed the nodes' certificates as --tls-authorities",
+    "not valid for": "call the node by a name that its certificate has",
+    "certificate": "`tidegate doctor` with the same options says what to do about the certificate",
+    "closed by the core": "does it want TLS or a login, or has it no majority? `tidegate doctor --core` tells",
+}
+"""By words of the failure; the first that fits."""
+
 TRIES: Final = 3
 _TRY_AGAIN_S: Final = 0.2
 
@@ -329,7 +337,8 @@ class KafkaAdmin:
                 return await self._call(address, request)
             except CoreUnreachable as error:
                 failures.append(str(error))
-        raise CoreUnreachable(failures[0], hint=f"none of {len(addresses)} addresses answers: is the core running?")
+        remedy = next((remedy for words, remedy in _REMEDIES.items() if words in failures[0]), "is the core running?")
+        raise CoreUnreachable(failures[0], hint=f"none of {len(addresses)} addresses answers: {remedy}")
 
     async def controller(self) -> int:
         """The controller's node id, asked for anew.

@@ -37,15 +37,23 @@ class StreamLog(NamedTuple):
     epochs: tuple[Epoch, ...]
 
 
+class Mark(NamedTuple):
+    """The last event that the core has acknowledged to a producer in one partition."""
+
+    sequence: int
+    offset: int | None
+    """Of its batch. None: the core has lost it since."""
+
+
 class Reach(NamedTuple):
     """How far one producer has got in one stream."""
 
     epochs: tuple[Epoch, ...]
-    """Of its log."""
+    """Of its log, from the oldest event that was still to be delivered."""
     device_partitions: int
     """0: all events go to one partition. Otherwise each to that of its device, among so many."""
-    sequences: Mapping[int, int]
-    """By partition, of the last event that the core has acknowledged."""
+    marks: Mapping[int, Mark]
+    """By partition."""
 
 
 class Delivered(NamedTuple):
@@ -78,13 +86,13 @@ def compare(log: StreamLog, reaches: Iterable[Reach]) -> Behind | None:
             for epoch in reach.epochs
             if epoch.name in own
         ]
-        highest = max(reach.sequences.values(), default=0)
+        highest = max((mark.sequence for mark in reach.marks.values()), default=0)
         reached, shared = max((reached, shared), (highest, max((last for _, last in common), default=0)))
         partitions = reach.device_partitions
-        if 0 < partitions <= max(reach.sequences, default=0):
+        if 0 < partitions <= max(reach.marks, default=0):
             continue  # the stream has got more partitions meanwhile: nobody knows which event went where
-        for partition, sequence in reach.sequences.items():
-            for first, last in common:
+        for partition, (sequence, offset) in reach.marks.items():
+            for first, last in () if offset is None else common:
                 key = (first, partition if partitions else 0, partitions)
                 lasts[key] = max(lasts.get(key, 0), min(last, sequence))
     if not 0 < log.first_unsent <= reached:
