@@ -48,3 +48,13 @@ def test_they_leave_the_same_window_of_repeats(burst):
 @given(bursts())
 def test_those_of_some_topics_keep_their_order(burst):
     assert list(burst.on_topics(str.isalpha) or ()) == [message for message in burst if message.topic.isalpha()]
+
+
+@given(bursts(), st.integers(0, 12), st.integers(0, 12), st.integers(0, 1_000))
+def test_a_part_of_their_rows_knows_its_size(burst, start, end, room_bytes):
+    events = Router([], "events").events([burst], NOW_MS)
+    rows = EventEncoder("edge-1").encode(range(1, 1 + count_events(events)), events)
+    sizes = [len(pack_run("events", rows[: at + 1])) for at in range(len(rows))]
+    assert rows.fitting(room_bytes) == sum(size <= room_bytes for size in sizes)
+    part = rows[start:end]
+    assert part.size_bytes == (len(pack_run("events", part)) if part else 0)

@@ -110,9 +110,14 @@ class Rows:
         return len(self.bodies)
 
     def __getitem__(self, part: slice) -> Rows:
-        if part.indices(len(self.bodies)) == (0, len(self.bodies), 1):
+        start, end, _ = part.indices(len(self.bodies))
+        if end - start == len(self.bodies):
             return self
-        return Rows(self.sequences[part], self.event_times_ms[part], self.packet_ids[part], self.bodies[part])
+        some = Rows(self.sequences[part], self.event_times_ms[part], self.packet_ids[part], self.bodies[part])
+        if self._size_bytes and 2 * len(some) > len(self):  # what is left out is weighed sooner
+            others = self.bodies[:start] + self.bodies[end:]
+            some._size_bytes = self._size_bytes - _INDEX_BYTES * len(others) - sum(map(len, others))
+        return some
 
     def __add__(self, later: Rows) -> Rows:
         if not (self.bodies and later.bodies):
@@ -138,8 +143,16 @@ class Rows:
 
     def fitting(self, size_bytes: int) -> int:
         """How many of the oldest make a run of at most that size."""
-        ends = list(accumulate(len(body) + _INDEX_BYTES for body in self.bodies))
-        return bisect_right(ends, size_bytes - _bodies_at(0))
+        return self.within(size_bytes - _bodies_at(0), _INDEX_BYTES)
+
+    def within(self, size_bytes: int, overhead_bytes: int) -> int:
+        """How many of the oldest bodies take at most that size, with so much more for each. Quick if nearly all."""
+        count = len(self.bodies)
+        excess = self.size_bytes - _bodies_at(count) + overhead_bytes * count - size_bytes
+        while count and excess > 0:
+            count -= 1
+            excess -= len(self.bodies[count]) + overhead_bytes
+        return count
 
     def between(self, first: int, last: int) -> Rows:
         """Those with sequences from `first` to `last`."""
@@ -220,13 +233,17 @@ def unpack_runs(stream: str, data: bytes) -> Rows:
     start = 0
     while start < len(data):
         first, count, run = check_run(stream, data, start)
-        numbers = struct.unpack_from(f">{count + 1}I{count}q{count}H", run, RUN_HEADER.size)
+        times_at = RUN_HEADER.size + _OFFSET.size * (count + 1)
+        offsets = struct.unpack_from(f">{count + 1}I", run, RUN_HEADER.size)
         rows.sequences += range(first, first + count)
-        rows.event_times_ms += numbers[count + 1 : -count]
-        rows.packet_ids += numbers[-count:]
+        if run.startswith(run[times_at : times_at + 8] * count, times_at):  # as all have that came in one group
+            rows.event_times_ms += struct.unpack_from(">q", run, times_at) * count
+        else:
+            rows.event_times_ms += struct.unpack_from(f">{count}q", run, times_at)
+        rows.packet_ids += struct.unpack_from(f">{count}H", run, times_at + 8 * count)
         bodies = BytesIO(run)  # read without a step of the interpreter for each
-        bodies.seek(numbers[0])
-        rows.bodies += map(bodies.read, map(sub, numbers[1 : count + 1], numbers))
+        bodies.seek(offsets[0])
+        rows.bodies += map(bodies.read, map(sub, offsets[1:], offsets))
         rows._size_bytes = (rows._size_bytes or _bodies_at(0)) + len(run) - _bodies_at(0)
         start += len(run)
     return rows

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Final
 
 from tidegate_edge.event_log.cuts import CutBatch, CutPlan, EncodedBatch
@@ -61,9 +59,8 @@ class BatchEncoder:
         first, last = rows.sequences[0], rows.sequences[-1]
         room_bytes = min(wanted.target_bytes, wanted.batch_bytes_max) - HEADER_BYTES
         for own in dealt.values():
-            ends = list(accumulate([len(body) + _RECORD_OVERHEAD_BYTES_MAX for body in own.bodies]))
-            if ends[-1] > room_bytes:
-                last = max(first, min(last, own.sequences[bisect_right(ends, room_bytes)] - 1))
+            if (count := own.within(room_bytes, _RECORD_OVERHEAD_BYTES_MAX)) < len(own):
+                last = max(first, min(last, own.sequences[count] - 1))
         taken = {partition: some for partition, own in dealt.items() if (some := own.between(first, last))}
         batches = tuple(plan.encode(partition, own) for partition, own in taken.items())
         if len(batches[0].record_batch) > wanted.batch_bytes_max:

@@ -8,7 +8,7 @@ All lengths are zigzag varints; -1 is null. What precedes the body (`RecordBatch
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from operator import add, itemgetter
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from crc32c import crc32c
@@ -140,9 +140,12 @@ class RecordBatchBuilder:
         deltas = {ms: _ATTRIBUTES + encode_varint(ms - self._base_timestamp_ms) for ms in set(timestamps_ms)}
         times = look_up(deltas, timestamps_ms)
         offsets = [*SMALL_VARINTS[start:end], *map(encode_varint, range(max(start, SMALL_VARINTS_COUNT), end))]
-        sizes = list(map(add, map(len, bodies), map(add, map(len, times), map(len, offsets))))
         parts = [b""] * (4 * len(bodies))
-        parts[0::4] = look_up({size: encode_varint(size) for size in set(sizes)}, sizes)
+        parts[0::4] = [
+            SMALL_VARINTS[size] if size < SMALL_VARINTS_COUNT else encode_varint(size)
+            for time, offset, body in zip(times, offsets, bodies, strict=True)
+            for size in [len(time) + len(offset) + len(body)]
+        ]
         parts[1::4], parts[2::4], parts[3::4] = times, offsets, bodies
         self._parts.append(b"".join(parts))
         self._max_timestamp_ms = max(self._max_timestamp_ms, *deltas)
