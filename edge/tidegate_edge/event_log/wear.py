@@ -26,6 +26,10 @@ DEVICE_WINDOW_MIN: Final = 10
 """A device with so many events in a group may have stopped at its limit of unacknowledged ones (10 in Paho's Java
 client, 20 in mosquitto). The next group does not gather then, or the device would fall behind for good."""
 
+COUNT_INTERVAL_S_MIN: Final = 0.02
+COUNT_INTERVAL_S_MAX: Final = 1.0
+"""Between two questions to the kernel of what was written, three system calls each."""
+
 AVERAGE_S: Final = 3_600
 """Time constant of the rate that is reported."""
 
@@ -66,6 +70,11 @@ class WearBudget:
         self._recent_bytes = 0.0
         self._is_device_behind = False
         self._interval_s = 0.0
+
+    @property
+    def count_interval_s(self) -> float:
+        """How long `wrote` may wait: no longer than the credit is sure to last."""
+        return min(COUNT_INTERVAL_S_MAX, max(COUNT_INTERVAL_S_MIN, self._credit_bytes / BURST_BYTES_PER_S_MAX))
 
     def wrote(self, now_s: float, size_bytes: int) -> None:
         """So much went to the disk since the last call."""

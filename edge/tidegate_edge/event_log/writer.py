@@ -37,9 +37,6 @@ FLUSH_AFTER_S: Final = 1.5
 """How long cuts and acknowledgements wait for an event's transaction to ride in. Not for ever: a start sends again what
 the disk does not know as stored, and Apache Kafka forgets a producer after a day."""
 
-WEAR_INTERVAL_S: Final = 0.02
-"""The kernel is asked no more often than this what was written."""
-
 T = TypeVar("T")
 
 log = structlog.get_logger()
@@ -249,7 +246,7 @@ class Writer:
         self.commits.seconds.observe(now_s - started_s)
         if events := sum(count_events(group.events) for group in stored):
             self.commits.events.observe(events)
-        if now_s - self._counted_s >= WEAR_INTERVAL_S:
+        if now_s - self._counted_s >= self.budget.count_interval_s:
             self.count_wear(now_s)
         if events:
             incoming = (one for group in stored for one in group.events)
