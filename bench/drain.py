@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from contextlib import closing
 from pathlib import Path
+
+from tests.support.processes import Process, wait_until
 
 from bench.generator import Load, generate_elsewhere
 from bench.parts import StreamEnd, bench_gateway
@@ -15,6 +19,7 @@ PAYLOAD_BYTES = 100
 CLIENTS = 10
 WINDOW = 1_000
 TIMEOUT_S = 300.0
+EVENTS_PER_S_IN_BACKUP = 1_000
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -24,6 +29,7 @@ def run(directory: Path) -> list[Measurement]:
         load = Load(server=gateway.edge, clients=CLIENTS, window=WINDOW, payload_bytes=PAYLOAD_BYTES, packets=EVENTS)
         filled = generate_elsewhere(load)
         disk_bytes = sum(path.stat().st_size for path in (directory / "edge").rglob("*") if path.is_file())
+        backup = _backup(directory, gateway.edge)
         with closing(StreamEnd(gateway.core)) as end:
             gateway.start("bridge")
             start_s, cpu_before = time.perf_counter(), gateway.cpu_seconds()
@@ -34,6 +40,7 @@ def run(directory: Path) -> list[Measurement]:
     return [
         Measurement(subject="filling the edge", value=filled.per_second, unit="PUBACK/s", note=payload),
         Measurement(subject="disk of the edge", value=disk_bytes / EVENTS, unit="B/event", note="payload 100 B"),
+        backup,
         Measurement(
             subject="edge -> bridge -> core",
             value=EVENTS / seconds,
@@ -46,3 +53,23 @@ def run(directory: Path) -> list[Measurement]:
             for name, value in resident.items()
         ),
     ]
+
+
+def _backup(directory: Path, server: str) -> Measurement:
+    """`tidegate edge backup` of the backlog, while devices go on publishing."""
+    tidegate, ledger, copy = [sys.executable, "-m", "tidegate"], directory / "ledger.jsonl", directory / "backup.db"
+    devices = [*tidegate, "sim", "--target", f"mqtt://{server}", "--devices", str(CLIENTS), "--ledger", str(ledger)]
+    devices += ["--rate", str(EVENTS_PER_S_IN_BACKUP / CLIENTS), "--seconds", str(TIMEOUT_S)]
+
+    def acknowledged() -> int:
+        return ledger.read_bytes().count(b'"acknowledged"') if ledger.exists() else 0
+
+    with Process(devices, directory / "sim.log"):
+        wait_until(lambda: acknowledged() >= EVENTS_PER_S_IN_BACKUP, 60, "devices publish")
+        before, start_s = acknowledged(), time.perf_counter()
+        command = [*tidegate, "edge", "backup", str(copy), "--data-dir", str(directory / "edge")]
+        subprocess.run(command, check=True, capture_output=True)
+        seconds = time.perf_counter() - start_s
+        rate = (acknowledged() - before) / seconds
+    note = f"{copy.stat().st_size / 1e6:.0f} MB, with {rate:,.0f} events/s acknowledged meanwhile"
+    return Measurement(subject="backup of the filled edge", value=seconds, unit="s", note=note)
