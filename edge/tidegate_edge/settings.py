@@ -56,7 +56,7 @@ def _check_filters(topics: tuple[str, ...]) -> tuple[str, ...]:
 class StreamSettings(BaseModel):
     """One stream, and the topics whose events go to it."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     name: str = Field(description="The stream's name; the topic's name in the core")
     topics: tuple[str, ...] = Field(min_length=1, description="MQTT topic filters; the first stream that matches wins")
@@ -78,7 +78,7 @@ class StreamSettings(BaseModel):
 class ListenerSettings(BaseModel):
     """A further address for devices."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     listen: str = Field(description="HOST:PORT")
     protocol: Literal["mqtt", "websocket"] = Field(default="mqtt", description="What clients speak there")
@@ -116,7 +116,7 @@ class ListenerSettings(BaseModel):
 class CommandRule(BaseModel):
     """Whom the commands of one channel may reach."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     channel: str = Field(
         default="", description="The channel whose commands this rule lets in; empty: tidegate.commands itself"
@@ -138,7 +138,7 @@ class CommandRule(BaseModel):
 class EdgeSettings(LogSettings, UplinkSettings):
     """Everything that can be set of an edge."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     listen: str = Field(default="127.0.0.1:1883", description="HOST:PORT for devices; port 0 asks for a free one")
     tls_listen: str | None = Field(

@@ -22,6 +22,7 @@ from pydantic import BaseModel, create_model
 from pydantic.fields import FieldInfo
 
 from tidegate_cli.commands.failures import extra_required, failures_reported, left_out, run_until_stopped
+from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.logs import LogSettings, configure_logs
 from tidegate_cli.commands.parts import Part
 from tidegate_cli.configuration.loading import GatheredSettings, flag_for, gather_settings, load_settings, variable_for
@@ -86,7 +87,7 @@ def _run(call: PartCall) -> None:
     configure_logs(settings)
     gc.disable()  # loading makes no garbage
     # The Kafka schemas register themselves with hypothesis where that is installed, as for our own tests.
-    with extra_required(call.part.name, call.part.name), left_out("hypothesis"):
+    with extra_required(call.part.name, call.part.name), left_out("hypothesis"), compiled_on_use():
         service = importlib.import_module(f"{call.part.package}.service")
     gc.freeze()  # and what it made stays: no later collection needs to look at it
     gc.enable()

@@ -12,6 +12,7 @@ from typing import Final
 import typer
 
 from tidegate_cli.commands.failures import failures_reported
+from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_wire.errors import ConfigError
 
 
@@ -144,6 +145,7 @@ def add_part_command(
 
 def _runner(part: Part) -> Callable[..., None]:
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # or it reads the metadata of every installed package
-    from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+    with compiled_on_use():
+        from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
 
-    return part_command.make(part)
+        return part_command.make(part)
