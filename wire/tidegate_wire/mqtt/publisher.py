@@ -77,8 +77,8 @@ class Publisher:
         return qos > 0 and (waiting >= _STALLED_MESSAGES_MAX or server.intake.is_overfull) and self._needs_intake()
 
     def _needs_intake(self) -> bool:
-        """Whether the next PUBLISH, or its acknowledgement, may have to be held."""
-        topic = None if self.groups else self._decoder.peek_topic()
+        """Whether the next PUBLISH may have to be held."""
+        topic = self._decoder.peek_topic()
         return not topic or self._server.host.is_event(topic)
 
     def take_plain(self, now_s: float) -> bool:
@@ -89,6 +89,8 @@ class Publisher:
             return False
         group = intake.open_group()
         messages_max = limits.group_messages_max - group.count
+        if not server.host.has_room:
+            messages_max = 1  # each has an answer of its own, which may overtake
         burst = Burst(self.client_id, [], [], [])
         packet_bytes = self._decoder.take_publishes(
             burst,
@@ -310,9 +312,12 @@ class Publisher:
             group.receipts.append((window.key, row))
 
     def _answer(self, packets: bytes, group: Group | None, writes: int, pubacks: int = 0) -> None:
-        """Acknowledge, behind all that is owed: once `group` is safe, and what the journal got since `writes`."""
+        """Acknowledge, behind all that is owed: once `group` is safe, and what the journal got since `writes`.
+
+        While the host has no room, what needs no group overtakes: one event would stop a client's commands for weeks.
+        """
         server = self._server
-        if group is None and not self.groups:
+        if group is None and not (self.groups and server.host.has_room):
             if server.journal.writes != writes:
                 self._connection.output.wait_for_journal()
             self._connection.output.send(packets)
