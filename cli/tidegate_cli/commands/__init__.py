@@ -77,6 +77,7 @@ def main() -> None:
     try:
         command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))
     finally:
+        gc.freeze()  # or the first collections would look at all of it
         gc.enable()
     try:
         code = command.main(prog_name="tidegate", standalone_mode=False)
@@ -101,7 +102,13 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
             group = parts.command_group()
             if wants_all or "--help" in called or second[:1].isalpha():
                 _add(group, PART_COMMANDS.get(part.name, {}), part.name)
-            parts.add_runner(app, part, group, at_once=part.name in completed or not wants_all)
+            parts.add_runner(
+                app,
+                part,
+                group,
+                at_once=part.name in completed or not wants_all,
+                called=() if part.name in completed else called,
+            )
     _add(app, {name: row for name, row in COMMANDS.items() if wants_all or name == first})
     if wants_all:
         from tidegate_cli.commands import config  # noqa: PLC0415 # as those of the table

@@ -12,7 +12,7 @@ import gc
 import importlib
 import inspect
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -72,13 +72,13 @@ class PartCall:
         return loaded.settings
 
 
-def make(part: Part) -> Callable[..., None]:
-    """The command that runs `part`, with all its options, and its help as docstring.
+def make(part: Part, called: Sequence[str] = ()) -> Callable[..., None]:
+    """The command that runs `part`, with the options that the words `called` need, and its help as docstring.
 
     Raises:
         ConfigError: a package that the part's settings need is not installed.
     """
-    return make_function(part, _run, help_text=_help(part))
+    return make_function(part, _run, help_text=_help(part), called=called)
 
 
 def _run(call: PartCall) -> None:
@@ -129,6 +129,7 @@ def make_function(
     help_text: str,
     own: Mapping[str, inspect.Parameter] | None = None,
     prints_data: bool = False,
+    called: Sequence[str] = (),
 ) -> Callable[..., None]:
     """A function whose parameters are the part's settings, as typer reads them.
 
@@ -138,6 +139,7 @@ def make_function(
         help_text: Its docstring.
         own: Options of the command itself, by flag; they hide the setting that has the same flag.
         prints_data: A closed stdout is no error.
+        called: The words of the one call that it is made for, if they are known.
 
     Raises:
         ConfigError: a package that the part's settings need is not installed.
@@ -164,7 +166,7 @@ def make_function(
         [
             keyword("context", typer.Context, None),
             keyword("config", Annotated[Path | None, config_option], None),
-            *(option for option in settings if option is not None),
+            *_needed([option for option in settings if option is not None], called),
             *own.values(),
             keyword("debug", Annotated[bool, debug_flag], False),
         ]
@@ -173,6 +175,13 @@ def make_function(
     command.__signature__ = signature  # type: ignore[attr-defined] # where inspect, and so typer, looks for it
     command.__annotations__ = {name: parameter.annotation for name, parameter in signature.parameters.items()}
     return command
+
+
+def _needed(options: list[inspect.Parameter], called: Sequence[str]) -> list[inspect.Parameter]:
+    """Those that a call names: the others would take a tenth of a start. All for help, or to suggest the right one."""
+    flags = {word.partition("=")[0] for word in called if word.startswith("-")} - {"--config", "--debug"}
+    named = [option for option in options if flag_for(option.name) in flags]
+    return named if called and len(named) == len(flags) else options
 
 
 def keyword(name: str, annotation: Any, default: Any) -> inspect.Parameter:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import Final
 
 import typer
@@ -98,7 +99,7 @@ def command_group(words: str | None = None) -> typer.Typer:
     )
 
 
-def add_runner(app: typer.Typer, part: Part, group: typer.Typer, *, at_once: bool) -> None:
+def add_runner(app: typer.Typer, part: Part, group: typer.Typer, *, at_once: bool, called: Sequence[str] = ()) -> None:
     """Register the command that runs a part; `at_once` with its options, and with the commands of `group` below it."""
     if at_once and group.registered_commands:
         with suppress(ConfigError):  # its packages are missing, which the plain command says
@@ -106,7 +107,8 @@ def add_runner(app: typer.Typer, part: Part, group: typer.Typer, *, at_once: boo
             group.callback(invoke_without_command=True, help=run.__doc__, subcommand_metavar="[COMMAND]")(run)
             app.add_typer(group, name=part.name, short_help=part.summary)
             return
-    add_part_command(app, part, part.summary, _runner, prefix="tidegate", completed=[part.name] if at_once else [])
+    make = partial(_runner, called=called)
+    add_part_command(app, part, part.summary, make, prefix="tidegate", completed=[part.name] if at_once else [])
 
 
 def add_part_command(
@@ -143,9 +145,9 @@ def add_part_command(
     )(command)
 
 
-def _runner(part: Part) -> Callable[..., None]:
+def _runner(part: Part, called: Sequence[str] = ()) -> Callable[..., None]:
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # or it reads the metadata of every installed package
     with compiled_on_use():
         from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
 
-        return part_command.make(part)
+        return part_command.make(part, called)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, ConfigDict, Field
 
 from tidegate_edge.event_log import LogLimits, WhenFull
 
 
 class LogSettings(BaseModel):
     """Where the log is, how large it may get, and how often it is written."""
+
+    model_config = ConfigDict(defer_build=True)
 
     data_dir: Path = Field(description="Where the event log is kept")
     backlog_bytes_max: int = Field(
