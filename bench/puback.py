@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import shutil
 import socket
+import sqlite3
+import time
+from contextlib import closing
 from pathlib import Path
 
 from tests.support.peers import require_peer
@@ -12,6 +15,8 @@ from tests.support.processes import Process, TidegatePart, accepts_connections, 
 
 from bench.generator import Load, generate_elsewhere
 from bench.report import Measurement
+from tidegate_edge.event_log.committer import CHECKPOINT_BYTES
+from tidegate_edge.event_log.schema import PAGE_BYTES, configure
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Subscribe, Subscription
 
@@ -20,11 +25,17 @@ WINDOW = 100
 PAYLOAD_BYTES = 100
 SECONDS = 5.0
 
+LIMIT = """A lone client sends its window and waits, so its rate is 100 messages for each commit, and nothing overlaps.
+The row of SQLite alone is the ceiling: the same bytes and syncs, without MQTT, records or a second thread.
+"""
+STORED_BYTES = 205
+"""Of one such event in the log."""
+
 MOSQUITTO_LIMITS = "max_inflight_messages 0\nmax_queued_messages 0"
 
 
 def run(directory: Path) -> list[Measurement]:
-    rows: list[Measurement] = []
+    rows = [_sqlite_alone(directory)]
     for clients in CLIENTS:
         folder = directory / f"{clients}"
         folder.mkdir()
@@ -35,6 +46,19 @@ def run(directory: Path) -> list[Measurement]:
             rows.append(_nats(folder, clients, "2m", "JetStream file, synced every 2 minutes (its default)"))
             rows.append(_nats(folder, clients, "always", "JetStream file, synced before each PUBACK"))
     return rows
+
+
+def _sqlite_alone(directory: Path) -> Measurement:
+    with closing(sqlite3.connect(directory / "alone.db", isolation_level=None)) as connection:
+        configure(connection)
+        connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_BYTES // PAGE_BYTES}")
+        connection.execute("CREATE TABLE runs (run)")
+        commits, start_s = 0, time.perf_counter()
+        while (seconds := time.perf_counter() - start_s) < SECONDS / 2:
+            connection.execute("INSERT INTO runs VALUES (?)", (b"x" * WINDOW * STORED_BYTES,))
+            commits += 1
+    note = f"one synced row for each {WINDOW} events, and no other work"
+    return Measurement(subject="SQLite alone", value=commits * WINDOW / seconds, unit="events/s", note=note)
 
 
 def _edge(directory: Path, clients: int) -> Measurement:

@@ -18,6 +18,11 @@ EVENTS_PER_S = 40
 WARM_UP_S = 3
 SECONDS = 15
 
+LIMIT = """An event that comes alone pays for a whole commit, batch and acknowledgement: some thirteen rounds of the
+event loop and a hop to SQLite's thread. By thread CPU time the uplink takes two fifths, and the transaction one fifth.
+Gathering shares all of it.
+"""
+
 
 def run(directory: Path) -> list[Measurement]:
     rows: list[Measurement] = []
