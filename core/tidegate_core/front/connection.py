@@ -401,6 +401,8 @@ class Connection(asyncio.BufferedProtocol):
 
     async def _send(self, buffers: list[bytes | memoryview]) -> None:
         """Write an answer; returns when the peer took so much of it that there is room for the next."""
+        if self._transport.is_closing():  # asyncio would log a warning for each request that the client left behind
+            return
         size_bytes = sum(map(len, buffers))
         if size_bytes <= JOINED_BYTES_MAX and self._can_write.is_set():
             self._transport.writelines(buffers)
