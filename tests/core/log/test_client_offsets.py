@@ -100,3 +100,12 @@ async def test_a_log_of_an_earlier_version_keeps_its_offsets_and_ends_at_its_las
         leader.delete_before(leader.high_watermark)
         assert (read(leader, 3), leader.client_span) == ([], (3, 3))
         assert await write(leader, "r") == read(leader, 3) == read(leader, 5) == [5]
+
+
+async def test_a_gap_of_an_earlier_version_costs_no_reader_a_record_and_never_is_the_end(tmp_path):
+    async with replica(tmp_path / "a") as leader:
+        for log, last_three, new in (("rrrE", [0, 1, 2], []), ("HrH", [2, 4], [4]), ("rHr", [4, 5, 6], [4, 5, 6])):
+            await write(leader, log)
+            _, end = leader.client_span
+            assert (read(leader, end - 3), read(leader, end - 1)) == (last_three, last_three[-1:])
+            assert read(leader, 3) == read(leader, 4) == new
