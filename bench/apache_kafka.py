@@ -28,6 +28,12 @@ SERVER_OPTIONS = (
 )
 """Those of Kafka's own kafka-server-start."""
 
+LIMIT = """Reading is bound mostly by the client: for 100 MB in messages of 1 KiB it takes 0.3 to 0.4 s of processor
+time, two thirds of that on the one thread that makes Python's objects, and the core a third as much. No server gets
+it above the rows of its ceiling. Below that Kafka has an advantage: it hands files to the socket, where the core
+reads them first, to notice a failing disk and to leave elections out of offsets.
+"""
+
 
 def require_java() -> None:
     for program in ("java", "mvn"):

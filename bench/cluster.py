@@ -12,6 +12,7 @@ from pathlib import Path
 from confluent_kafka import Producer
 from tests.support.cluster import Cluster
 
+from bench import cluster_floor
 from bench.parts import bench_gateway, cpu_seconds, resident_mib
 from bench.report import Measurement
 
@@ -19,9 +20,19 @@ LOADS = ((100, 1_000_000), (1_024, 200_000))
 """Bytes of a message, and how many."""
 
 PARTITIONS = 4
+READINGS = 3
+"""One takes a few tenths of a second, and varies by a third."""
 SYNC_MESSAGES = 2_000
+SYNC_WARM_UP = 100
 IDLE_PARTITIONS = 1_000
 IDLE_S = 10.0
+
+LIMIT = """A synchronous produce on three nodes is bound by the interpreter. Three quarters of the nodes' processor time
+are CPython's, a fifth is the kernel's, and no function of Tidegate's has more than 2 % of its own. Leader, follower
+and leader again work one after the other, and share two cores with the third node and the client. The rows of the
+floor are the same way without any protocol. Syncing on the event loop would save the hops between threads, and stop
+a whole node whenever its disk is slow.
+"""
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -34,6 +45,7 @@ def run(directory: Path) -> list[Measurement]:
             rows += throughput("one node", gateway.core, message_bytes, count)
     for name in ("three", "idle"):
         (directory / name).mkdir()
+    rows += _floor(directory)
     with Cluster(directory / "three", 3) as cluster:
         cluster.start()
         cluster.create_topic("sync", 1)
@@ -49,14 +61,21 @@ def run(directory: Path) -> list[Measurement]:
 
 def throughput(what: str, core: str, message_bytes: int, count: int) -> list[Measurement]:
     """How fast a client writes and reads, with the name of who answers before each row."""
+    load = json.dumps({"core": core, "topic": f"bench-{message_bytes}", "message_bytes": message_bytes, "count": count})
+    (writing_s,) = _elsewhere("bench.kafka", "produce", load)
+    reading_s, client_s = sorted(_elsewhere("bench.kafka", "consume", load) for _ in range(READINGS))[READINGS // 2]
     rows: list[Measurement] = []
-    for verb in ("produce", "consume"):
-        arguments = {"core": core, "topic": f"bench-{message_bytes}", "message_bytes": message_bytes, "count": count}
-        seconds = _elsewhere("bench.kafka", verb, json.dumps(arguments))[0]
-        subject, note = f"{what}: {verb} {message_bytes} B", f"{count:,} messages, {PARTITIONS} partitions, acks=all"
+    for verb, seconds, how in (("produce", writing_s, "acks=all"), ("consume", reading_s, f"median of {READINGS}")):
+        subject, note = f"{what}: {verb} {message_bytes} B", f"{count:,} messages, {PARTITIONS} partitions, {how}"
         rows.append(Measurement(subject=subject, value=count / seconds, unit="messages/s", note=note))
         rows.append(Measurement(subject=subject, value=message_bytes * count / 1e6 / seconds, unit="MB/s"))
-    return rows
+    ceiling = Measurement(
+        subject=f"{what}: the client's ceiling, {message_bytes} B",
+        value=message_bytes * count / 1e6 / client_s,
+        unit="MB/s",
+        note="if its reading thread had never waited",
+    )
+    return [*rows, ceiling]
 
 
 def latency(what: str, core: str) -> list[Measurement]:
@@ -70,12 +89,22 @@ def latency(what: str, core: str) -> list[Measurement]:
     ]
 
 
+def _floor(directory: Path) -> list[Measurement]:
+    os.sync()
+    half, most = _percentiles(cluster_floor.measure(directory, SYNC_WARM_UP + SYNC_MESSAGES))
+    note = "three processes with asyncio that only pass 100 B on, append and sync: no protocol"
+    return [
+        Measurement(subject="floor of three nodes: synchronous write p50", value=half, unit="ms", note=note),
+        Measurement(subject="floor of three nodes: synchronous write p99", value=most, unit="ms"),
+    ]
+
+
 def _latency_and_work(cluster: Cluster) -> list[Measurement]:
     """The same for three nodes, with what they do for it: on two cores they and the client wait for each other."""
     pids = [cluster.part(node_id).pid for node_id in cluster.node_ids]
     before_s = sum(map(cpu_seconds, pids))
     rows = latency("three nodes", cluster.bootstrap)
-    work_ms = (sum(map(cpu_seconds, pids)) - before_s) / SYNC_MESSAGES * 1000
+    work_ms = (sum(map(cpu_seconds, pids)) - before_s) / (SYNC_WARM_UP + SYNC_MESSAGES) * 1000
     note = "processor time of all three nodes for one message: with two cores it bounds the two rows above"
     return [
         *rows,
@@ -88,13 +117,16 @@ def synchronous(core: str) -> tuple[float, float]:
     producer = Producer({"bootstrap.servers": core, "enable.idempotence": True, "linger.ms": 0})
     producer.list_topics("sync", timeout=10)
     times_ms: list[float] = []
-    for number in range(SYNC_MESSAGES + 100):
+    for _ in range(SYNC_WARM_UP + SYNC_MESSAGES):
         start_s = time.perf_counter()
         producer.produce("sync", b"x" * 100, partition=0)
         producer.flush()
-        if number >= 100:  # the first ones find their way
-            times_ms.append((time.perf_counter() - start_s) * 1000)
-    times_ms.sort()
+        times_ms.append((time.perf_counter() - start_s) * 1000)
+    return _percentiles(times_ms)
+
+
+def _percentiles(times_ms: list[float]) -> tuple[float, float]:
+    times_ms = sorted(times_ms[SYNC_WARM_UP:])
     return times_ms[len(times_ms) // 2], times_ms[len(times_ms) * 99 // 100]
 
 

@@ -94,8 +94,8 @@ def produce(core: str, topic: str, message_bytes: int, count: int) -> float:
     return seconds
 
 
-def consume(core: str, topic: str, message_bytes: int, count: int) -> float:
-    """Seconds from asking for the first message to having the last."""
+def consume(core: str, topic: str, message_bytes: int, count: int) -> tuple[float, float]:
+    """Seconds from asking for the first message to having the last, and those in which this thread computed."""
     consumer = Consumer(
         {
             "bootstrap.servers": core,
@@ -108,17 +108,17 @@ def consume(core: str, topic: str, message_bytes: int, count: int) -> float:
         }
     )
     partitions = consumer.list_topics(topic, timeout=10).topics[topic].partitions
-    got, start_s = 0, time.perf_counter()
+    got, start_s, worked_s = 0, time.perf_counter(), time.thread_time()
     consumer.assign([TopicPartition(topic, index, 0) for index in partitions])
     while got < count:
-        messages = consumer.consume(BATCH, 0.1)
+        messages = consumer.consume(min(BATCH, count - got), 0.1)  # or the last call waits for what never comes
         for message in messages:
             error = message.error()
             if error is not None:
                 raise RuntimeError(str(error))
             assert len(message.value() or b"") == message_bytes
         got += len(messages)
-    seconds = time.perf_counter() - start_s
+    seconds = time.perf_counter() - start_s, time.thread_time() - worked_s
     consumer.close()
     return seconds
 
@@ -129,8 +129,9 @@ def _elsewhere(verb: str, core: str, message_bytes: int, count: int) -> float:
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300)
     if result.returncode:
         raise RuntimeError(f"{verb} failed: {result.stderr[-2000:]}")
-    return float(result.stdout)
+    return float(result.stdout.split()[0])
 
 
 if __name__ == "__main__":
-    print({"produce": produce, "consume": consume}[sys.argv[1]](**json.loads(sys.argv[2])))
+    load = json.loads(sys.argv[2])
+    print(*consume(**load) if sys.argv[1] == "consume" else [produce(**load)])
