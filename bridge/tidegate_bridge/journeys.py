@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import structlog
@@ -39,7 +39,7 @@ TOPIC: Final = TopicSpec(
 _log = structlog.get_logger()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Journey:
     """One batch; the times are of the bridge's clock, but for `sent_ms` (Unix time)."""
 
@@ -116,6 +116,6 @@ class Journeys:
         now_ms = time.time_ns() // 1_000_000
         builder = RecordBatchBuilder()
         for journey in journeys:
-            value = to_json(asdict(replace(journey, sampled=sampled)))
+            value = to_json(vars(journey) | {"sampled": sampled})  # asdict would hold up all batches for milliseconds
             builder.append(now_ms, journey.edge.encode(), value)
         await self._client.produce(BATCHES_STREAM, 0, builder.build())

@@ -75,9 +75,10 @@ class Courier:
             rows_max=10_000,
             batch_bytes_max=2**24,
         )
-        made = await self.log.read(
-            stream, first, 2**62, partial(self.encoder.cut, wanted), rows_max=10_000, bytes_max=target_bytes
-        )
+        async with self.log.cutting(stream):
+            made = await self.log.read(
+                stream, first, 2**62, partial(self.encoder.cut, wanted), rows_max=10_000, bytes_max=target_bytes
+            )
         batches = await self.log.change(
             CutRows(
                 **common,

@@ -17,6 +17,7 @@ from tidegate_edge.event_log.cuts import (
     EncodedBatch,
     Refusal,
 )
+from tidegate_edge.event_log.event import NO_ROWS
 from tidegate_edge.event_log.state import HeldProducer, LogState, LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
@@ -136,6 +137,7 @@ class CutRows(Change[tuple[CutBatch, ...]]):
         state.last_cuts = (*state.last_cuts, cut)[1 - CUTS_RECOGNISED :]
         state.first_uncut = EventSequence(self.last_sequence + 1)
         state.plan, state.is_cut_implied = self._next_plan(state), False
+        state.planned = NO_ROWS
         return batches
 
     def _next_plan(self, stream: StreamState) -> CutPlan:

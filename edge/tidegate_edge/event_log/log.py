@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 from typing import TypeVar
 
@@ -128,6 +129,14 @@ class EventLog:
         """
         return await self._writer.change(change)
 
+    def cutting(self, stream: str) -> AbstractAsyncContextManager[None]:
+        """Within it, read the rows of a cut; right after it, make the change.
+
+        While the uncut rows are few, it waits for the commit that runs and holds the next one back. So the cut is the
+        one that the disk implies, and waits for no commit of its own, however closely events follow each other.
+        """
+        return self._writer.turn if self.stats.streams[stream].is_cut_implied else nullcontext()
+
     async def read(
         self, stream: str, first: int, last: int, convert: Callable[[Rows], T], *, rows_max: int, bytes_max: int
     ) -> T | None:
@@ -142,6 +151,9 @@ class EventLog:
         first = max(first, state.first_kept)
         if first >= state.first_in_head and (newest := state.head.between(first, last)):
             return convert(newest[:rows_max])
+        planned = state.planned.between(first, last)
+        if state.is_cut_implied and len(planned) == state.uncut == state.next_sequence - first:
+            return convert(planned[:rows_max])
 
         def work(connection: sqlite3.Connection) -> T | None:
             rows = runs.read(connection, self._edge, state, first, last, rows_max=rows_max, bytes_max=bytes_max)

@@ -69,6 +69,8 @@ class StreamState:
     """The numbers of the last `CUTS_RECOGNISED - 1`, settled or not."""
     head: Rows = field(default_factory=lambda: NO_ROWS)
     """The newest events, up to `next_sequence`, as far as they are in no table of runs."""
+    planned: Rows = field(default_factory=lambda: NO_ROWS)
+    """The events appended under the plan, while they are few: their cut need not read them from the file."""
     settled: tuple[tuple[int, int], ...] = ()
     """Ranges whose events have left since the last transaction, which takes them out if they lie above `first_kept`."""
     swept: int = 0

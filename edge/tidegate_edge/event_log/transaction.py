@@ -76,6 +76,7 @@ class Transaction:
             stream.next_sequence = following
             stream.events += len(rows)
             stream.plan = stream.plan and stream.plan.after_append(size_bytes)
+            stream.planned = stream.planned + rows if stream.may_imply_cut() else NO_ROWS
             self._appended_bytes += size_bytes
 
     def add_loss(

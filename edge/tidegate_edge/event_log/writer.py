@@ -81,6 +81,8 @@ class Writer:
         self._is_locked = False
         self._wal_is_pinned = False
         self._retry_s = RETRY_FIRST_S
+        self.turn = asyncio.Lock()
+        """Held for each commit: whoever else holds it is between two."""
         self._task = asyncio.create_task(self._run(), name="event-log-writer")
 
     @property
@@ -168,8 +170,11 @@ class Writer:
                 is_retry = not self._closing  # blocked groups: is there room by now?
                 while self._changes or (self._groups and (is_retry or not self._blocked)):
                     is_retry = False
-                    await self._commit()
-                    self._defer_queued()
+                    async with self.turn:
+                        self._defer_queued()
+                        if self._changes or self._groups:
+                            await self._commit()
+                            self._defer_queued()
             with suppress(DiskFull, Locked):  # then the next start is like one after a crash
                 await self._database.run(lambda _: self._committer.commit((), [Flush(is_last=True)]))
         except EventLogFailed as error:

@@ -450,16 +450,17 @@ class Uplink:
         return record_batch
 
     async def _cut(self, wanted: CutWanted) -> None:
-        state = self._log.stats.streams[wanted.stream]
         share = ROWS_PER_PARTITION_SHARE if wanted.by_device and wanted.partitions > 1 else 1
-        encoded = await self._log.read(
-            wanted.stream,
-            state.first_uncut,
-            2**62,
-            partial(self._encoder.cut, wanted),
-            rows_max=min(wanted.rows_max, ROWS_PER_CUT_MAX) * share,
-            bytes_max=wanted.target_bytes * share,
-        )
+        async with self._log.cutting(wanted.stream):
+            state = self._log.stats.streams[wanted.stream]
+            encoded = await self._log.read(
+                wanted.stream,
+                state.first_uncut,
+                2**62,
+                partial(self._encoder.cut, wanted),
+                rows_max=min(wanted.rows_max, ROWS_PER_CUT_MAX) * share,
+                bytes_max=wanted.target_bytes * share,
+            )
         try:
             if isinstance(encoded, EncodedCut):
                 await self._write_cut(wanted, state.first_uncut, encoded)
