@@ -148,9 +148,8 @@ def test_an_ack_frees_the_cut_and_lets_the_next_one_go() -> None:
     (wanted,) = script.rows(1)
     first, _ = script.cut(wanted)
     script.rows(3)
-    assert script.ack(first) == [Settle(cut=first.cut)]
-    script.window.settled(script.now_ms, first.cut)
-    (following,) = script.outputs()
+    settle, following = script.ack(first)
+    assert settle == Settle(cut=first.cut)
     assert isinstance(following, CutWanted)
     assert following.base_sequences == {0: 10}
 
@@ -381,9 +380,8 @@ def in_flight(script: Script, count: int) -> list[CutBatch]:
     """Batches that were sent once, behind a first one that is answered and settled."""
     (wanted,) = script.rows(1)
     first, _ = script.cut(wanted, left=1)
-    script.ack(first)
+    _, wanted = script.ack(first)
     script.window.settled(script.now_ms, first.cut)
-    (wanted,) = script.outputs()
     batches = []
     for left in reversed(range(count)):
         batch, outputs = script.cut(wanted, left=min(left, 1))
@@ -528,9 +526,8 @@ def test_events_gather_for_the_linger_of_the_oldest_and_then_all_go() -> None:
         outputs = script.wait(1)
         for left in (10, 0):
             batch, _ = script.cut(*outputs, left=left)
-            script.ack(batch)
+            _, *outputs = script.ack(batch)
             script.window.settled(script.now_ms, batch.cut)
-            outputs = script.outputs()
 
 
 @pytest.mark.parametrize("counts", [(1,), (0, 10_000)], ids=["found at the start", "a full batch"])

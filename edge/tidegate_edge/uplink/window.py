@@ -647,7 +647,8 @@ class Window:
             )
             # Nagle: at once if nothing of the stream is on its way, otherwise a full batch or none for `linger_ms`.
             is_full = stream.uncut_rows * stream.event_bytes >= target_bytes
-            if stream.cuts and not is_full and now_ms < stream.uncut_since_ms + self._linger_ms:
+            is_on_its_way = not all(cut.is_stored() for cut in stream.cuts.values())
+            if is_on_its_way and not is_full and now_ms < stream.uncut_since_ms + self._linger_ms:
                 continue
             self._turns.remove(name)
             self._turns.append(name)
