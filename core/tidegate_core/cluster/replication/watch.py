@@ -147,7 +147,9 @@ class Watch:
         self._without_controller_ms = 0 if is_heard else self._without_controller_ms + passed_ms
         if self.is_cut_off and not was_cut_off:
             _log.warning(
-                "node_cut_off", node_id=self._node_id, hint="it turns clients away until it hears a controller"
+                "node_cut_off",
+                node_id=self._node_id,
+                hint="it hears no controller, and turns clients away: start the other nodes, or mend the network",
             )
         elif was_cut_off and is_heard:
             _log.info("node_cut_off_no_more", node_id=self._node_id)
