@@ -35,7 +35,7 @@ from tidegate_bridge.uplink_service import BridgeStopping, UplinkService
 from tidegate_wire.address import Address, MqttUrl
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.tls import ClientTls, tls_failure
-from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, ROLL_CALL, UplinkKind, filter_for, parse_topic
+from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, ROLL_CALL, UplinkKind, filter_for, parse_topic, topic
 
 SHARE_GROUP: Final = "tidegate-bridge"
 RECEIVE_MAXIMUM: Final = 64
@@ -100,6 +100,11 @@ class BrokerTransport:
         """Send a message if there is a connection; what is lost, the uplink asks for again."""
         if self._connection is not None and (self._hears_polls or not topic.endswith(f"/{UplinkKind.COMMAND}")):
             self._connection.publish(topic, payload)
+
+    def forget(self, edge: str) -> None:
+        """Clear what the broker retains of an edge; if this is lost, the next subscription shows it again."""
+        if self._connection is not None:
+            self._connection.publish(topic(edge, UplinkKind.PRESENCE), b"", retain=True)
 
     async def run(self, service: UplinkService, on_ready: Callable[[], None]) -> None:
         """Take uplinks until cancelled; `on_ready` is called when the first subscriptions stand."""
@@ -301,9 +306,9 @@ class _Connection:
             return False
         return True
 
-    def publish(self, topic: str, payload: bytes) -> None:
+    def publish(self, topic: str, payload: bytes, *, retain: bool = False) -> None:
         """Send with QoS 0; lost if the connection is."""
-        self._client.publish(topic, payload)
+        self._client.publish(topic, payload, retain=retain)
 
     async def hand_over(self, service: UplinkService) -> None:
         """Give what arrives to the service, until the connection is lost.

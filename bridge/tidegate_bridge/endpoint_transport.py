@@ -24,7 +24,7 @@ from tidegate_wire.mqtt import EndpointLimits, MqttEndpoint, PublishRefused, Rec
 from tidegate_wire.mqtt.access import Client, Login
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.tls import TlsIdentity
-from tidegate_wire.uplink.topics import FROM_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic
+from tidegate_wire.uplink.topics import FROM_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
 
 _PACKET_SPARE_BYTES: Final = 64 * 1024
 """What a PUBLISH has around a batch: topic, MQTT 5 properties, the batch's prefix with the stream's name."""
@@ -54,6 +54,10 @@ class EndpointTransport:
     def publish(self, topic: str, payload: bytes) -> None:
         """Send a message to whoever subscribed; what it loses, the uplink asks for again."""
         self._endpoint.publish(topic, payload)
+
+    def forget(self, edge: str) -> None:
+        """Clear what is retained of an edge."""
+        self._endpoint.publish(topic(edge, UplinkKind.PRESENCE), b"", retain=True)
 
     async def start(self, service: UplinkService, address: Address) -> Address:
         """Listen, and hand what comes to `service`; returns the address it really listens on.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from random import SystemRandom
 
@@ -54,7 +54,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
     async with (
         UplinkService(settings, transport.publish, chance=chance) as service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
-        _sites(settings, service, knows_revoked) as further,
+        _sites(settings, service, transport.forget, knows_revoked) as further,
     ):
         try:
             listening = await transport.start(service, address)
@@ -85,7 +85,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
     async with (
         UplinkService(settings, transport.publish, chance=chance) as service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
-        _sites(settings, service, asyncio.Event()) as further,
+        _sites(settings, service, transport.forget, knows_revoked := asyncio.Event()) as further,
     ):
 
         def ready() -> None:
@@ -94,6 +94,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
                 settings.ready_file, listen=None, broker=str(broker), core=core, metrics=metrics_at, **further
             )
 
+        await knows_revoked.wait()
         running = asyncio.create_task(transport.run(service, ready))
         try:
             await asyncio.shield(running)
@@ -107,7 +108,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
 
 @contextlib.asynccontextmanager
 async def _sites(
-    settings: BridgeSettings, service: UplinkService, knows_revoked: asyncio.Event
+    settings: BridgeSettings, service: UplinkService, forget: Callable[[str], None], knows_revoked: asyncio.Event
 ) -> AsyncIterator[dict[str, str | None]]:
     """Gives what the ready file says of it."""
     if settings.site_authority is None and settings.join_listen is None:
@@ -116,5 +117,6 @@ async def _sites(
         return
     from tidegate_bridge.sites import Sites  # noqa: PLC0415 # other bridges need not load cryptography
 
-    async with Sites(settings, service.client, knows_revoked).serving() as listening:
+    service.forget = forget
+    async with Sites(settings, service, knows_revoked).serving() as listening:
         yield {"join_listen": listening}

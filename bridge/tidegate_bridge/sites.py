@@ -17,14 +17,15 @@ from typing import Any, Final, cast
 import structlog
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import load_pem_public_key
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_public_key
 
+from tidegate_bridge import est
 from tidegate_bridge.compacted import TOPIC as COMPACTED
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
-from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.uplink_service import UplinkService
 from tidegate_wire.address import Address
 from tidegate_wire.certificates import REVOKED, Certificate
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
@@ -32,13 +33,17 @@ from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.sites import ANSWER_TIMEOUT_S, FOLLOW_INTERVAL_S, SITES_STREAM, WAIT_S
 from tidegate_wire.sites.register import Register
-from tidegate_wire.sites.signing import Signer, Statement, fingerprint, hosts_of, pem, read_pem
+from tidegate_wire.sites.renewal import keep_renewed
+from tidegate_wire.sites.signing import PublicKey, Signer, Statement, fingerprint, hosts_of, pem, read_pem
 from tidegate_wire.tls import ListenerContext
 from tidegate_wire.tls_server import REVIEW_INTERVAL_S, TlsAcceptor
 from tidegate_wire.uplink.event import EDGES_STREAM, partition_for
+from tidegate_wire.uplink.topics import is_edge_id
 
 LATE_MAX: Final = timedelta(days=365)
 """So long after its end a certificate is still renewed: a site may be off for a season, not be found in a drawer."""
+
+CHECK_INTERVAL_S: Final = 86_400
 
 QUESTION_BYTES_MAX: Final = 8_192
 STRANGERS_MAX: Final = 256
@@ -59,7 +64,7 @@ _log = structlog.get_logger()
 class Sites:
     """Follows the register, and answers questions."""
 
-    def __init__(self, settings: BridgeSettings, client: KafkaClient, is_read: asyncio.Event) -> None:
+    def __init__(self, settings: BridgeSettings, service: UplinkService, is_read: asyncio.Event) -> None:
         """`is_read` is set once it is known who is revoked.
 
         Raises:
@@ -72,13 +77,16 @@ class Sites:
                 hint="`tidegate site init` and `tidegate pki issue` make the files",
             )
         self._signer = Signer.read(authority, authority)
-        self._authorities = identity.authorities
+        self._identity, self._authorities = identity, identity.authorities
         self._context = ListenerContext.of(
             identity.certificate, identity.key, (identity.authorities, authority), lenient=True
         )
-        self._settings, self._client, self._is_read = settings, client, is_read
+        self._settings, self._client, self._is_read = settings, service.client, is_read
         self._lifetime = timedelta(days=settings.site_certificate_days)
         self._register = Register(identity.authorities, REVOKED)
+        self._devices = self._signer.named("Tidegate devices")
+        """Edges believe it and not the site authority, so that no site opens another."""
+        self._forget, service.shut_out = service.forget, self._register.removed
         self._reading = asyncio.Lock()
         self._news = asyncio.Event()
 
@@ -91,6 +99,7 @@ class Sites:
         """
         async with AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(self._follow(), name="sites").cancel)
+            stack.callback(asyncio.create_task(keep_renewed(self._identity, self._ask_self)).cancel)
             listen = self._settings.join_listen
             desk = _Desk(self._answer)
             yield listen and await stack.enter_async_context(desk.open(Address.parse(listen), self._context))
@@ -117,7 +126,10 @@ class Sites:
                 if fetched.error_code is ErrorCode.offset_out_of_range:
                     register.position = await self._client.earliest_offset(SITES_STREAM, 0)
                     continue
+                removed = set(register.removed)
                 has_moved = register.read(fetched.records)
+                for site in filter(is_edge_id, register.removed - removed):
+                    self._forget(site)
                 if REVOKED.version != version:
                     self._news.set()
                     self._news = asyncio.Event()
@@ -140,17 +152,19 @@ class Sites:
         asked = question.get("ask")
         if asked == "authorities":
             return {"authorities": b"".join(map(pem, read_pem(self._authorities))).decode()}
+        if asked == "cacerts":
+            return {"certificate": (pem(self._signer.certificate) + pem(self._devices.certificate)).decode()}
         if asked == "check" and shown is not None:
-            return await self._check(shown, question.get("seen"), wait=bool(question.get("wait")))
+            return await self._check(shown, question)
         signed = str(question.get("statement"))
         statement = Statement.verified(signed, read_pem(self._authorities))
         if statement.expires_s < time.time():
             ended = datetime.fromtimestamp(statement.expires_s, UTC)
-            hint = _NEW_TOKEN if statement.kind == "join" else "is the clock of this machine right?"
+            hint = _NEW_TOKEN if statement.nonce else "is the clock of this machine right?"
             raise RefusedError(f"the token ended at {ended:%Y-%m-%d %H:%M} UTC", hint=hint)
         await self._read()
         match asked, statement.kind:
-            case "join", "join":
+            case ("join", "join") | ("enrol", "enrol"):
                 return await self._join(statement, signed, _public_key(str(question.get("key"))))
             case "revoke", "revoke" | "remove":
                 return await self._revoke(statement, signed)
@@ -159,7 +173,7 @@ class Sites:
                 return {"joined": register.joined, "revoked": REVOKED.until_s, "removed": sorted(register.removed)}
         raise RefusedError("the token is for something else")
 
-    async def _join(self, token: Statement, signed: str, key: ec.EllipticCurvePublicKey) -> Answer:
+    async def _join(self, token: Statement, signed: str, key: PublicKey) -> Answer:
         """The same key may use a token again: its answer may have been lost."""
         if REVOKED.has(token.name, token.starts_s):
             raise RefusedError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
@@ -174,8 +188,15 @@ class Sites:
                 f"another machine has joined as {token.name} with this token",
                 hint=f"if it is none of yours, `tidegate site revoke {token.name}`; {_NEW_TOKEN}",
             )
-        _log.info("site_joined", site=token.name)
-        return {"certificate": self._certify(token.name, key, datetime.fromtimestamp(token.starts_s, UTC), token.hosts)}
+        starts, (site, _, device) = datetime.fromtimestamp(token.starts_s, UTC), token.name.partition("/")
+        if token.kind == "enrol":
+            _log.info("device_enrolled", site=site, device=device)
+            ends = self._devices.certificate.not_valid_after_utc
+            made = self._devices.certify(device, key, starts=starts, ends=ends, device_of=site)
+            return {"certificate": pem(made).decode()}
+        _log.info("site_joined", site=site)
+        certificate = self._certify(site, key, starts, token.hosts)
+        return {"certificate": certificate, "devices": pem(self._devices.certificate).decode()}
 
     async def _revoke(self, statement: Statement, signed: str) -> Answer:
         await self._write(SITES_STREAM, 0, statement.name, {"statement": signed})
@@ -187,11 +208,13 @@ class Sites:
             await self._write(EDGES_STREAM, partition, statement.name, None)
         return {}
 
-    async def _check(self, der: bytes, seen: object, *, wait: bool) -> Answer:
+    async def _check(self, der: bytes, question: Mapping[str, Any]) -> Answer:
         if not self._is_read.is_set():
             await self._read()
-        shown = Certificate.decode(der)
-        again_s = min(self._lifetime.total_seconds() / 6, 86_400)
+        if "successor" in question:
+            return self._succession(der, str(question["successor"]))
+        shown, seen, wait = Certificate.decode(der), question.get("seen"), bool(question.get("wait"))
+        again_s = min(self._lifetime.total_seconds() / 6, CHECK_INTERVAL_S)
         answer = self._news_for(shown, seen) | self._renewal(shown, x509.load_der_x509_certificate(der))
         with suppress(TimeoutError):
             async with asyncio.timeout(min(again_s, WAIT_S)):
@@ -200,11 +223,30 @@ class Sites:
                     answer = self._news_for(shown, seen)
         return answer | {"again_s": 0 if wait else again_s}
 
-    def _news_for(self, shown: Certificate, seen: object) -> dict[str, object]:
+    async def _ask_self(self, question: Mapping[str, Any]) -> Answer:
+        """It can't wait for the register: the core may refuse this bridge until it is renewed."""
+        if "successor" not in question:
+            return {"again_s": CHECK_INTERVAL_S}
+        own = read_pem(self._identity.certificate)[0]
+        return self._succession(own.public_bytes(Encoding.DER), question["successor"])
+
+    def _succession(self, der: bytes, sealed: str) -> Answer:
+        """For a node or a bridge."""
+        self._check_standing(Certificate.decode(der))
+        successor, due_s = self._signer.unseal(sealed, of=x509.load_der_x509_certificate(der))
+        if (left_s := due_s - time.time()) > 0:
+            return {"again_s": min(left_s, CHECK_INTERVAL_S)}
+        return {"certificate": pem(successor).decode(), "again_s": 0}
+
+    def _check_standing(self, shown: Certificate) -> None:
+        hint = f"`tidegate pki issue {shown.name} --renew` makes new files" if shown.role else _NEW_TOKEN
         if objection := self._context.objection(shown):
-            raise RefusedError(f"{shown.name} is refused: {objection}", hint=_NEW_TOKEN)
+            raise RefusedError(f"{shown.name} is refused: {objection}", hint=hint)
         if datetime.now(UTC) - shown.ends > LATE_MAX:
-            raise RefusedError(f"the certificate of {shown.name} ended more than a year ago", hint=_NEW_TOKEN)
+            raise RefusedError(f"the certificate of {shown.name} ended more than a year ago", hint=hint)
+
+    def _news_for(self, shown: Certificate, seen: object) -> dict[str, object]:
+        self._check_standing(shown)
         revoked = self._register.revoked_at(shown.name or "")
         mark = sum(revoked.values())  # it grows with every revocation, and is the same at every bridge
         return {} if seen in (None, mark) else {"revoked": revoked, "seen": mark}
@@ -215,20 +257,22 @@ class Sites:
         if shown.ends >= due or not self._signer.has_issued(certificate):
             return {}
         _log.info("site_certificate_renewed", site=shown.name)
-        key = cast("ec.EllipticCurvePublicKey", certificate.public_key())
+        key = cast("PublicKey", certificate.public_key())
         return {"certificate": self._certify(shown.name or "", key, shown.starts, hosts_of(certificate))}
 
-    def _certify(self, name: str, key: ec.EllipticCurvePublicKey, starts: datetime, hosts: Sequence[str]) -> str:
+    def _certify(self, name: str, key: PublicKey, starts: datetime, hosts: Sequence[str]) -> str:
         ends = datetime.now(UTC) + self._lifetime
         return pem(self._signer.certify(name, key, starts=starts, ends=ends, hosts=hosts)).decode()
 
 
-def _public_key(text: str) -> ec.EllipticCurvePublicKey:
+def _public_key(text: str) -> PublicKey:
     with suppress(ValueError, UnsupportedAlgorithm):
         key = load_pem_public_key(text.encode())
-        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
+        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1):
             return key
-    raise RefusedError("the key is no public key on P-256 in PEM")
+        if isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2_048:
+            return key
+    raise RefusedError("the key is no public key on P-256 or P-384, nor of RSA with 2,048 bits or more")
 
 
 class _Desk:
@@ -293,10 +337,23 @@ class _Visit(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._filled += nbytes
-        if self._task is not None or self._filled == QUESTION_BYTES_MAX:
+        received = bytes(self._buffer[: self._filled])
+        if self._task is not None:
             self.transport.abort()
-        elif self._buffer[self._filled - 1] == ord("\n"):
-            self._task = asyncio.create_task(self._respond())
+        elif received[:1].isupper():
+            self._take_http(received)
+        elif self._filled == QUESTION_BYTES_MAX:
+            self.transport.abort()
+        elif received.endswith(b"\n"):
+            self._task = asyncio.create_task(self._respond(None))
+
+    def _take_http(self, received: bytes) -> None:
+        try:
+            if request := est.read_request(received, bytes_max=QUESTION_BYTES_MAX):
+                self._task = asyncio.create_task(self._respond(request))
+        except est.BadRequestError as error:
+            self._note_refusal(error)
+            self._end_with(error.response)
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._deadline.cancel()
@@ -304,14 +361,20 @@ class _Visit(asyncio.BufferedProtocol):
         if self._task is not None:
             self._task.cancel()
 
-    async def _respond(self) -> None:
+    async def _respond(self, http: est.Request | None) -> None:
         try:
-            answer = await self._desk.answer(self._question(), self.shown)
+            answer = await self._desk.answer(http.question if http else self._question(), self.shown)
         except TidegateError as error:
-            peer = self.transport.get_extra_info("peername")
-            self._desk.refused(str(peer and Address(*peer[:2])), str(error))
+            self._note_refusal(error)
             answer = {"error": str(error), "hint": error.hint, "passes": type(error) is not RefusedError}
-        self.transport.write(json.dumps(answer).encode() + b"\n")
+        self._end_with(http.response(answer) if http else json.dumps(answer).encode() + b"\n")
+
+    def _note_refusal(self, error: TidegateError) -> None:
+        peer = self.transport.get_extra_info("peername")
+        self._desk.refused(str(peer and Address(*peer[:2])), str(error))
+
+    def _end_with(self, answer: bytes) -> None:
+        self.transport.write(answer)
         self.transport.close()
 
     def _question(self) -> dict[str, Any]:

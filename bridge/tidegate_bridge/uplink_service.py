@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Final, Self
@@ -104,6 +104,12 @@ class UplinkService:
     """One bridge's work; `async with` starts and stops it."""
 
     def __init__(self, settings: BridgeSettings, publish: Publish, *, chance: Chance) -> None:
+        self.shut_out: Container[str] = ()
+        """Sites that were removed: a broker may still let them in."""
+        self.forget: Callable[[str], None] = lambda _edge: None
+        """Clears what is retained of one."""
+        self._cleared: set[str] = set()
+        """Not tried again at each subscription: a broker that forbids it may end the connection for it."""
         self.stats = UplinkStats()
         self._publish = publish
         self._batch_bytes_max = settings.batch_bytes_max
@@ -247,6 +253,16 @@ class UplinkService:
 
         `peer` is the address that it came from, where that is known; `is_retained`: a broker had kept it.
         """
+        if edge in self.shut_out:
+            if kind is not UplinkKind.PRESENCE:
+                self._log_once(
+                    "site_refused", edge, kind.value, "it was removed; `tidegate site add` lets it join again"
+                )
+            elif payload and not (is_retained and edge in self._cleared):
+                self._cleared.add(edge)
+                self.forget(edge)
+            done()
+            return
         try:
             if kind is UplinkKind.BATCH:
                 self._receive_batch(edge, payload, done)

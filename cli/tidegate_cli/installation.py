@@ -21,6 +21,7 @@ import tidegate_wire
 from tidegate_cli.configuration.loading import load_settings, read_toml, variable_for
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.files import read_text, replace_file
+from tidegate_wire.sites.renewal import successors_in
 
 HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")
 """By the units' ProtectHome and PrivateTmp."""
@@ -52,8 +53,13 @@ class Installation:
 
     @property
     def state(self) -> Path:
-        """The one directory that the service may write."""
+        """Its data."""
         return self.root / "var/lib/tidegate" / self.part
+
+    @property
+    def renewed(self) -> Path:
+        """Where a node's or bridge's certificate renews itself; not with the data, which goes with its disk."""
+        return self.state.with_name(f"{self.part}-tls") / "certificate.crt"
 
     @property
     def unit(self) -> Path:
@@ -118,6 +124,7 @@ class Installation:
         for directory in (self.config.parent, self.unit.parent):
             directory.mkdir(parents=True, exist_ok=True)
         replace_file(self.config, settings_text.encode(), mode=0o600 if "@" in settings_text else 0o644)  # a login
+        self._hand_over_certificate()
         replace_file(self.unit, self._unit_text(program).encode(), mode=0o644)
         if self.root == Path("/"):  # the service may not write bytecode, and without any it starts three times slower
             compileall.compile_dir(sysconfig.get_path("purelib"), quiet=2)
@@ -147,12 +154,24 @@ class Installation:
         if self.has_systemd:
             self._systemctl("daemon-reload")
 
+    def _hand_over_certificate(self) -> None:
+        """One that renews itself is copied to where the service may write."""
+        given = dict(self.settings())["tls_certificate"]
+        if given not in (None, self.renewed) and successors_in(given):
+            self.renewed.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(self.renewed, given.read_bytes(), mode=0o644)
+            text = self.settings_with({"tls_certificate": str(self.renewed)}, {})
+            replace_file(self.config, text.encode(), mode=0o600)
+
     def _unit_text(self, program: Path) -> str:
         settings = self.settings()
         files = {name: path for name in _SECRETS if (path := getattr(settings, name, None)) and self._is_private(path)}
-        if "tls_key" in files:  # or a renewed certificate would meet the copy of the old key
-            files["tls_certificate"] = dict(settings)["tls_certificate"]
-        lines = [f"Environment={variable_for(self.part, name)}=%d/{name}" for name in files]
+        certificate, lines = dict(settings)["tls_certificate"], []
+        if certificate == self.renewed:
+            lines.append(f"StateDirectory=tidegate/{self.renewed.parent.name}")
+        elif "tls_key" in files:  # or a certificate renewed by hand would meet the copy of the old key
+            files["tls_certificate"] = certificate
+        lines += [f"Environment={variable_for(self.part, name)}=%d/{name}" for name in files]
         config = str(self.config)
         if self._is_private(self.config):
             files["settings"], config = self.config, "%d/settings"

@@ -3,6 +3,8 @@
 DIR/site-authority.pem        for bridges: it signs sites' certificates (and .crt, for devices that check their edge)
 DIR/sites.json                where sites join, and their uplink
 DIR/sites/SITE/DEVICE.crt     a folder for each site that was added, with the certificates and keys of its devices
+DIR/sites/SITE/DEVICE.added   a device that was given a token instead
+DIR/removed/SITE              so that a removal may be typed again
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import asyncio
 import json
 import os
 import secrets
+import shutil
 import ssl
 import time
 from collections.abc import Mapping, Sequence
@@ -21,18 +24,19 @@ from typing import Any, Final
 
 from cryptography import x509
 
-from tidegate_cli.pki import AUTHORITY, CLOCK_SLACK, check_name, read_authority
+from tidegate_cli.pki import AUTHORITY, CLOCK_SLACK, check_name, read_authority, site_authority
 from tidegate_wire.address import Address, AddressError, MqttUrl
+from tidegate_wire.certificates import Revocations
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.files import read_text, replace_file
-from tidegate_wire.sites import ask
-from tidegate_wire.sites.signing import Signer, Statement, fingerprint, host_name, new_key, pem, read_key
+from tidegate_wire.sites import EST_PATH, ask
+from tidegate_wire.sites.signing import Statement, fingerprint, host_name, new_key, pem, read_key
 from tidegate_wire.tables import read_rows
-from tidegate_wire.tls import TlsTrust
+from tidegate_wire.tls import TlsTrust, read_certificate
 
 _ORDER_S: Final = 3_600
 """How long a bridge acts on an order; as far as clocks may differ."""
-_PAUSES_S: Final = (0.5, 1.0, 2.0, 4.0)
+_PAUSES_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)
 """Before a question is asked again: an election in the core is over by then."""
 _SITE_COLUMNS: Final = ("site", "sitename", "siteid", "edge", "edgeid")
 _DEVICE_COLUMNS: Final = ("device", "devicename", "deviceid", "name")
@@ -53,14 +57,8 @@ class SiteOffice:
             raise ConfigError(str(error)) from error
         if not url.is_tls or url.password is not None:
             raise ConfigError("--uplink: sites show their certificates, so it is mqtts://HOST:PORT, without a password")
-        file = self._directory / "site-authority.pem"
-        if not file.exists():
-            own = self._signer.certificate
-            made = Signer.new("Tidegate sites", starts=own.not_valid_before_utc, ends=own.not_valid_after_utc)
-            replace_file(file.with_suffix(".crt"), pem(made.certificate), mode=0o644)
-            replace_file(file, pem(made.certificate) + pem(made.key), mode=0o600)
         replace_file(self._directory / "sites.json", json.dumps(addresses).encode(), mode=0o644)
-        return file
+        return site_authority(self._directory)
 
     def token(self, name: str, *, hosts: Sequence[str], hours: float) -> str:
         """Lets one machine join as `name`. No bridge is asked."""
@@ -82,16 +80,43 @@ class SiteOffice:
         (self._directory / "sites" / name).mkdir(mode=0o700, parents=True, exist_ok=True)
         return self._signer.state(token)
 
+    def device_line(self, name: str, *, hours: float) -> str:
+        """The command with which one device has its own key certified as `SITE/DEVICE`. No bridge is asked."""
+        asked, _, device = name.partition("/")
+        check_name(device)
+        site = self._sites().get(asked.casefold())
+        if site is None or not (self._directory / "sites" / site).is_dir():
+            raise ConfigError(f"{asked!r} is no site that joins by a token", hint="`tidegate site add SITE` makes one")
+        token = Statement(
+            kind="enrol",
+            name=f"{site}/{device}",
+            starts_s=_starts_s(),
+            expires_s=int(time.time() + hours * 3_600),
+            nonce=secrets.token_hex(8),
+        )
+        (self._directory / "sites" / f"{token.name}.added").touch()
+        return (
+            f"curl -sS --fail-with-body --retry 5 --cacert {AUTHORITY}.crt --data-binary @{device}.csr -o {device}.crt "
+            f"https://{self._addresses()[0]}{EST_PATH}simpleenroll -u {device}:{self._signer.state(token)}"
+        )
+
     def revoke(self, name: str, *, remove: bool, force: bool) -> None:
-        """Void all certificates and tokens that were made for `name` until now."""
+        """Void all certificates and tokens that were made for `name` until now. To `remove` a site voids those of its
+        devices too, and deletes their files here.
+        """
+        if remove and "/" in name:
+            raise ConfigError(f"{name} is a device", hint=f"tidegate site revoke {name}")
         for part in name.split("/", 1):
             check_name(part)
-        places = (f"{name}.crt", f"sites/{name}", f"sites/{name}.crt")
+        places = (f"{name}.crt", f"sites/{name}", f"sites/{name}.crt", f"sites/{name}.added", f"removed/{name}")
         if not force and not any((self._directory / place).exists() for place in places):
             raise ConfigError(
                 f"{self._directory} knows no {name}",
                 hint="`tidegate site list` names the sites; a device is SITE/DEVICE; --force takes any name",
             )
+        by_hand = self._directory / f"{name}.crt"
+        if remove and by_hand.exists() and (role := read_certificate(by_hand).role):
+            raise ConfigError(f"{name} is no site: its role is {role}", hint=f"tidegate site revoke {name}")
         now_s = _starts_s()
         expires_s = int(time.time()) + _ORDER_S
         self._ask(
@@ -99,14 +124,22 @@ class SiteOffice:
         )
         while _starts_s() == now_s:  # certificates count in seconds, and the next one made here has to be valid
             time.sleep(0.05)
+        if remove:
+            (self._directory / "removed" / name).mkdir(parents=True, exist_ok=True)
+            for file in (by_hand, by_hand.with_suffix(".key")):
+                file.unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                shutil.rmtree(self._directory / "sites" / name)
 
     def states(self) -> dict[str, str]:
         """By name: added, joined, revoked or removed."""
         told = self._ask("list", Statement(kind="list", expires_s=int(time.time()) + _ORDER_S))
         states = {path.name: "added" for path in self._directory.glob("sites/*")}
         states |= dict.fromkeys(told["revoked"], "revoked") | dict.fromkeys(told["removed"], "removed")
-        states |= {name: "joined" for name, at_s in told["joined"].items() if at_s > told["revoked"].get(name, 0)}
-        return dict(sorted(states.items()))
+        revoked = Revocations()
+        revoked.add(told["revoked"])
+        states |= {name: "joined" for name, at_s in told["joined"].items() if not revoked.has(name, at_s)}
+        return {name: state for name, state in sorted(states.items()) if not name.endswith("/")}
 
     def issue_devices(self, file: Path, *, days: int, renew: bool) -> dict[Path, bool]:
         """Certificates for a CSV list of sites and devices, or none if it has a mistake; for each whether it is new."""
@@ -171,6 +204,8 @@ def site_settings(token: str, directory: Path) -> dict[str, str]:
         RefusedError: it is no token.
     """
     claimed = Statement.unverified(token)
+    if claimed.kind != "join":
+        raise RefusedError("this is not the token of a site", hint="`tidegate site add SITE` prints one")
     files = {"tls_certificate": "site.crt", "tls_key": "site.key", "tls_authorities": "authority.crt"}
     paths = {setting: str(directory / name) for setting, name in files.items()}
     return {"id": claimed.name, "uplink": claimed.uplink, "join": claimed.join, **paths}
@@ -195,7 +230,7 @@ def enrol(token: str, directory: Path) -> None:
         replace_file(pending, pem(new_key()), mode=0o600)
     key = read_key(pending)
     answer = _ask(bridge, context, {"ask": "join", "statement": token, "key": pem(key.public_key()).decode()})
-    replace_file(directory / "authority.crt", authorities, mode=0o644)
+    replace_file(directory / "authority.crt", authorities + answer["devices"].encode(), mode=0o644)
     replace_file(directory / "site.key", pem(key), mode=0o600)
     replace_file(directory / "site.crt", answer["certificate"].encode(), mode=0o644)
     for earlier in set(directory.glob("token-*.key")) - {pending}:

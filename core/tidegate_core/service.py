@@ -15,7 +15,7 @@ from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
 from tidegate_core.cluster.replication.peers import PeerName, TcpPeerNetwork
 from tidegate_core.cluster_node import ClusterNode
 from tidegate_core.front.handlers.peer import PeerServer
-from tidegate_core.front.revocations import revocations_followed
+from tidegate_core.front.revocations import credentials_kept
 from tidegate_core.front.server import KafkaServer, keep_freed_buffers
 from tidegate_core.metrics import CoreMetrics
 from tidegate_core.partition.data_dir import DataDir, new_cluster_id
@@ -49,7 +49,7 @@ async def run(settings: CoreSettings) -> None:
         peers = PeerServer(data_dir.cluster_id)
         server = KafkaServer(settings, peers)
         stack.push_async_callback(server.close)
-        stack.enter_context(revocations_followed(settings, lambda: server.node))
+        stack.enter_context(credentials_kept(settings, lambda: server.node))
         listening = await server.bind(Address.parse(settings.listen))
         advertised = Address.parse(settings.advertise or settings.listen)
         advertised = Address(advertised.host, advertised.port or listening.port)

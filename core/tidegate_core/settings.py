@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -12,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_core.log.config import LogConfig
 from tidegate_wire.address import Address
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.tls import TlsIdentity, read_certificate
 
 MIB = 1024 * 1024
 
@@ -132,7 +133,13 @@ class CoreSettings(BaseModel):
     superusers: Annotated[tuple[str, ...], AfterValidator(_check_superusers)] = Field(
         default=(),
         description="Users and names in certificates that may do everything, the same on every node: core nodes and "
-        "administrators. Others may do what ACLs allow. Empty: everybody may do everything.",
+        "administrators. Others may do what ACLs allow. Empty: the roles in certificates count if "
+        "this node's has one, and else everybody may do everything.",
+    )
+    join: Annotated[str, AfterValidator(_check_address)] | None = Field(
+        default=None,
+        examples=["bridge.example:8884"],
+        description="HOST:PORT of a bridge's join_listen, at which this node renews its certificate.",
     )
     ready_file: Path | None = Field(default=None, description="File to write, as JSON, once the node serves.")
     metrics_listen: Annotated[str, AfterValidator(_check_address)] | None = Field(
@@ -265,6 +272,17 @@ class CoreSettings(BaseModel):
         """Who this node is in TLS; None: it speaks plain text."""
         return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
 
+    @cached_property
+    def is_closed(self) -> bool:
+        """Whether ACLs are in force; a certificate that is replaced changes that at the next start.
+
+        Raises:
+            ConfigError: the certificate can't be read.
+        """
+        if self.superusers:
+            return True
+        return self.tls_certificate is not None and read_certificate(self.tls_certificate).role is not None
+
     @property
     def further_listeners(self) -> list[Listener]:
         """Those of `listeners`; one that names no protocol has that of `listen`."""
@@ -287,6 +305,8 @@ class CoreSettings(BaseModel):
     def _check_tls(self) -> CoreSettings:
         identity = TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
         has_login = any(listener.has_login for listener in self.further_listeners)
+        if self.join is not None and identity is None:
+            raise ValueError("join renews a certificate: set tls_certificate, tls_key and tls_authorities")
         if self.superusers and identity is None and not has_login:
             raise ValueError(
                 "superusers needs TLS, which shows who a client is: set tls_certificate, tls_key and tls_authorities"

@@ -42,8 +42,7 @@ def test_what_the_page_shows_is_what_happens(tmp_path: Path) -> None:
                     machines.run(step)
         lines = machines.service("core-1", "tidegate-core").output().splitlines()
         refused = {json.loads(line)["principal"] for line in lines if "access_refused" in line}
-        refused.discard("User:bridge-1")  # it may have asked before it was allowed
-        assert refused == {"User:boiler"}, "the page gives the monitor and the group what they need"
+        assert refused == {"User:plant-7"}, "the page gives the monitor and the group what they need"
 
 
 def test_reasons_that_the_page_explains_are_those_that_are_logged() -> None:

@@ -1,27 +1,33 @@
-"""Sites from their token to their removal, by the commands of docs/sites.md, with real parts."""
+"""Tokens, roles, renewals and revocations off the beaten path, with real parts; test_fleet.py walks that."""
 
+import base64
+import http.client
 import json
-import os
-import shlex
 import socket
 import ssl
-import sys
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from confluent_kafka import Producer
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, pkcs7
 
 from tests.cli.commands.tidegate import tidegate
-from tests.observability.scrape import get
 from tests.support.certificates import Authority, tls_options
+from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tidegate_cli.sites import SiteOffice, enrol
 from tidegate_wire.address import Address
 from tidegate_wire.errors import RefusedError
-from tidegate_wire.sites.signing import Signer, pem, read_key
+from tidegate_wire.sites.renewal import successors_in
+from tidegate_wire.sites.signing import Signer, new_key, pem, read_key
 from tidegate_wire.tls import TlsIdentity, TlsTrust
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -55,10 +61,10 @@ class Gateway:
         self.words["bridge-1"] = [*bridge, "--listen", local(), "--join-listen", self.join]
         self.words["bridge-2"] = [*bridge, "--listen", self.uplink, "--join-listen", local()]
         for name, words in self.words.items():
-            words.extend(tls_options(self.authority.identity(name)))
+            words.extend(tls_options(self.authority.identity(name, role="node" if "core" in name else "bridge")))
             self.start(name)
         self.ready = {name: part.wait_ready(PATIENCE_S) for name, part in self.parts.items()}
-        self.admin = self.authority.identity("admin")
+        self.admin = self.authority.identity("admin", role="admin")
         self.wait_for_bridges()
 
     def wait_for_bridges(self):
@@ -112,45 +118,22 @@ def heard(address, identity, question):
         return answer(connection, question)
 
 
+def produce(gateway, stream, edges):
+    files = {"ca": gateway.admin.authorities, "certificate": gateway.admin.certificate, "key": gateway.admin.key}
+    settings = {"bootstrap.servers": gateway.nodes[0], "security.protocol": "ssl", "enable.idempotence": True}
+    producer = Producer(settings | {f"ssl.{name}.location": str(file) for name, file in files.items()})
+    for number, edge in enumerate(edges):
+        producer.produce(stream, f"event-{number}", partition=0, headers={"edge": edge})
+    assert producer.flush(PATIENCE_S) == 0
+
+
+def first_of(gateway, stream, identity):
+    reading = ["--core", gateway.nodes[0], "--from", "earliest", "--count", "1", *tls_options(identity)]
+    return tidegate("tail", stream, *reading, timeout_s=PATIENCE_S)
+
+
 def wait_for(part, words):
     wait_until(lambda: words in part.output(), PATIENCE_S, words)
-
-
-def test_a_site_joins_with_one_line_on_each_side_and_leaves_with_one(gateway, tmp_path):
-    # In place of systemd: a systemctl that notes what it is told, and this test, which starts the unit then.
-    (tmp_path / "run/systemd/system").mkdir(parents=True)
-    told = tmp_path / "told"
-    told.touch()
-    (tmp_path / "systemctl").write_text(f'#!/bin/sh\necho "$@" >> {told}\n')
-    (tmp_path / "systemctl").chmod(0o755)
-    environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "TIDEGATE_ROOT": str(tmp_path)}
-    began_s = time.monotonic()
-    line = gateway.site("add", "plant-7").split()
-    assert line[:4] == ["sudo", "tidegate", "edge", "join"]
-    ports = ["--set", f"listen={local()}", "--set", f"metrics_listen={local()}"]
-    with Process([sys.executable, "-m", *line[1:], *ports], tmp_path / "join.log", environment) as joining:
-        wait_until(lambda: "restart" in told.read_text() or not joining.running(), PATIENCE_S, "the unit is started")
-        assert "enable tidegate-edge.service" in told.read_text(), joining.output()
-        unit = (tmp_path / "etc/systemd/system/tidegate-edge.service").read_text()
-        with Process(shlex.split(unit.split("ExecStart=")[1].splitlines()[0]), tmp_path / "edge.log"):
-            assert joining.wait(2 * PATIENCE_S) == 0, joining.output()
-            print(f"a new site took {time.monotonic() - began_s:.1f} s")  # noqa: T201 # shown by pytest -s
-            assert "the first event has arrived" in joining.output()
-            reading = ["--core", gateway.nodes[0], "--from", "earliest", "--count", "1", *tls_options(gateway.admin)]
-            assert "edge/joined" in tidegate("tail", "events", *reading, timeout_s=PATIENCE_S).stdout
-            doctor = ["doctor", "edge", "--config", str(tmp_path / "etc/tidegate/edge.toml")]
-            well = tidegate(*doctor, timeout_s=PATIENCE_S).stdout
-            assert "MB received a day" in well
-            assert "a new SD card" in well
-            assert "joined   plant-7" in gateway.site("list")
-
-            gateway.site("remove", "plant-7")
-            wait_for(gateway.parts["bridge-2"], "is revoked (it names 'plant-7')")
-            assert json.loads(gateway.site("list", "--json"))["plant-7"] == "removed"
-            metrics, gone = gateway.ready["bridge-1"]["metrics"], b'tidegate_bridge_edge_removed{edge="plant-7"} 1'
-            wait_until(lambda: gone in get(metrics, "/metrics").body, PATIENCE_S, "its tombstone is read")
-            (failure,) = (one for one in tidegate(*doctor).stdout.splitlines() if one.startswith("failed"))
-            assert "revoked" in failure
 
 
 def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
@@ -248,6 +231,120 @@ def test_a_device_opens_its_own_edge_until_it_is_revoked(gateway, tmp_path):
     gateway.words["north"] += ["--join", local()]  # it starts again while no bridge can be asked
     gateway.start("north").wait_ready(PATIENCE_S)
     assert (heard(edge, boiler, CONNECT), heard(edge, pump, CONNECT)) == (b"", ACCEPTED)
+
+
+def test_a_certificate_without_a_role_reads_nothing_until_one_command_allows_it(gateway):
+    produce(gateway, "kept", ["plant-1"])
+    edge, bridge = gateway.authority.identity("by-hand"), gateway.authority.identity("b-9", role="bridge")
+    for identity in (edge, bridge):
+        assert "does not allow it" in first_of(gateway, "kept", identity).stderr
+    allow = ["acl", "add", "by-hand", "--allow", "read", "--stream", "kept", "--core", gateway.nodes[0]]
+    assert tidegate(*allow, *tls_options(edge), timeout_s=PATIENCE_S).returncode != 0
+    assert tidegate(*allow, *tls_options(gateway.admin), timeout_s=PATIENCE_S).returncode == 0
+    wait_until(lambda: "event-0" in first_of(gateway, "kept", edge).stdout, PATIENCE_S, "every node has the ACL")
+
+
+def test_a_cluster_without_roles_stays_open_with_a_warning(tmp_path):
+    authority = Authority(tmp_path / "pki")
+    node, edge = (tls_options(authority.identity(name)) for name in ("core-1", "plant-7"))
+    with TidegatePart(
+        ["core", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data"), *node], tmp_path
+    ) as core:
+        at = core.wait_ready(PATIENCE_S)["listen"]
+        assert "core_is_open" in core.output()
+        assert tidegate("quorum", "describe", "--core", at, *edge, timeout_s=PATIENCE_S).returncode == 0
+
+
+def test_a_successor_is_given_to_its_owner_when_it_is_due_unless_that_is_revoked(gateway):
+    fresh, late = (gateway.authority.identity(f"core-{age}", role="node", age_days=age) for age in (9, 40))
+
+    def told(identity, sealed):
+        line = json.dumps({"ask": "check", "successor": sealed.hex()}) + "\n"
+        return json.loads(heard(gateway.join, identity, line.encode()))
+
+    following, *later = successors_in(late.certificate)
+    assert told(fresh, successors_in(fresh.certificate)[0]).keys() == {"again_s"}
+    for identity, sealed in ((fresh, following), (late, later[-1]), (late, following[:-1]), (late, b"")):
+        assert "is damaged" in told(identity, sealed)["error"]
+    renewed = x509.load_pem_x509_certificate(told(late, following)["certificate"].encode())
+    assert renewed.not_valid_after_utc == late.validity().ends + timedelta(days=10)
+    gateway.office.revoke("core-40", remove=False, force=False)
+    assert "is revoked" in told(late, following)["error"]
+
+
+def test_a_device_enrols_by_est_with_one_key_and_goes_with_its_site(gateway):
+    gateway.office.token("east", hosts=[], hours=1)
+    token, unused = (gateway.office.device_line(f"EAST/{name}", hours=1).split(":")[-1] for name in ("fan", "pump"))
+
+    def call(route, body=None, password=None):
+        context = TlsTrust(gateway.authority.certificate).client_context()
+        with closing(http.client.HTTPSConnection(gateway.join, context=context, timeout=PATIENCE_S)) as client:
+            login = {"Authorization": b"Basic " + base64.b64encode(f"any:{password}".encode())} if password else {}
+            client.request("POST" if body else "GET", f"/.well-known/est/{route}", body, login)
+            response = client.getresponse()
+            return response.status, response.read()
+
+    def request_of(key):
+        builder = x509.CertificateSigningRequestBuilder(x509.Name.from_rfc4514_string("CN=x,OU=tidegate role admin"))
+        return base64.encodebytes(builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER))
+
+    request = request_of(key := rsa.generate_private_key(65_537, 2_048))
+    wait_until(lambda: call("simpleenroll", request, token)[0] == 200, PATIENCE_S, "it enrols")
+    (made,) = pkcs7.load_der_pkcs7_certificates(base64.b64decode(call("simpleenroll", request, token)[1]))
+    assert (made.subject.rfc4514_string(), made.public_key()) == ("CN=fan,OU=tidegate device of east", key.public_key())
+    authorities = {one.subject: one for one in pkcs7.load_der_pkcs7_certificates(base64.b64decode(call("cacerts")[1]))}
+    made.verify_directly_issued_by(authorities[made.issuer])
+    for asked, status, words in (
+        (("simpleenroll", request), 401, b"site add"),
+        (("simpleenroll", request[:-40], token), 400, b"no signed certificate request"),
+        (("simpleenroll", b"-----", token), 400, b"no signed certificate request"),
+        (("simpleenroll", request_of(new_key()), token), 403, b"another machine"),
+        (("simpleenroll", request, gateway.office.token("east", hosts=[], hours=1)), 403, b"something else"),
+        (("csrattrs",), 404, b"simpleenroll"),
+    ):
+        code, text = call(*asked)
+        assert (code, words in text) == (status, True), text
+    assert gateway.office.states()["east/fan"] == "joined"
+    gateway.office.revoke("east", remove=True, force=False)
+    assert b"was revoked" in call("simpleenroll", request, unused)[1]
+    assert [name for name in gateway.office.states() if name.startswith("east")] == ["east"]
+
+
+def test_a_removed_site_takes_no_event_of_another_along(gateway):
+    gateway.office.token("west", hosts=[], hours=1)
+    produce(gateway, "shared", ["west", "west", "other", "west"])
+    remove = ["site", "remove", "west", "--core", gateway.nodes[0], *tls_options(gateway.admin), "--delete-events"]
+    assert "no stream 'shraed'" in tidegate(*remove, "shraed", cwd=gateway.directory, timeout_s=PATIENCE_S).stderr
+    assert gateway.office.states()["west"] == "added"
+    done = tidegate(*remove, "shared", cwd=gateway.directory, timeout_s=PATIENCE_S)
+    assert (done.returncode != 0, "2 of its events deleted, 1 left" in done.stderr) == (True, True), done.stderr
+    assert "event-2" in first_of(gateway, "shared", gateway.admin).stdout
+
+
+def test_a_removed_site_leaves_nothing_at_a_broker_and_does_not_come_back_through_it(gateway, tmp_path):
+    with mosquitto_broker(require_peer("mosquitto"), tmp_path) as port:
+
+        def retained():
+            """A mark is asked for second, so it comes first only where nothing else does."""
+            topics = ["-t", "tidegate/v1/far/#", "-t", "mark"]
+            return subprocess.check_output([require_peer("mosquitto_sub"), *at, *topics, "-C", "1"], timeout=PATIENCE_S)
+
+        at, broker = ["-h", "127.0.0.1", "-p", str(port)], f"mqtt://127.0.0.1:{port}"
+        subprocess.run([require_peer("mosquitto_pub"), *at, "-q", "1", "-r", "-t", "mark", "-m", "none"], check=True)
+        own = tls_options(gateway.authority.identity("bridge-3", role="bridge"))
+        gateway.words["bridge-3"] = [*gateway.words["bridge-1"][:5], "--broker", broker, *own]
+        links = ["--uplink", broker, "--listen", "127.0.0.1:0"]
+        gateway.words["far"] = ["edge", "--id", "far", "--data-dir", str(tmp_path / "far"), *links]
+        with gateway.start("bridge-3") as bridge:
+            bridge.wait_ready(PATIENCE_S)
+            gateway.start("far")
+            wait_until(lambda: b"far" in retained(), PATIENCE_S, "its presence is retained")
+            gateway.office.revoke("far", remove=True, force=True)
+            wait_until(lambda: retained() == b"none\n", PATIENCE_S, "it is cleared")
+            with gateway.start("far") as edge:
+                wait_for(bridge, "it was removed")
+                assert "uplink.producer_taken" not in edge.output()
+            wait_until(lambda: retained() == b"none\n", PATIENCE_S, "and cleared again")
 
 
 def test_every_node_cuts_a_revoked_client_and_remembers_it(gateway):

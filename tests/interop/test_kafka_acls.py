@@ -151,9 +151,13 @@ def test_librdkafkas_admin_sets_acls_and_each_part_says_which_one_it_lacks(
             doctor = tidegate("doctor", *options)
             assert "User:bridge-1 may not describe the cluster" in doctor.stdout
             picture = tmp_path / "monitor.svg"
-            watched = tidegate("tui", "--screenshot", str(picture), "--seconds", "3", "--screen", "edges", *options)
-            assert watched.returncode == 0, watched.stderr
-            assert "an&#160;ACL&#160;has&#160;to&#160;allow&#160;Read" in picture.read_text(encoding="utf-8")
+
+            def monitor_says_why() -> bool:
+                watched = tidegate("tui", "--screenshot", str(picture), "--seconds", "3", "--screen", "edges", *options)
+                assert watched.returncode == 0, watched.stderr
+                return "an&#160;ACL&#160;has&#160;to&#160;allow&#160;Read" in picture.read_text(encoding="utf-8")
+
+            wait_until(monitor_says_why, 2 * TIMEOUT_S, "the monitor says what it lacks")
 
             def acl(topic: str, operation: AclOperation) -> AclBinding:
                 where, allows = (ResourceType.TOPIC, topic, ResourcePatternType.LITERAL), AclPermissionType.ALLOW

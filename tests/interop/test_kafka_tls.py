@@ -76,7 +76,15 @@ def test_a_leader_dies_while_clients_write_in_tls(cluster: Cluster, authority: A
     producer = Producer(
         {"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True, "linger.ms": 1} | client_options(identity)
     )
-    leader = producer.list_topics("events", timeout=TIMEOUT_S).topics["events"].partitions[0].leader
+    leader = -1
+
+    def is_led() -> bool:
+        nonlocal leader
+        partitions = producer.list_topics("events", timeout=TIMEOUT_S).topics["events"].partitions
+        leader = partitions[0].leader if partitions else -1
+        return leader > 0
+
+    wait_until(is_led, TIMEOUT_S, "the partition has a leader")
     values = [f"value-{number}".encode() for number in range(COUNT)]
     for number, value in enumerate(values):
         if number == KILL_AT:
@@ -132,6 +140,7 @@ def test_who_has_no_certificate_of_the_authority_is_refused_in_one_line(
         ):
             with connected(address, context) as refused:
                 assert not is_answered(refused)
+            wait_until(lambda reason=reason: reason in cluster.output(1), TIMEOUT_S, reason)
             lines = [line for line in cluster.output(1).splitlines() if reason in line]
             assert len(lines) == 1, reason
             assert "connection_refused" in lines[0]

@@ -18,10 +18,12 @@ class Authority:
         self.directory = directory
         self.certificate = make_authority(directory)
 
-    def identity(self, name: str, *, hosts: tuple[str, ...] = LOOPBACK, age_days: float = 0) -> TlsIdentity:
+    def identity(
+        self, name: str, *, hosts: tuple[str, ...] = LOOPBACK, age_days: float = 0, role: str | None = None
+    ) -> TlsIdentity:
         """A new identity that trusts this authority; its certificate was made so long ago, for 30 days."""
         starts = datetime.now(UTC) - timedelta(days=age_days)
-        issued = issue(self.directory, name, hosts=hosts, days=30, starts=starts)
+        issued = issue(self.directory, name, hosts=hosts, days=30, starts=starts, role=role)
         return TlsIdentity(issued.certificate, issued.key, self.certificate)
 
 

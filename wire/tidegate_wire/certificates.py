@@ -20,6 +20,13 @@ from tidegate_wire.files import replace_file
 DEVICE_OF: Final = "tidegate device of "
 """Begins the organizational unit of a certificate that opens one edge, whose name follows, and nothing else."""
 
+ROLE: Final = "tidegate role "
+"""Begins the organizational unit of a certificate that opens the core without ACLs; one of `ROLES` follows."""
+ROLES: Final = ("node", "bridge", "admin")
+
+SUCCESSOR: Final = "TIDEGATE SEALED SUCCESSOR"
+"""The label of the blocks behind a certificate that renews itself; TLS libraries pass over them."""
+
 REVOKED_FILE: Final = "revoked.json"
 """In a part's data directory."""
 
@@ -40,6 +47,7 @@ class Certificate(NamedTuple):
     name: str | None
     device_of: str | None
     """The one edge that it opens; None: it is held to none."""
+    role: str | None
     serial: Serial
     starts: datetime
     ends: datetime
@@ -61,7 +69,8 @@ class Certificate(NamedTuple):
         names = dict(_names(subject))  # of several the last one counts, as in `peer_name`
         unit = names.get(_UNIT, "")
         device_of = unit.removeprefix(DEVICE_OF) if unit.startswith(DEVICE_OF) else None
-        return cls(names.get(_COMMON_NAME), device_of, Serial(issuer, number), starts, ends)
+        role = unit.removeprefix(ROLE) if unit.startswith(ROLE) else None
+        return cls(names.get(_COMMON_NAME), device_of, role, Serial(issuer, number), starts, ends)
 
 
 def pem_blocks(content: bytes, label: str = "CERTIFICATE") -> list[bytes]:
@@ -75,6 +84,12 @@ def pem_blocks(content: bytes, label: str = "CERTIFICATE") -> list[bytes]:
     if len(blocks) != content.count(begin):
         raise ValueError(f"a {label} has no end")
     return [base64.b64decode(block) for block in blocks]
+
+
+def pem_block(content: bytes, label: str) -> bytes:
+    """What `pem_blocks` reads."""
+    lines = (base64.b64encode(content[at : at + 48]).decode() for at in range(0, len(content), 48))
+    return "\n".join([f"-----BEGIN {label}-----", *lines, f"-----END {label}-----\n"]).encode()
 
 
 def revoked_serials(content: bytes) -> frozenset[Serial]:
@@ -101,12 +116,13 @@ class Revocations:
         """Rises with every change."""
 
     def has(self, name: str | None, starts_s: float) -> bool:
-        """Whether a certificate of this name that begins then is void."""
-        return name is not None and name in self.until_s and starts_s <= self.until_s[name]
+        """Whether a certificate of this name that begins then is void; `SITE/` stands for all devices of a site."""
+        names = () if name is None else (name, "".join(name.partition("/")[:2]))
+        return any(one in self.until_s and starts_s <= self.until_s[one] for one in names)
 
     def add(self, until_s: Mapping[str, int]) -> bool:
         """Take more in; whether any of it was news."""
-        news = {name: time_s for name, time_s in until_s.items() if not self.has(name, time_s)}
+        news = {name: time_s for name, time_s in until_s.items() if time_s > self.until_s.get(name, -1)}
         self.until_s |= news
         self.version += bool(news)
         return bool(news)

@@ -348,6 +348,13 @@ def peer_name(transport: asyncio.BaseTransport) -> str | None:
     return names[-1] if names else ""
 
 
+def peer_role(transport: asyncio.BaseTransport) -> str | None:
+    """The role in that certificate, of a connection that a listener has admitted."""
+    tls = transport.get_extra_info("ssl_object")
+    der = tls and tls.getpeercert(binary_form=True)
+    return Certificate.decode(der).role if der else None
+
+
 def tls_failure(error: ssl.SSLError) -> str:
     """Why there is no TLS connection to the other side ("it"), in words for people."""
     if isinstance(error, ssl.SSLCertVerificationError):

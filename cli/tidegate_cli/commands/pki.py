@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate pki init ./pki
-  tidegate pki issue core-1 --dir ./pki --host core-1.example --host 10.0.0.1
+  tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
   tidegate pki issue plant-7 --dir ./pki
   tidegate pki show ./pki/plant-7.crt
 
@@ -35,11 +35,13 @@ whoever has it can pass for anyone. It is valid for ten years.
 
 ISSUE_HELP = """\b
 Examples:
-  tidegate pki issue core-1 --dir ./pki --host core-1.example --host 10.0.0.1
+  tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
   tidegate pki issue plant-7 --dir ./pki
   tidegate pki issue plant-7 --dir ./pki --renew
 
 Write NAME.crt and NAME.key beside the authority, and print the settings that use them. An edge's name is its id.
+On the core, a node and an admin may do everything, a bridge what bridges need, and anybody else what ACLs allow.
+Certificates of nodes and bridges renew themselves.
 """
 
 SHOW_HELP = """\b
@@ -85,17 +87,18 @@ def issue(
         list[str] | None,
         typer.Option(help="A DNS name or address under which others connect to it; may be repeated."),
     ] = None,
+    role: Annotated[str | None, typer.Option(metavar="node|bridge|admin", help="What it is to the core.")] = None,
     days: Annotated[int, typer.Option(min=1, help="For how long it is valid.")] = DAYS,
     renew: Annotated[
-        bool, typer.Option("--renew", help="Write over the certificate that is there, for the same hosts.")
+        bool, typer.Option("--renew", help="Write over the certificate that is there, for the same hosts and role.")
     ] = False,
     debug: Debug = False,
 ) -> None:
     """Make a certificate."""
     with failures_reported(debug=debug), extra_required("pki", "pki"):
-        from tidegate_cli.pki import AUTHORITY, issue  # noqa: PLC0415 # as in `init`
+        from tidegate_cli.pki import AUTHORITY, has_node, issue  # noqa: PLC0415 # as in `init`
 
-        issued = issue(directory, name, hosts=host or (), days=days, renew=renew)
+        issued = issue(directory, name, hosts=host or (), days=days, renew=renew, role=role)
         settings = {
             "tls_certificate": issued.certificate,
             "tls_key": issued.key,
@@ -103,6 +106,9 @@ def issue(
         }
         for setting, file in settings.items():
             typer.echo(f"{setting} = {json.dumps(str(file.absolute()), ensure_ascii=False)}")
+        if role is None and not has_node(directory):
+            say(f"warning: no node here has --role node, so unless superusers is set, {name} may do all on the core")
+            say("hint: docs/security.md, 'Who may do what'")
 
 
 def show(
@@ -122,6 +128,7 @@ def show(
 def _as_dict(facts: CertificateFacts) -> dict[str, object]:
     return {
         "name": facts.name,
+        "role": facts.role,
         "hosts": facts.hosts,
         "issuer": facts.issuer,
         "is_authority": facts.is_authority,
@@ -135,7 +142,7 @@ def _report(facts: CertificateFacts) -> str:
     left = f"{(facts.ends - now).days} days left" if facts.ends > now else "out of date"
     if facts.starts > now:
         left = "not valid yet"
-    what = " (an authority)" if facts.is_authority else ""
+    what = " (an authority)" if facts.is_authority else f" ({printable(facts.role)})" if facts.role else ""
     return "\n".join(
         [
             f"name    {printable(facts.name)}{what}",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,6 +13,8 @@ import typer
 
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
 from tidegate_cli.commands.parts import command_group
+from tidegate_cli.commands.tls_options import LoginOptions, ask_core, with_login
+from tidegate_wire.errors import ConfigError, RefusedError
 
 if TYPE_CHECKING:
     from tidegate_cli.sites import SiteOffice
@@ -37,8 +40,10 @@ ADD_HELP = """\b
 Examples:
   tidegate site add plant-7
   tidegate site add plant-7 --host 10.0.1.7 --hours 72
+  tidegate site add plant-7/boiler
 
-Print the line with which one machine joins as this site. Whoever has the line can use it, once.
+Print the line with which one machine joins as this site, or one device (SITE/DEVICE) has its certificate request
+signed. Whoever has the line can use it, once.
 """
 
 REVOKE_HELP = """\b
@@ -54,9 +59,10 @@ Its connections end within seconds. What is made for the name afterwards is vali
 REMOVE_HELP = """\b
 Examples:
   tidegate site remove plant-7
+  tidegate site remove plant-7 --delete-events plant-7.events --core 10.0.0.1:9092
 
-Revoke a site, and take it out of the monitor and the alerts. Its events stay in their streams; what it has not sent yet
-stays on its disk.
+Revoke a site and its devices, delete their keys here, and take the site out of the monitor, the alerts and what brokers
+retain. Its events stay, except in the streams of --delete-events. What it has not sent yet stays on its disk.
 """
 
 LIST_HELP = """\b
@@ -122,7 +128,12 @@ def _add(
     debug: Debug = False,
 ) -> None:
     with _office(directory, debug=debug) as office:
-        typer.echo(f"sudo tidegate edge join {office.token(name, hosts=host or (), hours=hours)}")
+        if "/" not in name:
+            typer.echo(f"sudo tidegate edge join {office.token(name, hosts=host or (), hours=hours)}")
+        elif host:
+            raise ConfigError("--host is for sites: nobody connects to a device")
+        else:
+            typer.echo(office.device_line(name, hours=hours))
 
 
 def _devices(
@@ -163,7 +174,40 @@ def _revoke(
         say(f"{name} is revoked")
 
 
-def _remove(name: Name, *, force: Force = False, directory: Directory = _PKI, debug: Debug = False) -> None:
+@with_login
+def _remove(
+    name: Name,
+    *,
+    streams: Annotated[
+        list[str] | None,
+        typer.Option("--delete-events", metavar="STREAM", help="Delete its events in this stream; may be repeated."),
+    ] = None,
+    core: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The core, for --delete-events.")] = None,
+    force: Force = False,
+    directory: Directory = _PKI,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
     with _office(directory, debug=debug) as office:
+        if not streams:
+            office.revoke(name, remove=True, force=force)
+            say(f"{name} is revoked and removed; its events stay")
+            return
+        if core is None:
+            raise ConfigError("--delete-events needs --core, and the certificate or login of an administrator")
+        with extra_required("site remove --delete-events", "admin"):
+            from tidegate_cli.site_events import delete_events, places_of  # noqa: PLC0415 # nor a Kafka client
+        for stream in streams:  # a mistake shows before anything is done
+            ask_core(core, login, partial(places_of, stream=stream))
         office.revoke(name, remove=True, force=force)
-        say(f"{name} is revoked and removed; its events stay")
+        say(f"{name} is revoked and removed")
+        left = 0
+        for stream in streams:
+            deleted = ask_core(core, login, partial(delete_events, site=name, stream=stream))
+            say(f"{stream}: {deleted.gone:,} of its events deleted, {deleted.left:,} left")
+            left += deleted.left
+        if left:
+            raise RefusedError(
+                f"{left:,} events of {name} stand behind those of others, and a log can only lose its beginning",
+                hint="retention takes them; give sites whose events have to go a stream of their own (default_stream)",
+            )

@@ -9,14 +9,14 @@ import pwd
 import re
 import sqlite3
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
 from tidegate_wire.errors import ConfigError, TidegateError
-from tidegate_wire.tls import TlsIdentity
+from tidegate_wire.tls import TlsIdentity, read_certificate
 
 _READ, _ENTER = stat.S_IROTH, stat.S_IXOTH
 _FILES = (
@@ -66,11 +66,21 @@ def judge_name(part: str | None, identity: TlsIdentity, settings: Mapping[str, A
         found = f"it is {name!r}, and id is {settings['id']!r}: a bridge lets an edge speak under that name alone"
         remedy = f"id = {json.dumps(name)}, or `tidegate site add {settings['id']}`; a broker in between may not mind"
         return failed(check, found, remedy, EXIT_SETTINGS)
-    if part == "core" and settings.get("superusers") and name not in settings["superusers"]:
-        return failed(check, f"superusers lacks {name!r}", "name all core nodes there, the same on each", EXIT_SETTINGS)
-    if part == "core" and not settings.get("superusers"):
+    return _judge_node(identity, settings.get("superusers") or ()) if part == "core" else None
+
+
+def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | None:
+    from tidegate_core.front.access.rights import check_is_node
+
+    own = read_certificate(identity.certificate)
+    if not (superusers or own.role):
         found = "none: each certificate of `tidegate pki issue`, an edge's too, reads and writes every stream"
-        return warning("access rules", found, "set superusers, then `tidegate acl add`; let edges join by a token")
+        remedy = "roles in certificates, or superusers: docs/security.md, 'Close an open cluster'"
+        return warning("access rules", found, remedy)
+    try:
+        check_is_node(own, superusers)
+    except ConfigError as error:
+        return failed("certificate's name", str(error), error.hint or "", EXIT_SETTINGS)
     return None
 
 

@@ -24,7 +24,7 @@ from tidegate_core.front.handlers.produce import ProduceInFlight, begin_produce
 from tidegate_core.protocol.produce import is_produce
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.kafka.messages import MessageError, decode_request_header
-from tidegate_wire.tls import peer_name
+from tidegate_wire.tls import peer_name, peer_role
 
 if TYPE_CHECKING:
     from tidegate_core.front.access.rights import Rights
@@ -129,7 +129,7 @@ class Connection(asyncio.BufferedProtocol):
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if peer else ""
-        self._principal = self._server.principal_of(self._listener, peer_name(transport))
+        self._principal = self._server.principal_of(self._listener, peer_name(transport), peer_role(transport))
         self._server.watchdog.hold(self, transport.get_extra_info("socket"))
         self._server.meet(self)
         self._transport.set_write_buffer_limits(high=WRITE_BYTES_HIGH)

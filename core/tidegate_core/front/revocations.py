@@ -1,6 +1,7 @@
 """A node learns who is revoked: it reads `tidegate.sites` as any client would, since it need not hold a replica of it.
 
 What it learned is written into its data directory, and holds from the first connection of the next start.
+With the setting `join` it also renews its own certificate.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from tidegate_wire.kafka.connection import ClientOptions, KafkaConnection
 from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.sites import FOLLOW_INTERVAL_S, SITES_STREAM
+from tidegate_wire.sites.renewal import asking, keep_renewed
 from tidegate_wire.tls import TlsIdentity
 
 _FETCH_BYTES_MAX: Final = 64 * 1024
@@ -34,7 +36,7 @@ _log = structlog.get_logger()
 
 
 @contextmanager
-def revocations_followed(settings: CoreSettings, node: Callable[[], Node | None]) -> Iterator[None]:
+def credentials_kept(settings: CoreSettings, node: Callable[[], Node | None]) -> Iterator[None]:
     """Around a node's life, from before it listens; `node` gives None until it has found its cluster.
 
     Raises:
@@ -44,6 +46,8 @@ def revocations_followed(settings: CoreSettings, node: Callable[[], Node | None]
         if identity := settings.tls_identity:
             REVOKED.load(settings.data_dir)
             stack.callback(asyncio.create_task(_follow(node, identity, settings.data_dir)).cancel)
+            if settings.join is not None:  # at once: the others may refuse this node until it is renewed
+                stack.callback(asyncio.create_task(keep_renewed(identity, asking(settings.join, identity))).cancel)
         yield
 
 

@@ -20,6 +20,7 @@ from typing import Final
 
 import structlog
 
+from tidegate_core.front.access.rights import check_is_node, principal_for
 from tidegate_core.front.connection import Connection
 from tidegate_core.front.dispatch import Dispatcher
 from tidegate_core.front.handlers.peer import PeerServer
@@ -28,7 +29,7 @@ from tidegate_core.front.watchdog import Watchdog
 from tidegate_core.settings import CoreSettings, Listener
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import TlsCertificate, TlsIdentity
+from tidegate_wire.tls import TlsCertificate, read_certificate
 from tidegate_wire.tls_server import TlsAcceptor
 
 BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -198,8 +199,11 @@ class KafkaServer:
                 superuser.
         """
         identity = self.settings.tls_identity
-        if identity is not None:
-            self._check_superusers(identity)
+        if identity is not None and self.settings.is_closed:
+            check_is_node(read_certificate(identity.certificate), self.settings.superusers)
+        elif identity is not None:
+            reason = "each certificate of tls_authorities, an edge's too, reads and writes every stream"
+            _log.warning("core_is_open", reason=reason, hint="docs/security.md, 'Close an open cluster'")
         bound = await self._bind(Listener("", address, address, identity is not None, has_login=False))
         for listener in self.settings.further_listeners:
             port = (await self._bind(listener)).port
@@ -235,14 +239,6 @@ class KafkaServer:
             self.watchdog.hold(listening, listening)
         host, port = server.sockets[0].getsockname()[:2]
         return Address(host, port)
-
-    def _check_superusers(self, identity: TlsIdentity) -> None:
-        superusers, name = self.settings.superusers, identity.name()
-        if superusers and name not in superusers:
-            raise ConfigError(
-                f"superusers lacks {name!r}, as this node's certificate names it: the other nodes would refuse it",
-                hint="name all core nodes there, the same on each",
-            )
 
     def serve(self, node: Node) -> None:
         """Answer clients from now on."""
@@ -283,15 +279,14 @@ class KafkaServer:
         await asyncio.sleep(0)  # lets the loop tell the connections
         await asyncio.gather(*workers, return_exceptions=True)
 
-    def principal_of(self, listener: Listener, name: str | None) -> str | None:
+    def principal_of(self, listener: Listener, name: str | None, role: str | None = None) -> str | None:
         """Whose ACLs count for a client, as its certificate or login names it; None if it may do everything.
 
         At `listen` without TLS nobody can be told from a node.
         """
-        superusers = self.settings.superusers
-        if not superusers or not (listener.name or listener.is_tls):
+        if not self.settings.is_closed or not (listener.name or listener.is_tls):
             return None
-        return None if name in superusers else f"User:{name or 'ANONYMOUS'}"
+        return principal_for(name, role, self.settings.superusers)
 
     def meet(self, connection: Connection) -> None:
         """There is a new connection; its first request will show whose."""

@@ -12,7 +12,10 @@ import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tests.support.peers import require_peer
-from tidegate_cli.pki import read_certificates
+from tidegate_cli.installation import Installation
+from tidegate_cli.pki import issue, read_certificates
+from tidegate_core.settings import CoreSettings
+from tidegate_wire.sites.renewal import successors_in
 from tidegate_wire.tls import TlsIdentity
 
 USAGE = 2
@@ -49,6 +52,9 @@ def test_it_prints_the_settings_that_use_what_it_issued(pki: Path) -> None:
     identity = TlsIdentity(*(Path(settings[f"tls_{name}"]) for name in ("certificate", "key", "authorities")))
     identity.client_context()
     assert identity.certificate == pki / "plant-7.crt"
+    assert "plant-7 may do all on the core" in issued.stderr
+    issue(pki, "core-1", hosts=["10.0.0.1"], days=365, role="node")
+    assert tidegate("pki", "issue", "plant-8", "--dir", str(pki)).stderr == ""
 
 
 def test_keys_are_for_their_owner_alone(pki: Path) -> None:
@@ -96,6 +102,8 @@ def test_it_shows_whose_a_certificate_is_by_whom_and_until_when(pki: Path) -> No
         (["issue", "plant 7", "--dir", "pki"], "'plant 7' can't be in a certificate"),
         (["issue", "authority", "--dir", "pki"], "'authority' can't be in a certificate"),
         (["issue", "core-1", "--dir", "pki", "--host", "dü.example"], "'dü.example' is no host"),
+        (["issue", "plant-7", "--dir", "pki", "--role", "edge"], "'edge' is none of node, bridge, admin"),
+        (["issue", "core-1", "--dir", "pki", "--role", "node"], "give --host"),
         (["show", "pki/authority.key"], "pki/authority.key holds no certificate in PEM"),
         (["show", "pki/none.crt"], "pki/none.crt can't be read: No such file"),
     ],
@@ -104,3 +112,21 @@ def test_what_can_not_be_done_is_said(pki: Path, arguments: list[str], message: 
     result = tidegate("pki", *arguments, cwd=pki.parent)
     assert result.returncode == USAGE
     assert message in result.stderr
+
+
+def test_a_role_outlasts_a_renewal_and_a_service_gets_its_certificate_where_it_may_write(pki, tmp_path):
+    issue(pki, "core-1", hosts=["127.0.0.1"], days=365, role="node")
+    made = issue(pki, "core-1", days=365, renew=True)
+    assert [facts.role for facts in read_certificates(made.certificate)] == ["node"]
+    assert len(successors_in(made.certificate)) == 27  # three a year, for the authority's other nine
+
+    installation = Installation("core", CoreSettings, tmp_path)
+    files = {"tls_certificate": made.certificate, "tls_key": made.key, "tls_authorities": pki / "authority.crt"}
+    installation.install(installation.settings_with({name: str(file) for name, file in files.items()}, {}))
+    kept = installation.settings().tls_certificate
+    assert (kept.parent, kept.read_bytes()) == (tmp_path / "var/lib/tidegate/core-tls", made.certificate.read_bytes())
+    kept.write_text("renewed")
+    installation.install(installation.settings_with({}, {}))
+    assert kept.read_text() == "renewed"
+    assert "StateDirectory=tidegate/core-tls\n" in installation.unit.read_text()
+    assert "LoadCredential=tls_certificate" not in installation.unit.read_text()

@@ -35,7 +35,7 @@ class Register:
         self.keys: dict[str, str] = {}
         """By a token's nonce, the fingerprint of the key that used it first."""
         self.joined: dict[str, int] = {}
-        """By site, when its newest certificate begins."""
+        """By site or enrolled device, when its newest certificate begins."""
         self.removed: set[str] = set()
         self._for_edges: dict[str, dict[str, int]] = {}
         """Revocations that an edge has to know, by site; those for all edges under the empty name."""
@@ -72,14 +72,19 @@ class Register:
             _log.warning("site_record_passed_over", offset=self.position, reason=str(error))
             return
         name, starts_s = statement.name, statement.starts_s
-        if statement.kind == "join":
+        if statement.kind in ("join", "enrol"):
             self.keys.setdefault(statement.nonce, str(fields.get("key")))
             self.joined[name] = max(starts_s, self.joined.get(name, 0))
             if not self.revoked.has(name, starts_s):
                 self.removed.discard(name)
         elif statement.kind in ("revoke", "remove"):
-            self.revoked.add({name: starts_s})
-            if name not in self.joined:
-                self._for_edges.setdefault(name.rpartition("/")[0], {})[name] = self.revoked.until_s[name]
-            if statement.kind == "remove" and starts_s >= self.joined.get(name, 0):
+            self._revoke(name, starts_s)
+        if statement.kind == "remove":
+            self._revoke(f"{name}/", starts_s)
+            if starts_s >= self.joined.get(name, 0):
                 self.removed.add(name)
+
+    def _revoke(self, name: str, until_s: int) -> None:
+        self.revoked.add({name: until_s})
+        if (site := name.rpartition("/")[0]) or name not in self.joined:
+            self._for_edges.setdefault(site, {})[name] = self.revoked.until_s[name]

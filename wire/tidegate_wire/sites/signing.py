@@ -10,32 +10,38 @@ import base64
 import hashlib
 import ipaddress
 import json
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Final, Literal, Self
+from typing import Final, Literal, Self, TypeAlias
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, InvalidTag
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from tidegate_wire.certificates import DEVICE_OF
+from tidegate_wire.certificates import DEVICE_OF, ROLE
 from tidegate_wire.errors import ConfigError, RefusedError
+
+PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 _PURPOSE: Final = b"tidegate statement 1\0"
 """Signed in front of a body, so that no signature of a certificate passes for one of a statement, or the other way."""
 _ECDSA: Final = ec.ECDSA(hashes.SHA256())
+_NONCE_BYTES: Final = 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Statement:
     """All times are Unix time by the authority's clock."""
 
-    kind: Literal["join", "revoke", "remove", "list"]
+    kind: Literal["join", "enrol", "revoke", "remove", "list"]
     expires_s: int
     """Until when a bridge acts on it. A revocation that was acted on holds for ever."""
     name: str = ""
@@ -102,15 +108,23 @@ class Signer:
             raise ConfigError(f"{key_file} is not the key of {certificate_file}")
         return cls(certificate, key)
 
+    def named(self, name: str) -> Signer:
+        """Another authority with the same key: who believes one of the two does not believe the other."""
+        own, subject = self.certificate, _subject(name, None)
+        times = own.not_valid_before_utc, own.not_valid_after_utc
+        builder = _builder(subject, self.key.public_key(), *times, is_authority=True)
+        return Signer(_signed(builder, subject, self.key), self.key)
+
     def certify(
         self,
         name: str,
-        key: ec.EllipticCurvePublicKey,
+        key: PublicKey,
         *,
         starts: datetime,
         ends: datetime,
         hosts: Sequence[str] = (),
         device_of: str | None = None,
+        role: str | None = None,
     ) -> x509.Certificate:
         """A certificate, which ends with the authority at the latest.
 
@@ -118,7 +132,8 @@ class Signer:
             ConfigError: one of the hosts is none.
         """
         ends = min(ends, self.certificate.not_valid_after_utc)
-        builder = _builder(_subject(name, device_of), key, starts, ends, is_authority=False)
+        unit = DEVICE_OF + device_of if device_of else role and ROLE + role
+        builder = _builder(_subject(name, unit), key, starts, ends, is_authority=False)
         if hosts:
             builder = builder.add_extension(x509.SubjectAlternativeName(map(host_name, hosts)), critical=False)
         uses = [*([] if device_of else [ExtendedKeyUsageOID.SERVER_AUTH]), ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -138,23 +153,48 @@ class Signer:
         body = json.dumps({key: value for key, value in asdict(statement).items() if value}, separators=(",", ":"))
         return f"{_text(body.encode())}.{_text(self.key.sign(_PURPOSE + body.encode(), _ECDSA))}"
 
+    def seal(self, successor: x509.Certificate, *, of: x509.Certificate, due_s: int) -> bytes:
+        """A certificate that only the holder of this key can hand out: to who shows `of`, from `due_s` on."""
+        nonce, der = os.urandom(_NONCE_BYTES), successor.public_bytes(serialization.Encoding.DER)
+        return nonce + self._cipher().encrypt(nonce, due_s.to_bytes(8) + der, pem(of))
+
+    def unseal(self, sealed_hex: str, *, of: x509.Certificate) -> tuple[x509.Certificate, int]:
+        """The certificate, and when it is due.
+
+        Raises:
+            RefusedError: it was sealed with another key or for another certificate, or is damaged.
+        """
+        try:
+            sealed = bytes.fromhex(sealed_hex)
+            content = self._cipher().decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], pem(of))
+        except (ValueError, InvalidTag) as error:
+            raise RefusedError(
+                "the certificate's successor is damaged, or was sealed for another site_authority",
+                hint="`tidegate pki issue NAME --renew` makes new files",
+            ) from error
+        return x509.load_der_x509_certificate(content[8:]), int.from_bytes(content[:8])
+
+    def _cipher(self) -> AESGCM:
+        secret = self.key.private_numbers().private_value.to_bytes((self.key.key_size + 7) // 8)
+        return AESGCM(HKDF(hashes.SHA256(), 32, salt=None, info=b"tidegate successors 1").derive(secret))
+
 
 def new_key() -> ec.EllipticCurvePrivateKey:
     """On P-256, which the smallest devices know."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
-def pem(item: x509.Certificate | ec.EllipticCurvePrivateKey | ec.EllipticCurvePublicKey) -> bytes:
+def pem(item: x509.Certificate | ec.EllipticCurvePrivateKey | PublicKey) -> bytes:
     """As files hold it."""
     encoding = serialization.Encoding.PEM
     if isinstance(item, x509.Certificate):
         return item.public_bytes(encoding)
-    if isinstance(item, ec.EllipticCurvePublicKey):
+    if isinstance(item, PublicKey):
         return item.public_bytes(encoding, serialization.PublicFormat.SubjectPublicKeyInfo)
     return item.private_bytes(encoding, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
 
 
-def fingerprint(item: x509.Certificate | ec.EllipticCurvePublicKey) -> str:
+def fingerprint(item: x509.Certificate | PublicKey) -> str:
     """The SHA-256 of its PEM."""
     return _text(hashlib.sha256(pem(item)).digest())
 
@@ -209,13 +249,13 @@ def host_name(text: str) -> x509.GeneralName:
         raise ConfigError(f"{text!r} is no host: give a DNS name or an address") from error
 
 
-def _subject(name: str, device_of: str | None) -> x509.Name:
-    unit = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, DEVICE_OF + device_of)] if device_of else []
-    return x509.Name([*unit, x509.NameAttribute(NameOID.COMMON_NAME, name)])
+def _subject(name: str, unit: str | None) -> x509.Name:
+    units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit)] if unit else []
+    return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
 def _builder(
-    subject: x509.Name, key: ec.EllipticCurvePublicKey, starts: datetime, ends: datetime, *, is_authority: bool
+    subject: x509.Name, key: PublicKey, starts: datetime, ends: datetime, *, is_authority: bool
 ) -> x509.CertificateBuilder:
     usage = x509.KeyUsage(
         digital_signature=not is_authority,

@@ -6,7 +6,7 @@ takes, they don't say.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 import structlog
@@ -14,6 +14,8 @@ import structlog
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.versions import Api
+from tidegate_wire.certificates import Certificate
+from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import CLUSTER, NAME_CHARS_MAX, OPERATIONS, AclBook, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -98,7 +100,44 @@ _CODES: Final = {
     ResourceType.CLUSTER: ErrorCode.cluster_authorization_failed,
 }
 
+_NOT_NEEDED: Final = DESCRIBE, ResourceType.GROUP, "tidegate-without-group"
+"""librdkafka asks for it when the SDK reads without a group, and does well without: nothing for an operator to mend."""
+
+_SUPERUSERS_ROLES: Final = ("node", "admin")
+_BRIDGE: Final = "Bridge:"
+"""Begins the principal of a certificate with that role. It has the rights of `_bridges_may`, whatever ACLs say."""
+
 _log = structlog.get_logger()
+
+
+def principal_for(name: str | None, role: str | None, superusers: Sequence[str]) -> str | None:
+    """Whose rights a client has on a closed core; None: it may do everything. With `superusers` no role counts."""
+    if name in superusers if superusers else role in _SUPERUSERS_ROLES:
+        return None
+    return f"{_BRIDGE if role == 'bridge' and not superusers else 'User:'}{name or 'ANONYMOUS'}"
+
+
+def check_is_node(own: Certificate, superusers: Sequence[str]) -> None:
+    """Raise `ConfigError` where the nodes of a closed core would not take this certificate for one of theirs."""
+    if principal_for(own.name, own.role, superusers) is None:
+        return
+    if superusers:
+        raise ConfigError(
+            f"superusers lacks {own.name!r}, as this node's certificate names it: the other nodes would refuse it",
+            hint="name all core nodes there, the same on each",
+        )
+    raise ConfigError(
+        f"tls_certificate is that of a {own.role}: the other nodes would refuse it",
+        hint="`tidegate pki issue NAME --role node` makes a node's",
+    )
+
+
+def _bridges_may(operation: Operation, resource: ResourceType, name: str | None) -> bool:
+    if resource is not ResourceType.TOPIC:
+        return (operation, resource) == (Operation.DESCRIBE_CONFIGS, ResourceType.CLUSTER)
+    if operation is READ:
+        return name is None or name.startswith("tidegate.")
+    return operation in (WRITE, CREATE, DESCRIBE, Operation.DESCRIBE_CONFIGS)
 
 
 class RefusalLog:
@@ -119,7 +158,7 @@ class RefusalLog:
             self._since_ms, self._left_out = now_ms, 0
             self._said.clear()
         refusal = principal, operation, resource, name
-        if refusal in self._said:
+        if refusal in self._said or refusal[1:] == _NOT_NEEDED:
             return
         if len(self._said) >= REFUSALS_LOGGED_MAX:
             self._left_out += 1
@@ -153,7 +192,9 @@ class Rights:
             return decision
         assert operation is not None, "access/needs.py does not say what this takes"
         who = self.principal, self.host
-        if name is None:
+        if self.principal.startswith(_BRIDGE):
+            decision = _bridges_may(operation, resource, name)
+        elif name is None:
             decision = self._acls.allows_any(*who, operation, resource)
         elif asked == (Operation.READ, ResourceType.TOPIC, METADATA_TOPIC):  # it holds the users' credentials
             may_alter = self._acls.allows(*who, Operation.ALTER, ResourceType.CLUSTER, CLUSTER)
@@ -178,9 +219,9 @@ class Rights:
         self._refusals.note(self.principal, self.host, operation, resource, name)
         word = operation.name.replace("_", " ").lower()
         what = "the cluster" if resource is ResourceType.CLUSTER else f"{resource.name.lower()} {name!r}"
-        raise KafkaError(
-            _CODES[resource], f"{self.principal} may not {word} {what}: it needs an ACL, which an administrator can add"
-        )
+        is_bridge = self.principal.startswith(_BRIDGE)
+        why = "use another certificate" if is_bridge else "it needs an ACL, which an administrator can add"
+        raise KafkaError(_CODES[resource], f"{self.principal} may not {word} {what}: {why}")
 
     def operations(self, resource: ResourceType, name: str) -> int:
         """All that the client may do to something, as a bit field (KIP-430)."""

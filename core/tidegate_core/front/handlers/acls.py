@@ -107,7 +107,7 @@ async def delete_acls(node: Node, request: DeleteAclsRequest, client: Client) ->
 def _check(node: Node, client: Client) -> None:
     client.check_cluster()
     client.check_controller()
-    if not node.settings.superusers:
+    if not node.settings.is_closed:
         raise KafkaError(
             ErrorCode.security_disabled, "everybody may do everything here; ACLs are in force once superusers is set"
         )

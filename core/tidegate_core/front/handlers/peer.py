@@ -47,7 +47,7 @@ class PeerServer:
 
     def refuse(self, header: RequestHeader, principal: str) -> list[bytes | memoryview]:
         """The answer to someone who is no node, or whom this one does not take for one."""
-        reason = f"{principal} is not among the superusers of this node, as all core nodes have to be"
+        reason = f"{principal} is not among the superusers of this node, as all core nodes have to be (or --role node)"
         buffers = encode(Refused(ErrorCode.cluster_authorization_failed, reason))
         return [_FRAME.pack(sum(map(len, buffers)) + 4, header.correlation_id), *buffers]
 

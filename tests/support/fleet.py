@@ -1,0 +1,83 @@
+"""Machines for a page to be typed on: each a network namespace with the page's address, and a directory as its root.
+
+Commands run in bash as they stand. `ssh`, `scp`, `sudo`, `systemctl` and `journalctl` are this rig's; `systemctl` is
+`tests/support/systemctl.py`. What the page exports or defines holds for its later commands.
+"""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from tests.support.netns import CLIENTS, Network
+
+COMMAND_TIMEOUT_S = 600
+
+_PROGRAMS = {
+    "ssh": """home=$FLEET/$1; shift; line=$*; cd "$home"; unset ${!TIDEGATE_*}
+        TIDEGATE_ROOT=$home exec nsenter --net=netns bash -ec "${line//\\/etc\\//$home/etc/}" """,
+    "scp": 'to=${!#}; cp "${@:1:$#-1}" "$FLEET/${to/://}"',
+    "sudo": 'exec "$@"',
+    "systemctl": f'exec {sys.executable} -IS {Path(__file__).with_name("systemctl.py")} "$@"',
+    "journalctl": 'cat "$TIDEGATE_ROOT/$2.log"',
+}
+
+
+class Fleet:
+    def __init__(self, directory, network, addresses):
+        self.directory, self._network, self._profile = directory, network, ""
+        own = {name: value for name, value in os.environ.items() if not re.match(r"(?i)TIDEGATE_|.*_proxy$", name)}
+        path = f"{directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self._environment = own | {"FLEET": str(directory), "PATH": path, "COLUMNS": "200"}
+        (directory / "bin").mkdir()
+        for name, text in _PROGRAMS.items():
+            (directory / "bin" / name).write_text(f"#!/bin/bash -e\n{text}\n")
+            (directory / "bin" / name).chmod(0o755)
+        self.must("ip addr add 10.0.9.9/16 dev switch")
+        for place, (name, address) in enumerate(addresses.items(), 1):
+            (directory / name / "run/systemd/system").mkdir(parents=True)
+            (directory / name / "netns").symlink_to(f"/run/netns/{network.namespace(place)}")
+            self.must(f"ip addr add {address}/16 dev net0", name)
+
+    def type(self, command, machine=""):
+        """Exit code and output; without a machine on the operator's own."""
+        words = ["ssh", machine, command] if machine else ["bash", "-ec", self._profile + command]
+        if re.match(r"export |\w+\(\)", command):
+            self._profile += f"{command}\n"
+        done = subprocess.run(
+            [*self._network.wrapper(CLIENTS), *words],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            cwd=self.directory,
+            env=self._environment,
+            text=True,
+            check=False,
+            timeout=COMMAND_TIMEOUT_S,
+        )
+        return done.returncode, done.stdout.replace(f"{self.directory / machine}/", "/")
+
+    def must(self, command, machine=""):
+        code, printed = self.type(command, machine)
+        assert code == 0, f"{machine}$ {command}\n{printed}"
+        return printed
+
+
+@contextmanager
+def fleet_of(directory, addresses):
+    """Machines by name; whatever runs in their namespaces at the end is killed."""
+    with Network(len(addresses)) as network:
+        try:
+            yield Fleet(directory, network, addresses)
+        except BaseException:
+            for log in sorted(directory.glob("*/*.log")):
+                sys.stderr.write(f"--- {log}\n{log.read_text()[-2000:]}\n")
+            raise
+        finally:
+            for place in range(len(addresses) + 1):
+                for pid in subprocess.check_output(["ip", "netns", "pids", network.namespace(place)]).split():
+                    with suppress(ProcessLookupError):
+                        os.kill(int(pid), signal.SIGKILL)
