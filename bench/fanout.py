@@ -22,10 +22,14 @@ from bench.report import Measurement
 from tidegate_wire.mqtt import ProtocolVersion, encode
 from tidegate_wire.mqtt.packets import Connect, Publish, Subscribe, Subscription
 
+LIMIT = """At 100 to 1 each read brings a single message, so nothing is shared among many. The
+edge then makes no more system calls a message than a read and, at QoS 1, a write; the rest is the interpreter's time.
+"""
+
 SHAPES = ((1, 1), (1, 100), (100, 1))
 ROUND = 100
 PAYLOAD = b"x" * 100
-SECONDS = 2.0
+SECONDS = 1.5
 SESSIONS = 10_000
 V311 = ProtocolVersion.V311
 
@@ -48,8 +52,10 @@ def run(directory: Path) -> list[Measurement]:
                     subject = f"{name}, {publishers} to {subscribers}, QoS {qos}"
                     rows.append(Measurement(subject=subject, value=rate, unit="deliveries/s", note=note))
         for name, port, topic, note in brokers:
-            median_s = statistics.median(rounds(port, topic, 0, 1, 1, messages=1))
-            rows.append(Measurement(subject=f"{name}, one message, p50", value=1000 * median_s, unit="ms", note=note))
+            percentiles_s = statistics.quantiles(rounds(port, topic, 0, 1, 1, messages=1), n=100)
+            for percent in (50, 99):
+                subject, value = f"{name}, one message, p{percent}", 1000 * percentiles_s[percent - 1]
+                rows.append(Measurement(subject=subject, value=value, unit="ms", note=note))
         return [*rows, _restart(site)]
 
 

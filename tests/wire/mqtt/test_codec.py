@@ -151,9 +151,6 @@ def test_the_fast_way_leaves_what_is_wrong_to_the_slow_way() -> None:
         (b"\xe1\x00", "DISCONNECT with a flag"),
         (b"\x30\x80\x80\x80\x80\x01", "a remaining length of five bytes"),
         (b"\xc0\x80\x00", "a remaining length in more bytes than it needs"),
-        (b"\x32\x06\0\1a\0\0\0", "packet id 0 in PUBLISH"),
-        (b"\x40\x02\0\0", "packet id 0 in PUBACK"),
-        (b"\x82\x07\0\0\0\0\1a\0", "packet id 0 in SUBSCRIBE"),
         (b"\x30\x05\0\2\xc3\x28\0", "a topic that is not UTF-8"),
         (b"\x30\x06\0\3\xed\xa0\x80\0", "a surrogate"),
         (b"\x30\x04\0\1\0\0", "U+0000"),
@@ -174,7 +171,6 @@ def test_the_fast_way_leaves_what_is_wrong_to_the_slow_way() -> None:
         (b"\x82\x0f\0\1\0\0\x09$share//a\0", "a share name of nothing"),
         (b"\x82\x0f\0\1\0\0\x09$share/g/\0", "a shared filter of nothing"),
         (b"\x82\x10\0\1\0\0\x0a$share/+/a\0", "a share name with a wildcard"),
-        (b"\x40\x03\0\1\x7f", "an unknown reason code"),
         (b"\x20\x03\x02\0\0", "a reserved flag of CONNACK"),
         (b"\x40\x05\0\1\0\0\0", "bytes behind the last field"),
     ],
@@ -319,3 +315,17 @@ def test_packets_that_are_alike_but_for_any_one_byte_are_taken_as_they_are_one_b
         assert fast.buffered_bytes == slow.buffered_bytes
         counts.add(len(messages))
     assert counts == set(range(12))
+
+
+@pytest.mark.parametrize(
+    ("data", "what"),
+    [
+        (b"\x32\x06\0\1a\0\0\0", "packet id 0 in PUBLISH"),
+        (b"\x40\x02\0\0", "packet id 0 in PUBACK"),
+        (b"\x82\x07\0\0\0\0\1a\0", "packet id 0 in SUBSCRIBE"),
+        (b"\x40\x03\0\1\x7f", "an unknown reason code"),
+    ],
+)
+def test_a_field_that_parses_and_may_not_have_its_value_is_a_protocol_error(data, what):
+    with pytest.raises(ProtocolViolationError):
+        decode(data)

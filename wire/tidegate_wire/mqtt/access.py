@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
-from tidegate_wire.mqtt.topics import TopicNames
+from tidegate_wire.mqtt.topics import TopicNames, is_the_brokers
 
 PERMITTED_TOPICS_MAX: Final = 256
 """Topics that a connection remembers to be permitted, some 150 bytes each; devices have a few."""
@@ -71,6 +71,8 @@ class PermittedTopics:
             name = self._names.decode(raw)
             if not self._may_publish(name):
                 raise ProtocolViolationError(f"{name!r} is not for this client", ReasonCode.NOT_AUTHORIZED)
+            if is_the_brokers(name):
+                return name
             if len(self.known) >= PERMITTED_TOPICS_MAX:
                 self.known.clear()
             self.known[raw] = name

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.packets import Connack, Connect, ProtocolVersion
-from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
 from tidegate_wire.mqtt.properties import Properties
 from tidegate_wire.mqtt.topics import TopicNames
 from tidegate_wire.mqtt.wills import will_message
@@ -21,8 +21,6 @@ class Agreement(NamedTuple):
     keep_alive_s: int
     send_window: int
     """QoS 1 and 2 messages that we may send before the first is acknowledged."""
-    packet_bytes_max: int
-    """The largest packet that the client takes."""
 
 
 def choose_client_id(packet: Connect, limits: EndpointLimits, make_client_id: Callable[[], str]) -> str:
@@ -70,12 +68,16 @@ def session_expiry_s(packet: Connect, limits: EndpointLimits) -> int:
     return 0 if packet.clean_start else longest
 
 
-def agree(packet: Connect, client_id: str, expiry_s: int, limits: EndpointLimits, *, present: bool) -> Agreement:
-    """The answer to a client that is taken; `present`: its session was there before."""
+def agree(packet: Connect, client_id: str, expiry_s: int, limits: EndpointLimits) -> Agreement:
+    """The answer to a client that is taken, but for whether its session is present.
+
+    Raises:
+        ProtocolViolationError: the client does not take a packet as large as that answer.
+    """
     keep_alive_s = packet.keep_alive_s
     if packet.version is ProtocolVersion.V311:
-        connack = Connack(session_present=present and not packet.is_v31, reason_code=ConnectReturnCode.ACCEPTED)
-        return Agreement(connack, keep_alive_s, limits.inflight_max, PACKET_BYTES_MAX)
+        connack = Connack(reason_code=ConnectReturnCode.ACCEPTED)
+        return Agreement(connack, keep_alive_s, limits.inflight_max)
     asked = packet.properties
     if not 0 < keep_alive_s <= limits.keep_alive_max_s:
         keep_alive_s = limits.keep_alive_max_s
@@ -88,9 +90,7 @@ def agree(packet: Connect, client_id: str, expiry_s: int, limits: EndpointLimits
         topic_alias_maximum=limits.topic_alias_maximum,
         server_keep_alive_s=None if keep_alive_s == packet.keep_alive_s else keep_alive_s,
     )
-    return Agreement(
-        Connack(session_present=present, properties=granted),
-        keep_alive_s,
-        min(limits.inflight_max, asked.receive_maximum or limits.inflight_max),
-        asked.maximum_packet_size or PACKET_BYTES_MAX,
-    )
+    connack = Connack(properties=granted)
+    if asked.maximum_packet_size and len(encode(connack, packet.version)) > asked.maximum_packet_size:
+        raise ProtocolViolationError("CONNACK is above the client's Maximum Packet Size", ReasonCode.PACKET_TOO_LARGE)
+    return Agreement(connack, keep_alive_s, min(limits.inflight_max, asked.receive_maximum or limits.inflight_max))

@@ -251,11 +251,26 @@ class Broker:
         """Give messages of one client, neither retained nor with properties, to every subscriber."""
         if not self._stats.subscriptions_now:
             return
-        if len(messages) == 1:
-            self._fan_out(messages, now_s)
-            return
         for _, alike in groupby(messages, _topic_and_qos):
             self._fan_out(list(alike), now_s)
+
+    def publish_lone(self, message: ReceivedMessage, packet: bytes, version: ProtocolVersion, now_s: float) -> None:
+        """As `publish_plain`, with the PUBLISH that the one message came in: most often it can go on as it is."""
+        if not self._stats.subscriptions_now:
+            return
+        route = self._subscriptions.route(message.topic)
+        if route.groups:
+            self._fan_out([message], now_s)
+            return
+        run = None
+        for target in route.targets:
+            session = target.subscriber
+            grant = target.grant if session.client_id != message.client_id else target.own_grant
+            if grant is not None and (
+                grant.identifiers or grant.qos < message.qos or not session.pass_on(message, packet, version)
+            ):
+                run = run or _Run([message], now_s)
+                run.deliver(session, grant)
 
     def _fan_out(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
         client_id = messages[0].client_id

@@ -43,7 +43,7 @@ from tidegate_wire.mqtt.packets import (
     Unsuback,
     Unsubscribe,
 )
-from tidegate_wire.mqtt.properties import Properties
+from tidegate_wire.mqtt.properties import PacketType, Properties
 from tidegate_wire.mqtt.publisher import Publisher
 from tidegate_wire.mqtt.session import Session
 from tidegate_wire.mqtt.states import SERVER, State, StateMachine
@@ -54,7 +54,11 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 _V5: Final = ProtocolVersion.V5
+_CONNECTED: Final = State.CONNECTED
+_CLOSED: Final = State.CLOSED
 _ACCESS_REFUSED: Final = (ReasonCode.BAD_USER_NAME_OR_PASSWORD, ReasonCode.NOT_AUTHORIZED)
+_OF_SERVERS: Final = frozenset((0x20, 0x90, 0xB0, 0xD0))
+"""First bytes of CONNACK, SUBACK, UNSUBACK and PINGRESP: whatever follows is not worth waiting for."""
 _REPEATS_PAUSE_S: Final = 1.0
 """A client that is silent for so long has sent again all that it had in flight."""
 
@@ -108,9 +112,13 @@ class ServerConnection:
 
     def receive(self, data: bytes, now_s: float) -> None:
         """Take bytes in from the socket."""
-        if self._machine.state is not State.CLOSED:
+        state = self._machine.state
+        if state is not _CLOSED:
             self._last_received_s = now_s
             self._server.stats.bytes_received += len(data)
+            may_come = state is _CONNECTED and not self._is_paused and self.output.writable
+            if may_come and self._publisher.take_lone(data, now_s):
+                return
             self._decoder.append(data)
             self._advance(now_s)
 
@@ -283,6 +291,8 @@ class ServerConnection:
         if first_byte == 0x40 and (packet_ids := self._decoder.take_pubacks()):
             self._session.acknowledge(packet_ids, now_s)
             return True
+        if first_byte in _OF_SERVERS:
+            raise ProtocolViolationError(f"{PacketType(first_byte >> 4).name} may not come from a client")
         return False
 
     def _handle(self, packet: Packet | Oversized, now_s: float) -> None:
@@ -316,6 +326,7 @@ class ServerConnection:
         self._machine.enter(State.AUTHENTICATING)
         self._connect = replace(packet, password=None)
         self.output.version = packet.version
+        self.output.packet_bytes_max = packet.properties.maximum_packet_size or self.output.packet_bytes_max
         self.client_id = choose_client_id(packet, server.limits, server.make_client_id)
         if packet.properties.authentication_method is not None:
             raise ProtocolViolationError("enhanced authentication is not offered", ReasonCode.BAD_AUTHENTICATION_METHOD)
@@ -330,13 +341,13 @@ class ServerConnection:
         server, packet, output = self._server, self._connect, self.output
         self.client_id = client_id = client.client_id
         check_will(packet, client_id, server.limits, server.topics)
+        expiry_s = session_expiry_s(packet, server.limits)
+        agreement = agree(packet, client_id, expiry_s, server.limits)
         writes = server.journal.writes
         server.make_room(self, now_s)
         session, present = server.broker.open_session(client, self.rules, now_s, clean_start=packet.clean_start)
-        expiry_s = session_expiry_s(packet, server.limits)
-        agreement = agree(packet, client_id, expiry_s, server.limits, present=present)
         self._keep_alive_timeout_s = 1.5 * agreement.keep_alive_s
-        output.send_window, output.packet_bytes_max = agreement.send_window, agreement.packet_bytes_max
+        output.send_window = agreement.send_window
         session.attach(output, expiry_s)
         server.broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
         self._session, self._publisher = session, Publisher(server, self, session, self._decoder)
@@ -345,7 +356,7 @@ class ServerConnection:
         server.stats.clients_admitted += 1
         if server.journal.writes != writes:
             output.wait_for_journal()
-        output.send(encode(agreement.connack, self.version))
+        self._say(replace(agreement.connack, session_present=present and not packet.is_v31), self.version)
         session.send_queued(now_s)
         log.debug("mqtt_connected", client_id=client_id, peer=self.peer, session_present=present)
         if server.on_connect is not None:
@@ -372,7 +383,12 @@ class ServerConnection:
     def _confirm(self, answer: Suback | Unsuback) -> None:
         if self._session.is_kept:
             self.output.wait_for_journal()
-        self.output.send(encode(answer, self.version))
+        self._say(answer, self.version)
+
+    def _say(self, packet: Packet, version: ProtocolVersion) -> None:
+        """Unless it is more than the client takes (MQTT 5, section 3.1.2.11.4)."""
+        if len(data := encode(packet, version)) <= self.output.packet_bytes_max:
+            self.output.send(data)
 
     def _on_disconnect(self, packet: Disconnect, session: Session, now_s: float) -> None:
         expiry_s = packet.properties.session_expiry_interval_s
@@ -420,7 +436,7 @@ class ServerConnection:
         else:
             stats.connections_refused += 1
             reason = error.reason_code if version is _V5 else ConnectReturnCode.for_reason(error.reason_code)
-            self.output.send(encode(Connack(reason_code=reason), version))
+            self._say(Connack(reason_code=reason), version)
         self._finish("refused", now_s, linger=version is not None)
 
     def _finish(self, text: str, now_s: float, *, publish_will: bool = True, linger: bool = False) -> None:

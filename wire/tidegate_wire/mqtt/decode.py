@@ -24,7 +24,7 @@ from tidegate_wire.mqtt.errors import (
     ReasonCode,
     UnsupportedVersionError,
 )
-from tidegate_wire.mqtt.messages import Burst
+from tidegate_wire.mqtt.messages import Burst, ReceivedMessage
 from tidegate_wire.mqtt.packets import (
     Ack,
     Auth,
@@ -50,7 +50,7 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.primitives import VARINT_MAX, Reader
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, WILL, PacketType, Properties, decode_properties
-from tidegate_wire.mqtt.topics import TopicNames, check_topic_filter, check_topic_name
+from tidegate_wire.mqtt.topics import TopicNames, check_topic_filter, check_topic_name, is_the_brokers
 
 _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType.UNSUBSCRIBE: 0x02}
 """What the lower four bits of the first byte must be, where it is not 0 (and not PUBLISH)."""
@@ -229,6 +229,34 @@ class Decoder:
         self._offset = run.end()
         return struct.unpack(f">{len(run[0]) // 2}H", run[0])[1::2]
 
+    def decode_lone(self, data: bytes, client_id: str) -> ReceivedMessage | None:
+        """The message, if nothing is buffered and `data` is just one plain PUBLISH on a topic that has come before, as
+        a device's reading is. Otherwise `data` is for `append`.
+        """
+        size = len(data)
+        if size < 5 or data[0] | 0x02 != 0x32 or self._missing or self._offset < len(self._buffer):
+            return None
+        if data[1] < 0x80:
+            body, length = 2, data[1]
+        elif 0 < data[2] < 0x80:
+            body, length = 3, data[1] + (data[2] - 1) * 0x80
+        else:
+            return None
+        at = body + 2 + data[body + 1]
+        topic = self.plain_topics.known.get(data[body + 2 : at])
+        if topic is None or data[body] or body + length != size or at > size or length > self._packet_bytes_max:
+            return None
+        qos = packet_id = 0
+        if data[0] == 0x32:
+            qos, at = 1, at + 2
+            if at > size or not (packet_id := data[at - 2] * 256 + data[at - 1]):
+                return None
+        if self.version is _V5:
+            if at == size or data[at]:
+                return None
+            at += 1
+        return ReceivedMessage(client_id, topic, data[at:], qos, False, False, packet_id)
+
     def take_publishes(  # noqa: C901, PLR0912, PLR0915 - the hot path: a call would cost as much as the rest
         self,
         burst: Burst,
@@ -289,6 +317,8 @@ class Decoder:
                     topic = plain_topics.decode(raw_topic)
                 except MqttError:
                     break  # next_packet comes to it, in its turn
+                if is_the_brokers(topic):
+                    break
             topics.append(topic)
             payloads.append(buffer[payload_start:end])
             packet_ids.append(packet_id)
@@ -319,6 +349,8 @@ class Decoder:
             raise MalformedPacketError(f"0x{first_byte:02x} begins no packet")
         elif self._is_v31 and kind in _FLAGS and first_byte & 0x07 == 0x02:
             return  # MQTT 3.1 sets DUP on these too
+        elif kind == PacketType.CONNECT and first_byte & 0x06 != 0x06:
+            return  # MQTT 3.1 does not mind its DUP, QoS and RETAIN; the level comes later
         elif first_byte & 0x0F != _FLAGS.get(PacketType(kind), 0):
             raise MalformedPacketError(f"the reserved bits of {PacketType(kind).name} are wrong: 0x{first_byte:02x}")
 
@@ -326,6 +358,8 @@ class Decoder:
         kind = PacketType(first_byte >> 4)
         if kind is PacketType.CONNECT:
             level = _protocol_level(reader)
+            if first_byte & 0x0F and level & 0x7F != 3:
+                raise MalformedPacketError(f"the reserved bits of CONNECT are wrong: 0x{first_byte:02x}")
             if level == _V5:
                 self.version = _V5  # known before the rest is: MQTT 5 clients may be told what is wrong with it
             connect = _decode_connect(reader, level)
@@ -406,7 +440,7 @@ def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:
 def _packet_id(reader: Reader) -> int:
     value = reader.u16()
     if value == 0:
-        raise MalformedPacketError("a packet id of 0")
+        raise ProtocolViolationError("a packet id of 0")
     return value
 
 
@@ -414,7 +448,7 @@ def _reason(value: int) -> ReasonCode:
     try:
         return ReasonCode(value)
     except ValueError as error:
-        raise MalformedPacketError(f"0x{value:02x} is not a reason code") from error
+        raise ProtocolViolationError(f"0x{value:02x} is not a reason code") from error
 
 
 def _protocol_level(reader: Reader) -> int:
@@ -434,7 +468,7 @@ def _decode_connect(reader: Reader, level: int) -> Connect:
     flags = reader.u8()
     has_will = bool(flags & 0x04)
     has_username, has_password = bool(flags & 0x80), bool(flags & 0x40)
-    if flags & 0x01 or flags & 0x18 == 0x18 or (not has_will and flags & 0x38):
+    if (flags & 0x01 and not v31) or flags & 0x18 == 0x18 or (not has_will and flags & 0x38):
         raise MalformedPacketError(f"the flags of CONNECT are wrong: 0x{flags:02x}")
     if has_password and not has_username and not v5:
         raise MalformedPacketError("a password without a user name")

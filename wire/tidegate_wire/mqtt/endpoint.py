@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import secrets
+import select
 import socket
 import time
 from collections import deque
@@ -91,6 +93,7 @@ class MqttEndpoint:
         self._acceptors: list[TlsAcceptor] = []
         self._tick_handle: asyncio.TimerHandle | None = None
         self._read_buffer = bytearray(_READ_BYTES_MAX)
+        self._poller = _Poller(self._end_turn)
         self._logins: dict[ServerConnection, asyncio.Task[None]] = {}
         """Clients that `access` looks at, until it has decided or they are gone."""
         self._server = Server(
@@ -128,7 +131,8 @@ class MqttEndpoint:
             OSError: the address can't be listened on.
         """
         loop = asyncio.get_running_loop()
-        make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules)
+        is_plain = tls is None and not websocket
+        make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules, is_plain=is_plain)
         if websocket:
             from tidegate_wire.mqtt.websocket import WebSocket  # noqa: PLC0415 - most sites start without its library
 
@@ -393,13 +397,65 @@ async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> Non
     await asyncio.gather(*pending, return_exceptions=True)
 
 
+class _Poller:
+    """Reads all plain sockets that are ready in one callback of the loop, and in one turn. asyncio's way from a socket
+    to its protocol costs more than passing on the one message that a device has sent.
+    """
+
+    def __init__(self, end_turn: Callable[[], None]) -> None:
+        self._end_turn = end_turn
+        self._watched: dict[int, _ClientProtocol] = {}
+        self._epoll: select.epoll
+        """Open while any is watched."""
+
+    def watch(self, descriptor: int, protocol: _ClientProtocol, loop: asyncio.AbstractEventLoop) -> None:
+        if not self._watched:
+            self._epoll = select.epoll()
+            loop.add_reader(self._epoll.fileno(), self._read, loop)
+        self._epoll.register(descriptor, select.EPOLLIN)
+        self._watched[descriptor] = protocol
+
+    def forget(self, descriptor: int, loop: asyncio.AbstractEventLoop) -> None:
+        del self._watched[descriptor]
+        self._epoll.unregister(descriptor)
+        if not self._watched:
+            loop.remove_reader(self._epoll.fileno())
+            self._epoll.close()
+
+    def _read(self, loop: asyncio.AbstractEventLoop) -> None:
+        now_s, watched = loop.time(), self._watched
+        for descriptor, _ in self._epoll.poll(0, len(watched)):
+            protocol = watched.get(descriptor)
+            if protocol is None:  # paused or closed by what another has sent
+                continue
+            try:
+                if data := os.read(descriptor, _READ_BYTES_MAX):
+                    protocol.connection.receive(data, now_s)
+                else:
+                    protocol.close()
+            except BlockingIOError:
+                pass
+            except OSError:
+                protocol.abort()
+            except Exception as error:  # a fault of ours costs one connection, as in asyncio
+                loop.call_exception_handler({"message": "an MQTT connection failed", "exception": error})
+                protocol.abort()
+        self._end_turn()
+
+
 class _ClientProtocol(asyncio.BufferedProtocol):
-    """One socket. All of them read into one buffer: what was read is handled before anyone reads again."""
+    """One socket. All of them read into one buffer: what was read is handled before anyone reads again.
+
+    A plain one, without TLS or WebSocket, goes over to the `_Poller` with its first read, and again after each pause.
+    """
 
     connection: ServerConnection
 
-    def __init__(self, endpoint: MqttEndpoint, loop: asyncio.AbstractEventLoop, rules: str) -> None:
+    def __init__(self, endpoint: MqttEndpoint, loop: asyncio.AbstractEventLoop, rules: str, *, is_plain: bool) -> None:
         self._endpoint = endpoint
+        self._is_plain = is_plain
+        self._polled: int | None = None
+        """Its descriptor, while the poller reads it."""
         self._rules = rules
         self._loop = loop
         self._view = memoryview(endpoint._read_buffer)
@@ -429,6 +485,17 @@ class _ClientProtocol(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         self.connection.receive(bytes(self._view[:nbytes]), self._loop.time())
         self._endpoint._end_read(self._loop)
+        assert self._transport is not None
+        if self._is_plain and self._transport.is_reading():
+            descriptor = self._transport.get_extra_info("socket").fileno()
+            self._endpoint._poller.watch(descriptor, self, self._loop)
+            self._polled = descriptor
+            self._transport.pause_reading()
+
+    def _leave_poller(self) -> None:
+        if self._polled is not None:
+            self._endpoint._poller.forget(self._polled, self._loop)
+            self._polled = None
 
     def pause_writing(self) -> None:
         self.connection.pause_writing(self._loop.time())
@@ -438,6 +505,7 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         self._endpoint._end_turn()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - Protocol's signature
+        self._leave_poller()
         self._endpoint._disconnected(self)
         self.connection.connection_lost(self._loop.time())
         self._endpoint._end_turn()
@@ -450,10 +518,12 @@ class _ClientProtocol(asyncio.BufferedProtocol):
 
     def close(self) -> None:
         assert self._transport is not None
+        self._leave_poller()
         self._transport.close()
 
     def close_for_writing(self) -> None:
         assert self._transport is not None
+        self._leave_poller()
         try:
             self._transport.write_eof()
         except OSError:  # the client is gone already, and asyncio has not noticed
@@ -462,13 +532,15 @@ class _ClientProtocol(asyncio.BufferedProtocol):
 
     def abort(self) -> None:
         assert self._transport is not None
+        self._leave_poller()
         self._transport.abort()
 
     def pause_reading(self) -> None:
         assert self._transport is not None
+        self._leave_poller()
         self._transport.pause_reading()
 
     def resume_reading(self) -> None:
         assert self._transport is not None
-        if not self._endpoint._closing:
+        if not self._endpoint._closing and self._polled is None:
             self._transport.resume_reading()

@@ -24,6 +24,7 @@ from tidegate_wire.mqtt.messages import Arrival, Burst, ReceivedMessage
 from tidegate_wire.mqtt.packets import Oversized, ProtocolVersion, Puback, Pubcomp, Publish, Pubrec
 from tidegate_wire.mqtt.repeats import WITNESSES, Verdict
 from tidegate_wire.mqtt.session import Qos2, Session
+from tidegate_wire.mqtt.topics import is_the_brokers
 
 if TYPE_CHECKING:
     from tidegate_wire.mqtt.connection import ServerConnection
@@ -80,6 +81,29 @@ class Publisher:
         """Whether the next PUBLISH may have to be held."""
         topic = self._decoder.peek_topic()
         return not topic or self._server.host.is_event(topic)
+
+    def take_lone(self, data: bytes, now_s: float) -> bool:
+        """Take what was read if it is one plain PUBLISH, which is not worth a `Burst`; returns whether it was."""
+        message = self._decoder.decode_lone(data, self.client_id)
+        server = self._server
+        if message is None or self._unjudged or len(data) > server.limits.payload_bytes_max:
+            return False
+        is_event = server.host.is_event(message.topic)
+        if (is_event or self.groups) and (
+            server.intake.is_full or len(data) > server.host.event_bytes_max - self._overhead_bytes
+        ):
+            return False
+        if self._is_v5 and self._allowance() <= 0:
+            return False
+        server.stats.messages_received += 1
+        writes, group = server.journal.writes, None
+        server.broker.publish_lone(message, data, self._connection.output.version, now_s)
+        if is_event:
+            group = server.intake.open_group()
+            self._append(group, message, len(data), now_s)
+        if message.qos:
+            self._answer(_PUBACK + message.packet_id.to_bytes(2), group, writes, 1)
+        return True
 
     def take_plain(self, now_s: float) -> bool:
         """Take the plain PUBLISH packets at the decoder's head, all in one go; returns whether there were any."""
@@ -358,11 +382,11 @@ class Publisher:
                 self._permitted.decode(topic.encode())
         except MqttError:
             return False
-        return True
+        return not is_the_brokers(topic)
 
     def _refuse_forbidden(self, packet: Publish, topic: str, now_s: float) -> None:
         """An MQTT 5 client is told. MQTT 3.1.1 has no word for it, and a PUBACK would say that the message is kept: so
-        the connection ends (MQTT 3.1.1, section 3.3.5).
+        the connection ends (MQTT 3.1.1, section 3.3.5), but not for the broker's own topics, of which nothing is kept.
         """
         server = self._server
         self.stop_waiting(now_s)
@@ -377,6 +401,8 @@ class Publisher:
         )
         if packet.qos and self._is_v5:
             self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
+        elif packet.qos and is_the_brokers(topic):
+            self._answer(_ack(packet.qos, packet.packet_id), None, server.journal.writes)
         elif packet.qos:
             self._connection.refuse("published what it may not", until_s=now_s + server.limits.refusal_pause_ms / 1000)
 

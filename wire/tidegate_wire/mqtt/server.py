@@ -23,7 +23,7 @@ from tidegate_wire.mqtt.output import Link, Output
 from tidegate_wire.mqtt.repeats import Repeats
 from tidegate_wire.mqtt.session import Shared
 from tidegate_wire.mqtt.stats import EndpointStats, Warnings
-from tidegate_wire.mqtt.topics import TopicNames, check_topic_name
+from tidegate_wire.mqtt.topics import TopicNames, check_topic_name, is_the_brokers
 
 _CONFLICT_S: Final = 120.0
 """A client id that is taken over twice within this time is used by two clients: libraries come back sooner."""
@@ -159,9 +159,9 @@ class Server:
 
     def flush(self) -> None:
         """End a turn: every connection writes what it gathered, once."""
-        unflushed = self.unflushed
-        while unflushed:
-            unflushed.pop().flush()
+        for output in self.unflushed:
+            output.flush()
+        self.unflushed.clear()
 
     # What connections ask
 
@@ -231,6 +231,8 @@ class Server:
             output.release(page, now_s)
 
     def _take_will(self, message: ReceivedMessage, now_s: float) -> None:
+        if is_the_brokers(message.topic):
+            return
         self.stats.messages_received += 1
         self.broker.publish(message, now_s)
         if not self.host.is_event(message.topic):

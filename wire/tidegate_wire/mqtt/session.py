@@ -269,6 +269,35 @@ class Session:
         output.send(b"".join(packets))
         self._stats.messages_delivered += len(packets)
 
+    def pass_on(self, message: ReceivedMessage, packet: bytes, version: ProtocolVersion) -> bool:
+        """Send a plain PUBLISH as it came, but for its packet id; returns False if it has to be encoded or queued."""
+        output, stats = self.output, self._stats
+        if output is None or output.version is not version or not output.writable:
+            return False
+        if len(packet) > output.packet_bytes_max:
+            return False
+        if message.qos:
+            number, inflight = self._next_number, self._inflight
+            packet_id = number % PACKET_ID_MAX + 1
+            if self._queue or self._to_resend or len(inflight) >= output.send_window or packet_id in inflight:
+                return False
+            delivery = Delivery(message, 1, False, (), None)
+            size = delivery.size_bytes
+            if self._limit_met(1, size):
+                return False
+            if self.is_kept:
+                self._keep(number, delivery)
+            inflight[packet_id] = (number, delivery)
+            self._next_number += 1
+            self._bytes += size
+            stats.queued_bytes += size
+            stats.queued_now += 1
+            id_end = len(packet) - len(message.payload) - (version is _V5)
+            packet = packet[: id_end - 2] + packet_id.to_bytes(2) + packet[id_end:]
+        output.send(packet)
+        stats.messages_delivered += 1
+        return True
+
     def deliver(self, deliveries: Sequence[Delivery], now_s: float) -> None:
         """Send at QoS 1 or 2, or queue behind what waits."""
         size = sum([delivery.size_bytes for delivery in deliveries])
@@ -318,6 +347,8 @@ class Session:
                 del inflight[packet_id]
                 self._to_resend.pop(packet_id, None)  # it may answer what the connection before this one sent
                 self._drop(number, delivery, code)
+            elif packet_id in inflight:
+                raise ProtocolViolationError(f"PUBACK for packet id {packet_id}, which was sent with QoS 2")
         self.send_queued(now_s)
 
     def receive(self, packet_id: int, reason: ReasonCode, now_s: float) -> None:
@@ -344,7 +375,9 @@ class Session:
 
     def complete(self, packet_id: int, now_s: float) -> None:
         """The client's PUBCOMP: a QoS 2 message is delivered, and the window has room."""
-        if packet_id in self._inflight and self._inflight[packet_id][1] is None:
+        if packet_id in self._inflight:
+            if self._inflight[packet_id][1] is not None:
+                raise ProtocolViolationError(f"PUBCOMP for packet id {packet_id}, for which no PUBREL was sent")
             self._drop(*self._inflight.pop(packet_id))
             self._to_resend.pop(packet_id, None)
             self.send_queued(now_s)
@@ -413,7 +446,7 @@ class Session:
         return None
 
     def _enqueue(self, deliveries: Sequence[Delivery], size: int) -> None:
-        stats, journal = self._stats, self._journal
+        stats = self._stats
         self._bytes += size
         stats.queued_bytes += size
         stats.queued_now += len(deliveries)
@@ -426,12 +459,16 @@ class Session:
                 number += 1
             self._queue.append((number, delivery))
             if self.is_kept:
-                delivery.page = journal.page
-                grant = (delivery.qos, delivery.retain, " ".join(map(str, delivery.identifiers)))
-                row = grant + journal.message_row(delivery.message, delivery.expires_at_s)
-                journal.put(("deliveries", self.number, number), row, is_new=True)
+                self._keep(number, delivery)
             number += 1
         self._next_number = number
+
+    def _keep(self, number: int, delivery: Delivery) -> None:
+        journal = self._journal
+        delivery.page = journal.page
+        grant = (delivery.qos, delivery.retain, " ".join(map(str, delivery.identifiers)))
+        row = grant + journal.message_row(delivery.message, delivery.expires_at_s)
+        journal.put(("deliveries", self.number, number), row, is_new=True)
 
     def _drop(self, number: int, delivery: Delivery | None, code: ReasonCode | None = None) -> None:
         if number in self._receipts:

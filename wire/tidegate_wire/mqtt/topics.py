@@ -9,6 +9,7 @@ from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, Prot
 from tidegate_wire.mqtt.primitives import decode_utf8
 
 SHARE_PREFIX: Final = "$share/"
+_BRIDGE_STATE: Final = ("$SYS", "broker", "connection", "+", "state")
 _WILDCARDS: Final = ("+", "#")
 
 _SPECIFICATION_BYTES_MAX: Final = 65_535
@@ -52,10 +53,17 @@ class TopicNames:
         check_topic_name(name)
         if name.count("/") >= self._levels_max:
             raise OverLimitError(f"a topic name of more than {self._levels_max} levels", ReasonCode.TOPIC_NAME_INVALID)
+        if is_the_brokers(name):
+            return name  # not for hot paths
         if len(self.known) >= _CACHED_NAMES_MAX:
             self.known.clear()
         self.known[raw] = name
         return name
+
+
+def is_the_brokers(name: str) -> bool:
+    """Whether no client may publish on a topic (section 4.7.2). mosquitto's bridges tell their state below `$SYS`."""
+    return name.startswith(("$SYS/broker/", SHARE_PREFIX)) and not filter_matches(_BRIDGE_STATE, name.split("/"))
 
 
 def check_topic_name(name: str) -> None:
