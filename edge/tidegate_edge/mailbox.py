@@ -89,6 +89,8 @@ class Mailbox:
         self._closed_entries = 0
         self._untold: dict[_Entry, None] = {}
         self._unasked: dict[Key, None] = {}
+        self._unsettled: set[_Entry] = set()
+        """Untold from before the core was asked: until it is told, its count of what is open says nothing."""
         self._busy: set[str] = set()
         self._to_look_at: dict[str, None] = {}
         self._changes: dict[int, _Entry | None] = {}
@@ -132,6 +134,7 @@ class Mailbox:
         for name, family in list(self._families.items()):
             self._untold.update({entry: None for entry in reversed(family.values()) if entry.untold})
             self._close_if_done(name)
+        self._unsettled = set(self._untold)
         return damaged
 
     @property
@@ -180,9 +183,11 @@ class Mailbox:
             self.look_at(key[1])
         for outcome in poll.outcomes:
             self._told(outcome, is_granted=outcome.key in reply.granted)
+        if poll.asks:
+            self._unsettled = set(self._untold)
         if poll.again_after is not None:
             self._again_after, self._is_rung = reply.commands[-1].id if reply.commands else None, True
-        elif self._unasked:  # what is missing here is not known yet, and must not be overtaken
+        elif self._unasked or self._unsettled:  # what may be missing here must not be overtaken
             return
         elif self._may_fetch_again and reply.held > len(self._families) - len(self._closed):
             self._again_after, self._is_rung, self._may_fetch_again = "", True, False
@@ -252,10 +257,10 @@ class Mailbox:
 
     def _accept(self, command: Command, *, was_lost: bool) -> None:
         if (family := self._families.get(command.id)) is not None:
-            if command.device in family:
-                self._tell_again(family)
-            else:
+            if (known := family.get(command.device)) is None:
                 self._step(self._add(command), Status.REFUSED, reason="another command had this id")
+            elif not known.untold:
+                self._tell_again(family)
             return
         members = self._site.listeners(command) if command.device == ALL else []
         reason = self._site.refusal(command) or self._lack(command, len(members))
@@ -309,13 +314,16 @@ class Mailbox:
         elif self._is_overdue(entry):
             self._expire(entry)
         elif reason := self._site.refusal(command):
-            self._step(entry, Status.REFUSED, reason=reason, in_doubt=entry.attempts > 0)
+            self._step(entry, Status.REFUSED, reason=reason, in_doubt=self._is_in_doubt(entry))
         elif not self._site.obstacle(command):
             if entry.is_granted or not command.once:
                 return True
             if entry.last.claim != self._claim:
                 self._step(entry, Status.CLAIMED, claim=self._claim)
         return False
+
+    def _is_in_doubt(self, entry: _Entry) -> bool:
+        return entry.attempts > 0 or entry.command.key in self._unasked
 
     def _is_overdue(self, entry: _Entry) -> bool:
         """A command to all ends with its last device; what the edge itself has begun, it finishes."""
@@ -329,7 +337,7 @@ class Mailbox:
             reason = "the device did not acknowledge it"
         else:
             reason = self._site.obstacle(entry.command) or "it waited for the uplink, or behind other commands"
-        self._step(entry, Status.EXPIRED, reason=reason, in_doubt=entry.attempts > 0)
+        self._step(entry, Status.EXPIRED, reason=reason, in_doubt=self._is_in_doubt(entry))
 
     def _learn(self, entry: _Entry, status: Status) -> None:
         """The core knows more than this disk did."""
@@ -348,6 +356,7 @@ class Mailbox:
         self._change(entry, is_urgent=False)
         if not entry.untold:
             del self._untold[entry]
+            self._unsettled.discard(entry)
         if outcome.status is Status.CLAIMED and entry.is_waiting:
             entry.is_granted = is_granted
             self.look_at(outcome.device)

@@ -99,7 +99,7 @@ class EdgeStatus:
 
     def will(self, session: str) -> Presence:
         """What the broker says for an edge that is gone without a word."""
-        return Presence(edge=self._settings.id, online=False, session=session)
+        return Presence(edge=self._settings.id, online=False, session=session, software=SOFTWARE)
 
     def _certificate_ends_ms(self) -> int | None:
         identity = self._settings.tls_identity

@@ -14,7 +14,7 @@ import pytest
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
 from tidegate_bridge import batch_checks as streams
-from tidegate_bridge import compacted, journeys, presences, producers
+from tidegate_bridge import compacted, downlink, journeys, presences, producers
 from tidegate_bridge.journeys import Journey
 from tidegate_bridge.report import BridgeReport
 from tidegate_edge.event_log import EventLog, LogLimits, Rows
@@ -108,6 +108,8 @@ def test_the_topic_settings_are_those_that_topics_are_created_with() -> None:
         BRIDGES_STREAM: compacted.TOPIC,
         BATCHES_STREAM: journeys.TOPIC,
         LOSS_STREAM: streams.StreamPolicy((), partitions=7).spec(LOSS_STREAM),
+        "tidegate.commands": downlink.COMMANDS_TOPIC,
+        "tidegate.outcomes": downlink.OUTCOMES_TOPIC,
         WATCHES_STREAM: presences.WATCHES_TOPIC,
         PRODUCERS_STREAM: producers.TOPIC,
     }

@@ -525,6 +525,8 @@ class Uplink:
     # What comes in ---------------------------------------------------------------------------------------------------
 
     def _committed(self, stats: LogStats) -> None:
+        if self._client is None:  # the first step of a connection reads the counts
+            return
         if any(self._uncut.get(name) != state.uncut for name, state in stats.streams.items()):
             self._wake.set()
 

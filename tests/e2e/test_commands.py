@@ -1,0 +1,132 @@
+"""Commands between real processes: the manual's page as it is pasted, kill -9, and released parts."""
+
+import asyncio
+import os
+import shlex
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+import tidegate
+from tests.bridge.waiting import eventually
+from tests.e2e.test_released_uplink import released  # noqa: F401 # a fixture
+from tests.e2e.test_status_streams import last
+from tests.support.cluster import Cluster
+from tests.support.device import Device
+from tests.support.gateway import Gateway, Wiring
+from tests.support.markdown import programs_of
+from tests.support.peers import require_peer
+from tests.support.processes import Process, TidegatePart, wait_until
+from tidegate.kafka_admin import KafkaAdmin, Place
+from tidegate.kafka_admin.client import leader_of
+from tidegate_cli.local import topology
+from tidegate_edge.settings import EdgeSettings
+from tidegate_wire.uplink.commands import COMMANDS_STREAM
+from tidegate_wire.uplink.event import EDGES_STREAM
+
+pytestmark = pytest.mark.slow
+
+PAGE = (Path(__file__).parents[2] / "docs/commands.md").read_text(encoding="utf-8")
+TIMEOUT_S = 120
+
+
+@pytest.fixture
+def parts(tmp_path):
+    with Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.2"]})) as gateway:
+        yield gateway
+
+
+def here(parts, text):
+    text = text.replace("-p 1883", f"-h 127.0.0.1 -p {parts.ports['edge']}").replace("dev-edge", "edge-1")
+    return text.replace("127.0.0.1:9092", parts.address("core"))
+
+
+def valve(parts):
+    require_peer("mosquitto_sub")
+    return Process(shlex.split(here(parts, programs_of(PAGE, "sh")[0])), parts.directory / "valve.log")
+
+
+def test_the_page_works_as_it_is_pasted(parts):
+    def run(text, program=("sh", "-ec"), code=0):
+        path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        command = [*program, here(parts, text)]
+        done = subprocess.run(command, env=os.environ | path, capture_output=True, timeout=TIMEOUT_S, check=False)
+        assert done.returncode == code, done.stderr
+        return done.stdout.decode()
+
+    require_peer("kcat")
+    parts.start("core", "bridge", "edge")
+    wait_until(lambda: last(parts, EDGES_STREAM, "edge-1").get("online"), TIMEOUT_S, "the edge has reported")
+    _, send, plainly = programs_of(PAGE, "sh")
+    with valve(parts) as device:
+        assert run(send) == "edge-1 valve-3 delivered\n"
+        printed = run(programs_of(PAGE)[0], (sys.executable, "-c"))
+        assert printed == "delivered\nedge-1 valve-3 delivered \nedge-1 * delivered 1 delivered\n"
+        assert "order-17 - edge-1 valve-3 flush" in run(plainly)
+        wait_until(lambda: "flush\n" in device.output(), TIMEOUT_S, "the plain record arrives")
+        assert device.output() == '{"open": true}\n{"open":false}\nreport\nflush\n'
+    assert "refused: no rule" in run(f"{send.strip()} --topic other", code=4)
+    assert run(f"{send.strip()} --wait 0.1", code=3) == ""
+    rules = tomllib.loads(programs_of(PAGE, "toml")[0])
+    settings = EdgeSettings(id="e", uplink="mqtt://127.0.0.1:1", data_dir=parts.directory, **rules)
+    assert settings.commands[:1] == EdgeSettings.model_fields["commands"].default
+
+
+async def test_nothing_is_doubled_when_edge_bridge_and_leader_are_killed(parts, tmp_path):
+    with Cluster(tmp_path, 3) as cluster:
+        cluster.start()
+        parts.start("edge")
+        arguments = topology.bridge(parts.address("bridge"), cluster.bootstrap)
+        with TidegatePart(arguments, tmp_path, name="first") as bridge, valve(parts) as device:
+            async with tidegate.Gateway(cluster.bootstrap, timeout_s=TIMEOUT_S) as gateway:
+                sents = await asyncio.gather(*(gateway.send("edge-1", "valve-3", n, once=True) for n in range(120)))
+                async with KafkaAdmin(cluster.bootstrap) as admin:
+                    leader = leader_of(await admin.describe_cluster(), Place(COMMANDS_STREAM, 0))
+                await eventually(lambda: device.output().count("\n") > 10, "commands arrive", TIMEOUT_S)
+                parts.kill("edge")
+                bridge.kill()
+                parts.launch("edge")
+                with TidegatePart(arguments, tmp_path, name="second"):
+                    await eventually(lambda: device.output().count("\n") > 60, "they go on", TIMEOUT_S)
+                    cluster.kill(leader or 1)
+                    sents.append(await gateway.send("edge-1", "valve-3", 120))
+                    ends = [end for sent in sents async for end in sent.outcomes(TIMEOUT_S)]
+            await eventually(lambda: device.output().endswith("120\n"), "the last is printed", TIMEOUT_S)
+            got = [int(line) for line in device.output().split()]
+    assert got == sorted(set(got))
+    assert all(end.in_doubt or (end.ok and number in got) for number, end in enumerate(ends))
+    assert sum(end.in_doubt for end in ends) <= 1
+
+
+async def test_a_command_waits_through_a_released_edge_and_a_released_bridge(parts, monkeypatch, released):  # noqa: F811
+    def start_released(name):
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", released)
+            parts.start(name)
+
+    def events_pass():
+        with Device(parts.ports["edge"], "pump") as pump:
+            pump.connect()
+            pump.publish_acknowledged([b"event"])
+        parts.wait_drained(TIMEOUT_S)
+
+    parts.start("core", "bridge")
+    start_released("edge")
+    async with tidegate.Gateway(parts.address("core"), timeout_s=TIMEOUT_S) as gateway:
+        sent = await gateway.send("edge-1", "valve-3", "open")
+        events_pass()
+        parts.stop("edge")
+        parts.start("edge")
+        await eventually(lambda: [one.status for one in sent.last.values()] == ["accepted"], "it has it", TIMEOUT_S)
+        parts.stop("bridge")
+        start_released("bridge")
+        with valve(parts) as device:
+            await eventually(lambda: device.output() == "open\n", "it is delivered", TIMEOUT_S)
+            events_pass()
+            assert "mqtt_publish_refused" not in parts.part("bridge").output()
+            parts.stop("bridge")
+            parts.start("bridge")
+            assert [end.status async for end in sent.outcomes(TIMEOUT_S)] == ["delivered"]
