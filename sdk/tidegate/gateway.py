@@ -198,7 +198,7 @@ class Gateway:
         Raises:
             TimeoutError: it has not ended within `timeout_s`, and stays on its way.
         """
-        if edge == ALL or type(edge) in (list, tuple, set):
+        if edge == ALL or edge != str(edge):
             raise ConfigError("edge: command() takes one", hint="for several use send(), and read its outcomes()")
         sent = await self.send(edge, device, payload, **options)
         return [outcome async for outcome in sent.outcomes(timeout_s)][-1]
