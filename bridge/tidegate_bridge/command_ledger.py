@@ -105,7 +105,7 @@ class CommandLedger:
 
     def expected_by_ms(self, edge: str) -> int | None:
         """When the edge should have polled: 0 if commands wait for it, else when one expires there; None: never."""
-        query = f"SELECT min(expires_ms * (stage = {Stage.AT_EDGE})) {_OF_EDGE} AND expires_ms"
+        query = f"SELECT min(expires_ms * (stage = {Stage.AT_EDGE})) {_OF_EDGE}"
         time_ms: int | None = self._db.execute(query, (edge,)).fetchone()[0]
         return time_ms
 

@@ -28,7 +28,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import BatchError, Record, RecordBatchBuilder
+from tidegate_wire.records import BatchError, Record, RecordBatchBuilder, read_records
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, RING, Outcome, Poll, Status, commands_stream
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -78,6 +78,14 @@ class _Cursor:
             self._checked_on = None
             self._client.forget_leader(self.stream, self._partition)
             raise
+
+    def pass_over(self, batch: bytes, offset: Offset) -> list[Record]:
+        """The records of a batch that was just written there, if it is the next: that spares a Fetch."""
+        if offset != self.position:
+            return []
+        records = list(read_records(offset.to_bytes(8) + batch[8:]))  # a batch begins with its offset
+        self._last, self.position = records[-1], Offset(offset + len(records))
+        return records
 
     async def _read(self, wait_ms: int) -> list[Record]:
         connection = await self._client.leader(self.stream, self._partition)
@@ -133,6 +141,7 @@ class Downlink:
         self._ledger: CommandLedger | None = None
         self._polls: dict[str, Poll] = {}
         self._polls_bytes = 0
+        self._read_s = 0.0
         self._bells: dict[str, _Bell] = {}
         self._deaf: set[str] = set()
         """Edges that know no commands."""
@@ -261,15 +270,20 @@ class Downlink:
         if cursor.is_at_end:  # a ring in vain costs little
             self._ring(ledger)
         now_ms = _now_ms()  # before the read: what was sent by this time is known after it
+        if cursor.is_at_end and not self._polls and time.monotonic() < self._read_s + TICK_S:
+            return  # to be free for the poll that the ring brings
         await _catch_up(ledger, cursor)
+        self._read_s = time.monotonic()
         polls, self._polls, self._polls_bytes = self._polls, {}, 0
         prepared = {edge: ledger.prepare(edge, poll, now_ms) for edge, poll in polls.items()}
         outcomes = [outcome for own, _ in prepared.values() for outcome in own] + ledger.overdue(now_ms)
         if outcomes:
             for batch in _batches(outcomes, now_ms):
                 offset = await client.produce(OUTCOMES_STREAM, 0, batch)
+                _note(ledger, cursor.pass_over(batch, offset))
             self.written.update(outcome.status for outcome in outcomes)
-            await _catch_up(ledger, cursor)
+            if cursor.position <= offset:
+                await _catch_up(ledger, cursor)
             if cursor.position <= offset:
                 raise CoreUnreachable(f"{OUTCOMES_STREAM} does not show yet what was written")
         for edge, (_, commands) in prepared.items():
@@ -292,11 +306,15 @@ class Downlink:
 
 async def _catch_up(ledger: CommandLedger, cursor: _Cursor) -> None:
     while True:
-        for record in await cursor.read():
-            with suppress(UplinkMessageError):  # somebody else's record
-                ledger.add_outcome(Outcome.decode(record.value or b""), record.timestamp_ms)
+        _note(ledger, await cursor.read())
         if cursor.is_at_end:
             return
+
+
+def _note(ledger: CommandLedger, records: Sequence[Record]) -> None:
+    for record in records:
+        with suppress(UplinkMessageError):  # somebody else's record
+            ledger.add_outcome(Outcome.decode(record.value or b""), record.timestamp_ms)
 
 
 def _batches(outcomes: Sequence[Outcome], now_ms: int) -> Iterator[bytes]:

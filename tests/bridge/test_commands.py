@@ -33,7 +33,7 @@ async def site(stage, monkeypatch):
 @contextlib.asynccontextmanager
 async def sender(site, channel=""):
     await until(lambda: any(line["topic"] == COMMANDS_STREAM for line in site.said("topic_created")))
-    async with asyncio.timeout(2 * TIMEOUT_S), Gateway(str(site.core), channel=channel, timeout_s=TIMEOUT_S) as gateway:
+    async with asyncio.timeout(TIMEOUT_S), Gateway(str(site.core), channel=channel, timeout_s=TIMEOUT_S) as gateway:
         yield gateway
 
 
@@ -217,3 +217,5 @@ async def test_a_plain_record_is_a_command_and_a_wrong_one_is_refused(site):
         assert ("not a JSON object" in ends["0"].reason, "'onec'" in ends["typo"].reason) == (True, True)
         assert (ends["2"].status, valve.got) == ("delivered", [b'{"a":1}'])
         assert await site.metric("command_outcomes_total", status="sent") >= 1
+        await site.write(COMMANDS_STREAM, EDGE, b"alone")
+        await site.until_read(OUTCOMES_STREAM, lambda values: b"is not JSON" in values[-1])

@@ -27,7 +27,7 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 from tidegate_wire.uplink.event import EDGES_STREAM
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PAGE = (Path(__file__).parents[2] / "docs/commands.md").read_text(encoding="utf-8")
 TIMEOUT_S = 120
