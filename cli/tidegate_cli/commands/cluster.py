@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 WATCH_S: Final = 1.0
 
+ANSWER_S: Final = 10.0
+"""For one question of `health`: a machine that hangs must not hold its own report up."""
+
 GONE_S: Final = 30.0
 """For a node to stop, after the command that restarts it has ended."""
 
@@ -187,9 +190,9 @@ def health(
         from tidegate.kafka_admin import nodes
 
         if watch:
-            ask_core(core, login, keep_watching)
+            ask_core(core, login, keep_watching, ANSWER_S)
         try:
-            found = ask_core(core, login, nodes.check_health)
+            found = ask_core(core, login, nodes.check_health, ANSWER_S)
         except (UnreachableError, RefusedError) as error:
             if as_json:
                 typer.echo(json.dumps({"problems": [str(error)]}))

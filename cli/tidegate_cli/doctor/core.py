@@ -23,6 +23,7 @@ PRODUCER_EXPIRATION_MS_MAX: Final = 2**31 - 1
 PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 60 * 60 * 1000
 """A week: edges are cut off for a weekend, and longer."""
 
+_HUNG_UP: Final = "closed by the core"
 _SHOWN_MAX: Final = 3
 _READ, _WRITE, _DESCRIBE = 3, 4, 8
 _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, LOSS_STREAM)
@@ -132,6 +133,10 @@ def judge_core(reach: CoreReach) -> list[Finding]:
     """Whether a client could work with it."""
     check = f"core {reach.core}"
     cluster = reach.cluster
+    if cluster is None and reach.problem.endswith(_HUNG_UP):
+        words = "it takes the connection and ends it, as a node does that hears no majority of its cluster"
+        remedy = "if its log says node_cut_off, start the other nodes or mend their network; else check port and login"
+        return [failed(check, words, remedy, EXIT_UNREACHABLE)]
     if cluster is None:
         return [
             failed(
@@ -162,7 +167,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             failed(
                 "core nodes",
                 f"{len(missing)} with replicas are not there: {_some([f'node {node}' for node in missing])}",
-                "start them; or move their replicas, if they are gone for good",
+                "start them; or `tidegate node drain N`, if they are gone for good",
                 EXIT_UNREACHABLE,
             )
         )
@@ -171,7 +176,8 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             failed("controller", "the cluster has none just now", "start a majority of its nodes", EXIT_UNREACHABLE)
         )
     leaderless = [f"{name}[{part.partition}]" for name, part in partitions if part.leader is None]
-    behind = [f"{name}[{part.partition}]" for name, part in partitions if len(part.in_step) < len(part.replicas)]
+    away = cluster.missing_nodes  # they have their line
+    behind = [f"{name}[{part.partition}]" for name, part in partitions if {*part.replicas} - {*part.in_step, *away}]
     if leaderless:
         found.append(
             failed(
@@ -189,7 +195,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
                 f"tidegate tui --core {reach.core} --screen cluster",
             )
         )
-    else:
+    elif not away:
         found.append(ok("partitions", f"{len(partitions)}, all led, all replicas in step"))
     if reach.producer_expiration_ms is not None and reach.producer_expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
         hours = reach.producer_expiration_ms / 3_600_000

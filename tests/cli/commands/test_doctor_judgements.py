@@ -310,7 +310,7 @@ def cluster(
         (cluster(leader=1, in_step=(1,)), [Verdict.OK, Verdict.WARNING]),
         (cluster(leader=None, in_step=()), [Verdict.OK, Verdict.FAILED]),
         (cluster(leader=1, in_step=(1, 2), controller=None), [Verdict.OK, Verdict.FAILED, Verdict.OK]),
-        (cluster(leader=1, in_step=(1,), there=(1,)), [Verdict.OK, Verdict.FAILED, Verdict.WARNING]),
+        (cluster(leader=1, in_step=(1,), there=(1,)), [Verdict.OK, Verdict.FAILED]),
         (CoreReach(core="a:1", problem="refused"), [Verdict.FAILED]),
     ],
 )
