@@ -39,7 +39,7 @@ def completed_by_bash(*words: str) -> list[str]:
 
 
 def test_bash_completes_commands() -> None:
-    assert completed_by_bash("tidegate", "ver") == ["verify"]
+    assert completed_by_bash("tidegate", "ver") == ["verify", "version"]
 
 
 def test_bash_completes_the_options_of_a_command() -> None:
