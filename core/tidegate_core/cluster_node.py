@@ -155,9 +155,7 @@ class ClusterNode:
             metadata.on_change.append(lambda changes: groups.on_topics_deleted() if changes.deleted else None)
             passing_on = asyncio.create_task(_pass_on(replicas, membership, groups), name="changes of replicas")
             stack.callback(passing_on.cancel)
-            scrubber = Scrubber(
-                logs.partitions, bytes_per_second=settings.scrub_bytes_per_second, found=replicas.on_damage
-            )
+            scrubber = Scrubber(logs.partitions, bytes_per_second=settings.scrub_bytes_per_s, found=replicas.on_damage)
             stack.push_async_callback(scrubber.close)
             node = Node(
                 node_id=node_id,
@@ -291,7 +289,7 @@ def _rules(settings: CoreSettings) -> ReplicationRules:
         timing=Timing(
             election_timeout_ms=timeout_ms, stagger_ms=max(timeout_ms // 6, 5), retry_ms=max(timeout_ms // 4, 10)
         ),
-        fetch_wait_ms=settings.heartbeat_ms,
+        fetch_wait_ms=settings.heartbeat_interval_ms,
         request_timeout_ms=timeout_ms,
         recovery_bytes_per_s=settings.recovery_bytes_per_s,
     )
@@ -309,7 +307,7 @@ def _group_rules(settings: CoreSettings, random: Random, clock_ms: Callable[[], 
 def _group_limits(settings: CoreSettings) -> CoordinatorLimits:
     return CoordinatorLimits(
         groups_max=settings.groups_max,
-        session_timeout_ms_min=settings.group_session_timeout_min_ms,
-        session_timeout_ms_max=settings.group_session_timeout_max_ms,
+        session_timeout_ms_min=settings.group_session_timeout_ms_min,
+        session_timeout_ms_max=settings.group_session_timeout_ms_max,
         offsets_retention_ms=settings.offsets_retention_minutes * 60_000,
     )

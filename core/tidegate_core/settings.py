@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, model_validator
 
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_core.log.config import LogConfig
@@ -175,9 +175,10 @@ class CoreSettings(BaseModel):
         le=60_000,
         description="A node that is not heard for this long is replaced as the leader of its partitions.",
     )
-    heartbeat_ms: int = Field(
+    heartbeat_interval_ms: int = Field(
         default=250,
         ge=10,
+        validation_alias=AliasChoices("heartbeat_interval_ms", "heartbeat_ms"),
         description="How long a follower's fetch waits when there is nothing new: at most a third of the election "
         "timeout.",
     )
@@ -197,9 +198,10 @@ class CoreSettings(BaseModel):
         description="A node with less free disk lets others lead its partitions that have more; if none has, it goes "
         "on until its disk is full, and then still serves reads.",
     )
-    scrub_bytes_per_second: int = Field(
+    scrub_bytes_per_s: int = Field(
         default=4 * MIB,
         ge=0,
+        validation_alias=AliasChoices("scrub_bytes_per_s", "scrub_bytes_per_second"),
         description="How fast this node reads its logs through to find flipped bits: 10 GB in 40 minutes; 0 is never.",
     )
     shutdown_timeout_s: float = Field(
@@ -254,11 +256,17 @@ class CoreSettings(BaseModel):
     groups_max: int = Field(
         default=10_000, ge=1, description="Groups in one partition of __consumer_offsets; any client can make one."
     )
-    group_session_timeout_min_ms: int = Field(
-        default=6_000, ge=1, description="The shortest session timeout a member may ask for, as in Kafka."
+    group_session_timeout_ms_min: int = Field(
+        default=6_000,
+        ge=1,
+        validation_alias=AliasChoices("group_session_timeout_ms_min", "group_session_timeout_min_ms"),
+        description="The shortest session timeout a member may ask for, as in Kafka.",
     )
-    group_session_timeout_max_ms: int = Field(
-        default=1_800_000, ge=1, description="The longest session timeout a member may ask for, as in Kafka."
+    group_session_timeout_ms_max: int = Field(
+        default=1_800_000,
+        ge=1,
+        validation_alias=AliasChoices("group_session_timeout_ms_max", "group_session_timeout_max_ms"),
+        description="The longest session timeout a member may ask for, as in Kafka.",
     )
     offsets_retention_minutes: int = Field(
         default=10_080,
@@ -322,12 +330,14 @@ class CoreSettings(BaseModel):
 
     @model_validator(mode="after")
     def _check_heartbeat(self) -> CoreSettings:
-        if self.heartbeat_ms * 3 > self.election_timeout_ms:
-            raise ValueError("heartbeat_ms is above a third of election_timeout_ms: one late answer would end a leader")
+        if self.heartbeat_interval_ms * 3 > self.election_timeout_ms:
+            raise ValueError(
+                "heartbeat_interval_ms is above a third of election_timeout_ms: one late answer would end a leader"
+            )
         return self
 
     @model_validator(mode="after")
     def _check_session_timeouts(self) -> CoreSettings:
-        if self.group_session_timeout_min_ms > self.group_session_timeout_max_ms:
-            raise ValueError("group_session_timeout_min_ms is above group_session_timeout_max_ms")
+        if self.group_session_timeout_ms_min > self.group_session_timeout_ms_max:
+            raise ValueError("group_session_timeout_ms_min is above group_session_timeout_ms_max")
         return self

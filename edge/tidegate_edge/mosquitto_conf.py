@@ -21,11 +21,11 @@ from tidegate_wire.mqtt.topics import check_topic_filter
 _NUMBERS: Final = {
     "max_queued_messages": ("queue_messages_max", 1, None),
     "max_queued_bytes": ("queue_bytes_max", 1, None),
-    "max_inflight_messages": ("inflight_messages_max", 1, 10_000),
+    "max_inflight_messages": ("in_flight_messages_max", 1, 10_000),
     "max_packet_size": ("message_bytes_max", 1, 64 << 20),
     "message_size_limit": ("message_bytes_max", 1, 64 << 20),
     "max_connections": ("connections_max", 1, 100_000),
-    "max_keepalive": ("device_keepalive_max_s", 1, 65_535),
+    "max_keepalive": ("device_keepalive_s_max", 1, 65_535),
     "sys_interval": ("sys_interval_s", 0, 86_400),
 }
 """The setting, and its least and greatest value."""
@@ -246,7 +246,7 @@ def _limits(lines: list[_Line]) -> dict[str, Any]:
         elif line.name == "persistent_client_expiration":
             if (duration := re.fullmatch(r"([0-9]{1,9})([shdwmy])", line.take())) is None:
                 raise line.error("a duration such as 14d")
-            settings["session_expiry_max_s"] = min(int(duration[1]) * _DURATIONS_S[duration[2]], 0xFFFF_FFFF)
+            settings["session_expiry_s_max"] = min(int(duration[1]) * _DURATIONS_S[duration[2]], 0xFFFF_FFFF)
     return settings
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_edge.event_log.schema import STREAMS_MAX
 from tidegate_edge.event_log.settings import LogSettings
@@ -207,14 +207,26 @@ class EdgeSettings(LogSettings, UplinkSettings):
     sessions_max: int = Field(
         default=20_000, ge=1, description="Sessions kept, connections_max at least; the one left longest ago goes first"
     )
-    session_expiry_max_s: int = Field(
-        default=604_800, ge=0, le=0xFFFF_FFFF, description="How long a session outlives its connection at most"
+    session_expiry_s_max: int = Field(
+        default=604_800,
+        ge=0,
+        le=0xFFFF_FFFF,
+        validation_alias=AliasChoices("session_expiry_s_max", "session_expiry_max_s"),
+        description="How long a session outlives its connection at most",
     )
-    device_keepalive_max_s: int = Field(
-        default=3_600, ge=1, le=65_535, description="The keep-alive of MQTT 5 clients that ask for more, or for none"
+    device_keepalive_s_max: int = Field(
+        default=3_600,
+        ge=1,
+        le=65_535,
+        validation_alias=AliasChoices("device_keepalive_s_max", "device_keepalive_max_s"),
+        description="The keep-alive of MQTT 5 clients that ask for more, or for none",
     )
-    inflight_messages_max: int = Field(
-        default=100, ge=1, le=10_000, description="QoS 1 and 2 messages sent to one subscriber and not acknowledged"
+    in_flight_messages_max: int = Field(
+        default=100,
+        ge=1,
+        le=10_000,
+        validation_alias=AliasChoices("in_flight_messages_max", "inflight_messages_max"),
+        description="QoS 1 and 2 messages sent to one subscriber and not acknowledged",
     )
     queue_messages_max: int = Field(
         default=10_000, ge=1, description="QoS 1 and 2 messages that wait for one subscriber; newer ones are dropped"
@@ -222,7 +234,12 @@ class EdgeSettings(LogSettings, UplinkSettings):
     queue_bytes_max: int = Field(
         default=4 * _MIB, ge=1, description="Their bytes, with 300 more for each; one message always fits"
     )
-    queue_bytes_total_max: int = Field(default=64 * _MIB, ge=1, description="The same, of all subscribers together")
+    queue_total_bytes_max: int = Field(
+        default=64 * _MIB,
+        ge=1,
+        validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
+        description="The same, of all subscribers together",
+    )
     retain_available: bool = Field(default=True, description="Whether messages are retained for later subscribers")
     retained_messages_max: int = Field(
         default=100_000, ge=0, description="Topics with a retained message; a further one is named in the log"
@@ -247,12 +264,12 @@ class EdgeSettings(LogSettings, UplinkSettings):
             packet_bytes_max=self.message_bytes_max + _PACKET_SPARE_BYTES,
             sessions_max=max(self.sessions_max, self.connections_max),
             subscriptions_max=max(usual.subscriptions_max, 5 * self.sessions_max),
-            session_expiry_max_s=self.session_expiry_max_s,
-            keep_alive_max_s=self.device_keepalive_max_s,
-            inflight_max=self.inflight_messages_max,
+            session_expiry_max_s=self.session_expiry_s_max,
+            keep_alive_max_s=self.device_keepalive_s_max,
+            inflight_max=self.in_flight_messages_max,
             queued_messages_max=self.queue_messages_max,
             queued_bytes_max=self.queue_bytes_max,
-            queued_bytes_total_max=self.queue_bytes_total_max,
+            queued_bytes_total_max=self.queue_total_bytes_max,
             retain_available=self.retain_available,
             retained_messages_max=self.retained_messages_max,
             retained_bytes_max=self.retained_bytes_max,

@@ -37,7 +37,7 @@ def test_a_site_with_accounts_three_listeners_and_a_bridge(tmp_path):
         {"listen": "0.0.0.0:8883", "tls": True, "tls_certificate": "/c", "tls_key": "/k"},
     ]
     assert settings.forward == ("sensors/#", "plant/#")
-    assert (settings.queue_messages_max, settings.session_expiry_max_s) == (5000, 14 * 86_400)
+    assert (settings.queue_messages_max, settings.session_expiry_s_max) == (5000, 14 * 86_400)
     assert not settings.retain_available
     assert [int(line.split(":")[0]) for line in left_out] == [2, 5, 7, 8, 10, 11]
     assert "secret" not in str(left_out)

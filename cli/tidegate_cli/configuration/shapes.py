@@ -146,7 +146,6 @@ def _bounds(metadata: tuple[Any, ...]) -> str:
 
 _UNITS = (
     ("bytes_per_s", "bytes a second"),
-    ("bytes_per_second", "bytes a second"),
     ("_ms", "milliseconds"),
     ("_s", "seconds"),
     ("_seconds", "seconds"),

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Self
 
-from pydantic import BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
+from pydantic import AliasChoices, BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
 
 from tidegate_edge.uplink.uplink import UplinkOptions
 from tidegate_wire.address import MqttUrl
 from tidegate_wire.tls import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink.topics import is_edge_id
 
-METERED: Final = {"uplink_linger_ms": 300_000, "keepalive_s": 240, "reconnect_delay_max_s": 300.0}
+METERED: Final = {"uplink_linger_ms": 300_000, "keepalive_s": 240, "reconnect_delay_s_max": 300.0}
 """What `metered` stands for. Carriers' address translators forget a silent connection after five minutes or more."""
 
 
@@ -47,8 +47,12 @@ class UplinkSettings(BaseModel):
     keepalive_s: int = Field(
         default=45, ge=1, le=240, description="MQTT keep-alive: how often an idle uplink finds out whether it is cut"
     )
-    reconnect_delay_max_s: float = Field(
-        default=30.0, gt=0, le=3600, description="The longest pause between two attempts to connect the uplink"
+    reconnect_delay_s_max: float = Field(
+        default=30.0,
+        gt=0,
+        le=3600,
+        validation_alias=AliasChoices("reconnect_delay_s_max", "reconnect_delay_max_s"),
+        description="The longest pause between two attempts to connect the uplink",
     )
     presence_interval_s: float | None = Field(
         default=None,
@@ -85,7 +89,7 @@ class UplinkSettings(BaseModel):
             by_device=by_device,
             linger_ms=self.linger_ms,
             keepalive_s=self.keepalive_s,
-            reconnect_delay_max_s=self.reconnect_delay_max_s,
+            reconnect_delay_max_s=self.reconnect_delay_s_max,
             presence_interval_s=self.presence_interval_s,
             software=software,
         )
@@ -106,7 +110,11 @@ class UplinkSettings(BaseModel):
     @classmethod
     def _metered(cls, given: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
         settings = validate(given)
-        return validate(METERED | given) if settings.metered and isinstance(given, dict) else settings
+        if settings.metered and isinstance(given, dict):
+            implied = {name: value for name, value in METERED.items() if name not in settings.model_fields_set}
+            settings = validate(implied | given)
+            settings.model_fields_set.difference_update(implied)  # so they go when wanted settings end `metered`
+        return settings
 
     @model_validator(mode="after")
     def _uplink_says_who_it_is(self) -> Self:

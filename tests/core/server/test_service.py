@@ -31,7 +31,7 @@ from tidegate_wire.kafka.messages import ErrorCode
         ({"topic_defaults": {"no.such": "1"}}, "no.such"),
         ({"topic_defaults": {"retention.ms": "soon"}}, "retention.ms"),
         ({"default_partitions": 0}, "greater than or equal to 1"),
-        ({"group_session_timeout_min_ms": 10, "group_session_timeout_max_ms": 5}, "group_session_timeout_min_ms"),
+        ({"group_session_timeout_ms_min": 10, "group_session_timeout_ms_max": 5}, "group_session_timeout_ms_min"),
         ({"no_such": 1}, "Extra inputs"),
     ],
 )

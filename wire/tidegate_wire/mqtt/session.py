@@ -442,7 +442,7 @@ class Session:
             return "queue_bytes_max"
         has_share = self.output is not None and self._bytes + size <= limits.outbound_bytes_max
         if stats.queued_bytes + size > limits.queued_bytes_total_max and not has_share:  # the absent starve nobody
-            return "queue_bytes_total_max"
+            return "queue_total_bytes_max"
         return None
 
     def _enqueue(self, deliveries: Sequence[Delivery], size: int) -> None:

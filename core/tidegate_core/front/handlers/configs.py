@@ -173,8 +173,8 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "fetch.max.bytes": (str(settings.fetch_bytes_max), _Type.LONG),
         "group.initial.rebalance.delay.ms": (str(settings.group_initial_delay_ms), _Type.LONG),
         "group.max.size": (str(settings.group_members_max), _Type.LONG),
-        "group.min.session.timeout.ms": (str(settings.group_session_timeout_min_ms), _Type.LONG),
-        "group.max.session.timeout.ms": (str(settings.group_session_timeout_max_ms), _Type.LONG),
+        "group.min.session.timeout.ms": (str(settings.group_session_timeout_ms_min), _Type.LONG),
+        "group.max.session.timeout.ms": (str(settings.group_session_timeout_ms_max), _Type.LONG),
         "tidegate.version": (_VERSION, _Type.STRING),
         "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
     }
