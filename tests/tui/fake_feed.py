@@ -60,6 +60,14 @@ class FakeFeed:
         self.changes.append(("move", stream, str(partition), str(node_id)))
         return f"node {node_id} leads {stream}-{partition} now"
 
+    def follow_commands(self) -> None:
+        """Its pictures have them anyway."""
+
+    async def send_command(self, edge: str, device: str, payload: str, expires_s: float) -> str:
+        self._refuse()
+        self.changes.append(("command", edge, device, payload, str(expires_s)))
+        return "the core has it"
+
     def _refuse(self) -> None:
         if self.refusal:
             raise TidegateError(self.refusal)

@@ -58,7 +58,7 @@ COPIED_SHOWN_CHARS: Final = 160
 """Of what was copied: enough to know it by, without covering a small terminal."""
 
 _UNHELPFUL_KEYS: Final = frozenset(
-    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"12345678"}
+    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"123456789"}
 )
 """Textual's own, which nobody needs to be told about here."""
 

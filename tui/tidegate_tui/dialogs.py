@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Coroutine, Iterable, Sequence
+import json
+from collections.abc import Coroutine, Iterable, Sequence, Set
 from pathlib import PurePath
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
-from textual.containers import Vertical, VerticalScroll
+from textual.containers import Horizontal, Vertical, VerticalScroll
 from textual.content import Content
 from textual.screen import ModalScreen
 from textual.widgets import Input, OptionList, Static
@@ -21,6 +22,7 @@ from tidegate_tui.export import Export, export_text, rows_in_words, write_export
 from tidegate_tui.model import GroupView, PartitionView, TailFrom
 from tidegate_tui.text import safe_text
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.uplink.commands import ALL, EXPIRES_S, Command
 
 if TYPE_CHECKING:
     from tidegate_tui.app import MonitorApp
@@ -194,7 +196,73 @@ class ExportDialog(ModalScreen[str | None]):
         self.dismiss(None)
 
 
+class CommandDialog(ModalScreen[Command | None]):
+    """To whom a command goes, and what it says; nothing is sent from here."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "dismiss", "Leave", key_display="Esc")]
+
+    def __init__(self, edges: Set[str], edge: str, device: str) -> None:
+        super().__init__()
+        self._edges = edges
+        self._fields = {
+            "Edge": edge,
+            "Device": device if device.isprintable() else "",
+            "Command": "",
+            "Expires in s": str(EXPIRES_S),
+        }
+
+    def compose(self) -> ComposeResult:
+        """A line for each field."""
+        with Vertical(classes="dialog") as box:
+            box.border_title = Content("Send a command")
+            box.border_subtitle = Content("Tab: next field, Enter goes on, Esc leaves")
+            for label, value in self._fields.items():
+                yield Horizontal(Static(label), Input(value, compact=True))
+            yield Static("Device: its client id, or * for all. Command: JSON, or any text.", id="command-answer")
+
+    def on_mount(self) -> None:
+        """Begin where something is to be typed."""
+        self._focus_empty()
+
+    def on_input_submitted(self, message: Input.Submitted) -> None:
+        """On to the next empty field, or to the question."""
+        message.stop()
+        if self._focus_empty():
+            return
+        try:
+            self.dismiss(self._command())
+        except ValueError as error:
+            self.query_one("#command-answer", Static).update(Content.styled(safe_text(str(error)), "bold $error"))
+
+    def _focus_empty(self) -> bool:
+        empty = next((field for field in self.query(Input) if not field.value.strip()), None)
+        if empty is not None:
+            self.set_focus(empty)
+        return empty is not None
+
+    def _command(self) -> Command:
+        edge, device, payload, expires = (field.value.strip() for field in self.query(Input))
+        if edge not in self._edges:
+            raise ValueError(f"No edge {edge} has reported.")
+        if not expires.isdecimal():
+            raise ValueError("Expires in s: a whole number of seconds.")
+        if payload.startswith("{"):
+            try:
+                json.loads(payload)
+            except (ValueError, RecursionError) as error:
+                raise ValueError(f"The command begins as JSON, and is none: {error}") from error
+        return Command(edge=edge, device=device, id="draft", payload=payload.encode(), expires_s=int(expires))
+
+
 # What changes something in the cluster: only with `--write`, and only after its name was typed in.
+
+SEND_COMMAND: Final = Binding("m", "command", "Command", tooltip="Send a command to a device (needs --write)")
+
+
+def ask_to_command(app: MonitorApp, edge: str = "", device: str = "") -> None:
+    """Send a command, after asking; `edge` and `device` are proposed."""
+    if _may_write(app, "send a command"):
+        app.run_worker(_command(app, edge, device), group="change")
 
 
 def ask_to_reset(app: MonitorApp, group: GroupView) -> None:
@@ -227,6 +295,20 @@ def _may_write(app: MonitorApp, what: str) -> bool:
         return True
     app.refuse(f"This monitor only looks. To {what}, start it with --write.")
     return False
+
+
+async def _command(app: MonitorApp, edge: str, device: str) -> None:
+    draft = await app.push_screen_wait(CommandDialog({one.name for one in app.feed.picture.edges}, edge, device))
+    if draft is None:
+        return
+    payload = draft.payload.decode()
+    who, name = ("Every device", draft.edge) if draft.device == ALL else (f"Device {draft.device}", draft.device)
+    what = (
+        f"{safe_text(who)} at {draft.edge} will get {safe_text(payload)}\n"
+        f"It waits for up to {units.span(draft.expires_s)}, and can't be called back."
+    )
+    if await app.push_screen_wait(ConfirmDialog("Send a command", what, name)):
+        await _report(app, app.feed.send_command(draft.edge, draft.device, payload, draft.expires_s))
 
 
 async def _reset(app: MonitorApp, group: GroupView) -> None:

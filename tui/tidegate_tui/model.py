@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 
 from tidegate.damage import Damage
 from tidegate.event import Event
+from tidegate_wire.uplink.commands import Status
 
 
 class Health(StrEnum):
@@ -63,6 +64,7 @@ class Source(StrEnum):
     BRIDGES = "bridges"
     LOSSES = "losses"
     AUDIT = "audit"
+    COMMANDS = "commands"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -393,6 +395,31 @@ class LossView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CommandView:
+    """A command, as far as it or its outcomes were read."""
+
+    edge: str
+    id: str
+    device: str
+    """Empty: the edge itself."""
+    sender: str
+    since_ms: int
+    """When it was sent, or ended."""
+    expires_ms: int | None = None
+    payload: str = ""
+    status: Status | None = None
+    """None: it waits in the core."""
+    ended: bool = False
+    result: str = ""
+    """The answer, or why there is none."""
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        """What it is known by."""
+        return self.edge, self.id, self.device
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Picture:
     """Everything at one moment; immutable, so that a screen may keep one (freeze) or compare two."""
 
@@ -410,6 +437,8 @@ class Picture:
     elections: tuple[Election, ...] = ()
     integrity: tuple[IntegrityRow, ...] = ()
     losses: tuple[LossView, ...] = ()
+    commands: tuple[CommandView, ...] = ()
+    commands_on_their_way: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -460,6 +489,16 @@ class Feed(Protocol):
 
     async def trace(self, event: Event) -> Trace:
         """What is known of an event's way, read anew."""
+
+    def follow_commands(self) -> None:
+        """Have commands in the pictures from now on; that reads all that the core has of them."""
+
+    async def send_command(self, edge: str, device: str, payload: str, expires_s: float) -> str:
+        """Give a command to the core; returns what was done, in words.
+
+        Raises:
+            TidegateError: it was refused, with the reason.
+        """
 
     async def reset_offsets(self, group: str, stream: str, to: TailFrom) -> str:
         """Move an empty group to the start or the end of a stream; returns what was done, in words.

@@ -33,7 +33,7 @@ Watch events on their way: devices, edges, bridges, core, groups; where they wai
 any Kafka cluster. Press ? for the keys of a screen. It only looks, unless --write is given.
 """
 _LOOPBACK: Final = "127.0.0.1"
-_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster"
+_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster, commands"
 
 
 class AuditFrom(StrEnum):
@@ -48,7 +48,7 @@ def tui(
     *,
     core: Annotated[str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT")],
     write: Annotated[
-        bool, typer.Option("--write", help="Allow changes (reset offsets, move leaders), each after its name is typed.")
+        bool, typer.Option("--write", help="Allow changes (offsets, leaders, commands), each after its name is typed.")
     ] = False,
     ascii_only: Annotated[bool, typer.Option("--ascii", help="Draw with ASCII alone.")] = False,
     theme: Annotated[

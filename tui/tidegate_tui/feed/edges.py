@@ -305,6 +305,8 @@ def _uplink_troubles(report: EdgeReport) -> Iterator[Trouble]:
             "it is connected, but hears no bridge; see the broker's rules and the bridge's log",
             Health.DOWN,
         )
+    if own.settings_trouble:
+        yield Trouble("settings", f"wanted settings were not applied: {own.settings_trouble}")
     ahead_ms = own.clock_offset_ms
     if ahead_ms is None:  # an older edge; a bridge that starts finds retained reports, as old as their interval
         ahead_ms = own.time_ms - report.written_ms if report.is_full else 0

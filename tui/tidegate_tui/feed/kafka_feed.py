@@ -8,13 +8,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
-from tidegate import Event
+from tidegate import Event, Gateway
 from tidegate.errors import ConfigError, TidegateError
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, Place, move_leader, reset_offsets
 from tidegate_tui.feed.auditor import Auditor, AuditScope
+from tidegate_tui.feed.commands import OPEN_MAX, is_of_commands
 from tidegate_tui.feed.integrity import Audited
 from tidegate_tui.feed.poller import Poller, wall_ms
-from tidegate_tui.feed.readers import OwnStreamReader, tail
+from tidegate_tui.feed.readers import LOOK_S, OwnStreamReader, tail
 from tidegate_tui.feed.tracing import journey_or_reason, trace_of
 from tidegate_tui.feed.world import World
 from tidegate_tui.model import LinkState, Picture, Source, TailFrom, Trace
@@ -22,6 +23,7 @@ from tidegate_tui.units import count
 from tidegate_wire.address import AddressError
 from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
 PICTURE_INTERVAL_S: Final = 0.25
@@ -56,6 +58,7 @@ class KafkaFeed:
         self._picture = self._world.picture(wall_ms(), time.monotonic())
         self._subscribers: list[Callable[[Picture], None]] = []
         self._changed = asyncio.Event()
+        self._commands_wanted = asyncio.Event()
         self._poller = Poller(self._admin, self._world, self._polled)
         self._auditor = Auditor(core, self._audited, login=login)
         self._scope = AuditScope(self._world.streams, audit_from)
@@ -89,6 +92,25 @@ class KafkaFeed:
             for reader in self._readers:
                 tasks.create_task(reader.run())
             tasks.create_task(self._publish())
+            await self._commands_wanted.wait()
+            await self._read_commands(tasks)
+
+    async def _read_commands(self, tasks: asyncio.TaskGroup) -> None:
+        """Each channel is a stream, and may be made at any time."""
+        world = self._world
+        readers: dict[str, OwnStreamReader] = {}
+        while True:
+            streams = {view.name for view in self._picture.streams if is_of_commands(view.name)}
+            for stream in streams - readers.keys():
+                readers[stream] = OwnStreamReader(stream, Source.COMMANDS, world, self._take_command, self._login)
+                tasks.create_task(readers[stream].run())
+            if unseen := {COMMANDS_STREAM, OUTCOMES_STREAM} - streams:
+                world.failed(Source.COMMANDS, f"there is no stream {min(unseen)}, or no ACL allows Read on it")
+            elif world.commands.has_overflowed:
+                world.failed(Source.COMMANDS, f"more than {count(OPEN_MAX)} were on their way: some are left out")
+            elif world.link.state is LinkState.CONNECTED and all(readers[stream].is_at_end for stream in streams):
+                world.fresh(Source.COMMANDS, wall_ms())
+            await asyncio.sleep(LOOK_S)
 
     async def _publish(self) -> None:
         while True:
@@ -145,7 +167,25 @@ class KafkaFeed:
         world.fresh(_SOURCES[stream], wall_ms())
         self._changed.set()
 
+    def _take_command(self, event: Event, _is_new: bool) -> None:
+        self._world.commands.take(event.stream, event.offset, event.event_time_ms, event.device, event.payload)
+        self._changed.set()
+
     # --- on demand
+
+    def follow_commands(self) -> None:
+        """Have commands in the pictures from now on."""
+        self._commands_wanted.set()
+
+    async def send_command(self, edge: str, device: str, payload: str, expires_s: float) -> str:
+        """Give a command to the core.
+
+        Raises:
+            TidegateError: it was refused, with the reason.
+        """
+        async with Gateway(core=self._core, login=self._login) as gateway:
+            sent = await gateway.send(edge, device, payload, expires_s=expires_s)
+        return f"the core has command {sent.id}; screen 9 shows how it ends"
 
     def tail(self, stream: str, start: TailFrom) -> AsyncIterator[Sequence[Event]]:
         """Events of a stream as they come.

@@ -104,8 +104,9 @@ class OwnStreamReader:
             self._consumer = consumer
             ends = self._world.streams.beginnings(self.stream, latest=True)
             catch_ups = {partition: CatchUp(end) for partition, end in ends.items()}
-            if self._source is Source.LOSSES:  # not compacted: every record counts, once
+            if self._source is Source.LOSSES:
                 self._world.forget_losses()
+            if self._source in (Source.LOSSES, Source.COMMANDS):  # not compacted: every record counts
                 catch_ups.clear()
             taken = 0
             async for event in consumer:
@@ -114,6 +115,16 @@ class OwnStreamReader:
                     taken += 1
                     if taken % TAKEN_AT_ONCE_MAX == 0:
                         await asyncio.sleep(0)
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether all is read that the last look at the cluster saw."""
+        streams = self._world.streams
+        begins = streams.beginnings(self.stream, latest=False)
+        return self._consumer is not None and all(
+            max(self.position(partition) or 0, begins[partition]) >= end
+            for partition, end in streams.beginnings(self.stream, latest=True).items()
+        )
 
     def position(self, partition: int) -> int | None:
         """The offset after the last record that was taken; None: nothing was, or it is not being read."""

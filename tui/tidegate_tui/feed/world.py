@@ -9,6 +9,7 @@ from typing import Final
 
 from tidegate_tui.feed.alerts import AlertBook
 from tidegate_tui.feed.cluster import NodeBook, StreamBook
+from tidegate_tui.feed.commands import CommandBook
 from tidegate_tui.feed.edges import EdgeBook
 from tidegate_tui.feed.groups import GroupBook
 from tidegate_tui.feed.integrity import Audited
@@ -175,6 +176,7 @@ class World:
         self.groups = GroupBook(self.streams)
         self.edges = EdgeBook()
         self.bridges = BridgeBook()
+        self.commands = CommandBook()
         self.losses: deque[LossView] = deque(maxlen=LOSSES_MAX)
         self.audited: tuple[Audited, ...] = ()
         self._freshness = {source: Freshness(stale_after_ms=STALE_AFTER_MS.get(source, 10_000)) for source in Source}
@@ -262,6 +264,8 @@ class World:
             elections=self.streams.elections.elections,
             integrity=self._integrity(edges),
             losses=self._losses(),
+            commands=self.commands.views(),
+            commands_on_their_way=self.commands.on_their_way,
         )
         return replace(picture, hops=self._hops.hops(picture, now_s), alerts=self._alerts.look(picture))
 

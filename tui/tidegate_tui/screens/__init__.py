@@ -57,4 +57,5 @@ PLACES: Final = (
     Place("6", "trace", "Trace", "TraceScreen", "One event through every hop with its times"),
     Place("7", "integrity", "Integrity", "IntegrityScreen", "Acknowledged, committed, read; gaps, doubles, losses"),
     Place("8", "cluster", "Cluster", "ClusterScreen", "Nodes, controller, elections, disk"),
+    Place("9", "commands", "Commands", "CommandsScreen", "What is on its way down, and how it ended"),
 )

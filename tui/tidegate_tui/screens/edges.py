@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from typing import ClassVar, Final, NamedTuple
 
 from textual.app import ComposeResult
+from textual.binding import BindingType
 from textual.containers import Horizontal
 from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
+from tidegate_tui.dialogs import SEND_COMMAND, ask_to_command
 from tidegate_tui.export import device_command, edge_command
 from tidegate_tui.model import DeviceView, EdgeView, Health, Picture, Source
 from tidegate_tui.screens import MonitorContext
@@ -248,6 +250,7 @@ class EdgeDetailScreen(DetailScreen):
         "the most recently heard that the edge reports. Tab goes from table to table."
     )
     AUTO_FOCUS = "#devices-table"
+    BINDINGS: ClassVar[list[BindingType]] = [SEND_COMMAND]
 
     def __init__(self, context: MonitorContext, edge: str) -> None:
         super().__init__(context)
@@ -321,6 +324,11 @@ class EdgeDetailScreen(DetailScreen):
                 "$foreground-muted",
             ),
         )
+
+    def action_command(self) -> None:
+        """Send one to the selected device."""
+        row = self.query_one("#devices", TablePane).table.selected
+        ask_to_command(self.monitor_app, self._edge, "" if row is None else row.key)
 
     def _title(self, edge: EdgeView, now_ms: int) -> Content:
         health = _health(edge)

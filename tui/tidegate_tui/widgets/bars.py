@@ -33,6 +33,12 @@ class ScreenTab(Static):
     def __init__(self, key: str, name: str, title: str) -> None:
         super().__init__(Content.assemble((key, "bold $accent"), f" {title}"), id=f"tab-{name}")
         self._place = name
+        self._words = key, title
+
+    def fit(self, *, is_tight: bool) -> None:
+        """On a narrow terminal the key stands right before the name."""
+        key, title = self._words
+        self.update(Content.assemble((key, "bold $accent"), "" if is_tight else " ", title))
 
     async def on_click(self, event: events.Click) -> None:
         """Go to the screen."""
@@ -57,6 +63,11 @@ class MonitorHeader(Widget):
         with Horizontal(id="header-tabs"):
             for place in PLACES:
                 yield ScreenTab(place.key, place.name, place.title)
+
+    def on_resize(self, event: events.Resize) -> None:
+        """All tabs stay in view."""
+        for tab in self.query(ScreenTab):
+            tab.fit(is_tight=event.size.width < sum(len(f" {place.key} {place.title}") for place in PLACES))
 
     def show(self, picture: Picture, screen: MonitorScreen) -> None:
         """Draw the link's state and mark the screen's own tab."""

@@ -1,0 +1,127 @@
+"""Commands and wanted settings: where each waits, and how the last ones ended."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import ClassVar, Final, NamedTuple
+
+from textual.binding import BindingType
+from textual.content import Content
+
+from tidegate_tui import units
+from tidegate_tui.dialogs import SEND_COMMAND, HelpDialog, ask_to_command
+from tidegate_tui.model import CommandView, Health, Picture, Source
+from tidegate_tui.screens.base import TableScreen
+from tidegate_tui.signs import Signs, Tone, health_tone
+from tidegate_tui.text import safe_text
+from tidegate_tui.widgets.rows import Cell, Column, LateCells, Row
+from tidegate_wire.uplink.commands import Status
+
+_COLUMNS: Final = (
+    Column(name="place", title="#", width=4, right=True),
+    Column(name="edge", title="Edge", width=11, grows=1),
+    Column(name="device", title="Device", width=11, grows=1),
+    Column(name="state", title="State", width=13),
+    Column(name="since_ms", title="Since", width=10, right=True, descending=True),
+    Column(name="expires_in_ms", title="Expires in", width=10, right=True, rank=3),
+    Column(name="payload", title="Command", width=18, grows=2, rank=1),
+    Column(name="result", title="Answer or reason", width=18, grows=3, rank=2),
+    Column(name="sender", title="Sender", width=14, rank=4),
+)
+_WHERE: Final = {None: "in the core", Status.SENT: "on the link", Status.DELIVERED: "unanswered"}
+
+
+class CommandsScreen(TableScreen):
+    """A row per command."""
+
+    title_word: ClassVar[str] = "Commands"
+    sources: ClassVar[tuple[Source, ...]] = (Source.COMMANDS,)
+    help_text: ClassVar[str] = (
+        "What is on its way down, the oldest first, then what ended last. In the core: no bridge has given it to its "
+        "edge yet. On the link: one has. At the edge: on its disk, until the device takes it or wanted settings have "
+        "had their trial. Unanswered: the device has it. Since: it was sent, or ended."
+    )
+    noun: ClassVar[str] = "commands"
+    columns: ClassVar[tuple[Column, ...]] = _COLUMNS
+    sort: ClassVar[str] = "place"
+    empty: ClassVar[str] = "Nothing is known to be on its way down. m sends a command."
+    BINDINGS: ClassVar[list[BindingType]] = [SEND_COMMAND]
+
+    def on_mount(self) -> None:
+        """From now on the feed reads them."""
+        self.context.feed.follow_commands()
+
+    def rows(self, picture: Picture) -> list[Row]:
+        """A row per command."""
+        return [
+            Row(" ".join(command.key), LateCells(_Seen(place, command, picture.now_ms, self.context.signs), _CELLS))
+            for place, command in enumerate(picture.commands, 1)
+        ]
+
+    def about(self, picture: Picture) -> Content:
+        """How many wait."""
+        return Content(f"{units.count(picture.commands_on_their_way)} on their way down")
+
+    def on_live_table_opened(self) -> None:
+        """All that is known of one."""
+        if (command := self._selected()) is not None:
+            facts = {"id": command.id, "sender": command.sender, "command": command.payload, "result": command.result}
+            title = safe_text(f"{command.edge} {command.device}", 60)
+            self.app.push_screen(
+                HelpDialog(
+                    title, _word(command), [(name, safe_text(text, 600)) for name, text in facts.items() if text]
+                )
+            )
+
+    def action_command(self) -> None:
+        """Send one; to whom the selected one went is proposed."""
+        command = self._selected()
+        ask_to_command(self.monitor_app, *(() if command is None else (command.edge, command.device)))
+
+    def _selected(self) -> CommandView | None:
+        row = self.table.selected
+        return None if row is None else next((one for one in self.shown.commands if " ".join(one.key) == row.key), None)
+
+
+class _Seen(NamedTuple):
+    place: int
+    command: CommandView
+    now_ms: int
+    signs: Signs
+
+
+def _word(command: CommandView) -> str:
+    return str(command.status) if command.ended else _WHERE.get(command.status, "at the edge")
+
+
+def _state(seen: _Seen) -> Cell:
+    command, word = seen.command, _word(seen.command)
+    if not command.ended:
+        return Cell(f"{seen.signs.dot} {word}", word, Tone.ACCENT)
+    health = Health.OK if command.status in (Status.DELIVERED, Status.ANSWERED) else Health.DOWN
+    return Cell(f"{seen.signs.healths[health]} {word}", word, health_tone(health))
+
+
+def _expires(seen: _Seen) -> Cell:
+    if seen.command.ended or seen.command.expires_ms is None:
+        return Cell(seen.signs.dot, None, Tone.MUTED)
+    left_ms = seen.command.expires_ms - seen.now_ms
+    return Cell(units.span(left_ms / 1000), left_ms) if left_ms > 0 else Cell("overdue", left_ms, Tone.WARNING)
+
+
+def _text(text: str, tone: Tone = Tone.PLAIN) -> Cell:
+    return Cell(safe_text(text), text, tone)
+
+
+_CELLS: Final[tuple[Callable[[_Seen], Cell], ...]] = (
+    lambda seen: Cell(str(seen.place), seen.place, Tone.MUTED),
+    lambda seen: _text(seen.command.edge, Tone.STRONG),
+    lambda seen: _text(seen.command.device) if seen.command.device else Cell("the edge", "", Tone.MUTED),
+    _state,
+    lambda seen: Cell(units.age(seen.command.since_ms, seen.now_ms), seen.command.since_ms),
+    _expires,
+    lambda seen: _text(seen.command.payload),
+    lambda seen: _text(seen.command.result),
+    lambda seen: _text(seen.command.sender, Tone.MUTED),
+)
+"""One for each of `_COLUMNS`."""
