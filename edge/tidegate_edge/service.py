@@ -1,9 +1,11 @@
-"""Runs an edge."""
+"""Runs an edge: one agent, and another whenever wanted settings ask for it."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from typing import Final
+from collections.abc import Coroutine
+from typing import Any, Final
 
 import structlog
 
@@ -11,9 +13,12 @@ from tidegate_edge.agent import Agent
 from tidegate_edge.credentials import credentials_kept
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.wanted import WantedSettings
 from tidegate_wire.address import MqttUrl
+from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.observability.serving import observable
 from tidegate_wire.readiness import announce_ready
+from tidegate_wire.uplink.wanted import SETTINGS_HANDLER
 
 SWITCH_INTERVAL_S: Final = 50e-6
 """How long a thread waits for the interpreter lock before it asks for it; CPython's default is 5 ms.
@@ -35,7 +40,24 @@ async def run(settings: EdgeSettings) -> None:
         TidegateError: the edge can't start or go on; see `errors`.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    agent = Agent(settings)
+    wanted = WantedSettings(settings)
+    try:
+        while True:
+            try:
+                await _serve(wanted)
+            except (ConfigError, UnreachableError) as error:
+                if wanted.on_trial is None:
+                    raise
+                await wanted.go_back(str(error))
+    finally:
+        log.info("edge.stopped", edge=settings.id)
+
+
+async def _serve(wanted: WantedSettings) -> None:
+    """One agent's life; returns when other settings are due."""
+    settings = wanted.settings
+    agent = Agent(settings, handlers={SETTINGS_HANDLER: wanted.handle})
+    wanted.introduce(agent)
     try:
         async with (
             credentials_kept(settings),
@@ -46,7 +68,22 @@ async def run(settings: EdgeSettings) -> None:
             addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}
             announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
             log.info("edge.ready", edge=settings.id, listen=str(address), uplink=str(MqttUrl.parse(settings.uplink)))
-            await agent.wait()
+            await _first_of(agent.wait(), wanted.accompany(agent))
     finally:
-        await agent.close()
-        log.info("edge.stopped", edge=settings.id)
+        closing = asyncio.create_task(agent.close())
+        try:
+            await asyncio.shield(closing)
+        finally:
+            await closing  # SIGTERM may come between two agents, and an open log would keep the process alive
+
+
+async def _first_of(*jobs: Coroutine[Any, Any, None]) -> None:
+    tasks = [asyncio.create_task(job) for job in jobs]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in done:
+        task.result()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Container
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from tidegate_cli.commands import wanted
 from tidegate_cli.commands.failures import failures_reported, say
 from tidegate_cli.commands.parts import PARTS, Part, PartName, add_part_command, command_group, part_named
 from tidegate_cli.commands.terminal import printable, styled
@@ -22,13 +24,15 @@ from tidegate_wire.errors import ConfigError
 if TYPE_CHECKING:
     from tidegate_cli.commands.part_command import PartCall
     from tidegate_cli.configuration.facts import SettingFacts
+    from tidegate_cli.configuration.loading import GatheredSettings
 
 HELP = """\b
 Examples:
   tidegate config explain edge --config edge.toml
   tidegate config explain core --json
+  tidegate config apply fleet.toml --core 127.0.0.1:9092 --site plant-7
 
-See what the parts would run with, without running them.
+See what the parts would run with, and change the settings of sites from afar.
 """
 
 EXPLAIN_HELP = """\b
@@ -55,6 +59,8 @@ def make_app(*, completed: Container[str] = ()) -> typer.Typer:
             completed=completed,
         )
     app.add_typer(explain, name="explain", short_help="Print each setting of a part, and where it comes from.")
+    app.command("diff", help=wanted.DIFF_HELP, short_help="Compare sites with their wanted settings.")(wanted.diff)
+    app.command("apply", help=wanted.APPLY_HELP, short_help="Send sites their wanted settings.")(wanted.apply)
     return app
 
 
@@ -75,7 +81,7 @@ def _explainer(part: Part) -> Callable[..., None]:
 def _explain(call: PartCall, *, print_json: bool) -> None:
     from tidegate_cli.configuration.facts import former_facts, setting_facts  # noqa: PLC0415 # as above
 
-    gathered = call.gather()
+    gathered = _with_wanted(call.gather()) if call.part.name == "edge" else call.gather()
     facts = setting_facts(call.model, gathered, part=call.part.name)
     if print_json:
         answer = {
@@ -89,6 +95,21 @@ def _explain(call: PartCall, *, print_json: bool) -> None:
         typer.echo("\n\n".join(_text(one) for one in facts))
     if gathered.mistakes:
         raise ConfigError("\n".join(gathered.mistakes))
+
+
+def _with_wanted(gathered: GatheredSettings[Any]) -> GatheredSettings[Any]:
+    from tidegate_cli.configuration.loading import Origin, Provenance  # noqa: PLC0415 # as above
+    from tidegate_edge.wanted import TODAYS_NAMES, WantedSettings  # noqa: PLC0415 # as above
+
+    if gathered.settings is None:
+        return gathered
+    found = WantedSettings(gathered.settings)
+    if found.unusable:
+        say(f"warning: {found.unusable}")
+        return gathered
+    source = Provenance(Origin.WANTED, f"version {found.stored.kept.version}, in {found.path}")
+    provenance = {**gathered.provenance, **{TODAYS_NAMES[name]: source for name in found.stored.kept.settings}}
+    return replace(gathered, settings=found.settings, provenance=provenance)
 
 
 def _text(fact: SettingFacts) -> str:

@@ -36,6 +36,8 @@ Every part takes its settings from four places; the first that has a value wins:
 3. the TOML file that `--config` or `TIDEGATE_EDGE_CONFIG` names, `linger_ms = 20`; one file a part;
 4. the default.
 
+At an edge, [wanted settings](wanted-settings.md) win over all four.
+
 Outside the file a list is comma-separated text, or its option several times. Names end in their unit, then `_min` or
 `_max`; a name that a setting had in an earlier version still works.
 

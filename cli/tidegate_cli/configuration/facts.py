@@ -28,7 +28,7 @@ class SettingFacts:
     missing: bool
     """It has to be given, and was not."""
     origin: str
-    """flag, environment, file or default."""
+    """wanted, flag, environment, file or default."""
     source: str
     """In words: the flag, the variable, the file with its line."""
     description: str
@@ -99,6 +99,7 @@ def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | 
 
 def _source(provenance: Provenance) -> str:
     words = {
+        Origin.WANTED: f"wanted settings, {provenance.name}",
         Origin.FLAG: f"option {provenance.name}",
         Origin.ENVIRONMENT: f"environment variable {provenance.name}",
         Origin.FILE: f"file {provenance.name}",

@@ -160,6 +160,7 @@ Settings = TypeVar("Settings", bound=BaseModel)
 class Origin(Enum):
     """Where a setting's value came from; the first one that has it wins."""
 
+    WANTED = "wanted"
     FLAG = "flag"
     ENVIRONMENT = "environment"
     FILE = "file"

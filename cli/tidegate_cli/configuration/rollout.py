@@ -1,0 +1,142 @@
+"""Compares a fleet with its file, and sends what differs: `tidegate config diff` and `apply`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Final
+
+from tidegate import Consumer, Gateway
+from tidegate_cli.configuration.fleet import Site, differences
+from tidegate_wire.errors import RefusedError
+from tidegate_wire.uplink.commands import EXPIRES_S_MAX
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+from tidegate_wire.uplink.presence import Presence
+from tidegate_wire.uplink.wanted import SETTINGS_HANDLER, Document
+
+ASK_TIMEOUT_S: Final = 30.0
+"""For an edge that is online to say what it runs with."""
+
+
+class State(StrEnum):
+    """How a site stands to the file."""
+
+    IN_STEP = "in step"
+    DIFFERS = "differs"
+    UNKNOWN = "unknown"
+    ON_ITS_WAY = "on its way"
+    APPLIED = "applied"
+    REFUSED = "refused"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """What is said of one site."""
+
+    site: str
+    state: State
+    version: int | None
+    """That it runs with; None: not known."""
+    changes: list[str]
+    reason: str = ""
+
+
+async def survey(gateway: Gateway, presences: Consumer) -> dict[str, Site]:
+    """All sites that have reported, and are not removed, or that a document is on its way to."""
+    sites: defaultdict[str, Site] = defaultdict(Site)
+    for command, outcomes in await gateway.history():
+        sites[command.edge].take(command, outcomes)
+    known = {name for name, site in sites.items() if site.on_its_way}
+    async for event in presences:
+        if event.deleted:
+            known.discard(event.device)
+            continue
+        with suppress(UplinkMessageError):
+            presence, site = Presence.decode(event.payload, with_devices=False), sites[event.device]
+            known.add(event.device)
+            site.online = presence.online
+            if presence.online:
+                site.reported = presence.settings_version
+    return {name: sites[name] for name in known}
+
+
+class Rollout:
+    """The chosen sites, and what is `wanted` of each."""
+
+    def __init__(self, gateway: Gateway, sites: Mapping[str, Site], wanted: Mapping[str, Document]) -> None:
+        self._gateway = gateway
+        self._sites = {name: sites.get(name, Site()) for name in wanted}
+        self._wanted = wanted
+
+    async def ask(self) -> None:
+        """Where the core does not know what an edge runs with, the edge may say it."""
+        names = [name for name, site in self._sites.items() if site.online and not (site.applied or site.on_its_way)]
+        if not names:
+            return
+        with suppress(TimeoutError, RefusedError):  # then they stay unknown
+            sent = await self._gateway.send(names, None, topic=SETTINGS_HANDLER, expires_s=ASK_TIMEOUT_S)
+            async for outcome in sent.outcomes(ASK_TIMEOUT_S):
+                with suppress(UplinkMessageError):
+                    site = self._sites[outcome.edge]
+                    site.answered = Document.decode(outcome.answer)
+                    site.reported = site.answered.version
+
+    def diff(self) -> list[Standing]:
+        """How each site stands."""
+        return [self._standing(name) for name in self._sites]
+
+    async def apply(self, version: int, wait_s: float, tell: Callable[[Standing], None]) -> None:
+        """Send what differs, and wait for the sites that are online; `tell` is told of each site once."""
+        alike: defaultdict[bytes, list[str]] = defaultdict(list)
+        for name, site in self._sites.items():
+            if site.will_have(self._wanted[name]) and not site.failure:  # an edge complains until it takes a document
+                tell(self._standing(name))
+            else:
+                site.on_its_way, site.failure = replace(self._wanted[name], version=version), ""
+                alike[site.on_its_way.encode()].append(name)
+        async with asyncio.TaskGroup() as tasks:
+            for payload, names in alike.items():
+                tasks.create_task(self._send(names, payload, version, wait_s, tell))
+
+    async def _send(
+        self, names: list[str], payload: bytes, version: int, wait_s: float, tell: Callable[[Standing], None]
+    ) -> None:
+        sent = await self._gateway.send(names, None, payload, topic=SETTINGS_HANDLER, expires_s=EXPIRES_S_MAX)
+        untold = {name: self._standing(name) for name in names}
+        awaited, outcomes = {name for name in names if self._sites[name].online}, sent.outcomes(wait_s)
+        with suppress(TimeoutError):
+            while awaited:
+                outcome = await anext(outcomes)
+                awaited.discard(outcome.edge)
+                before = untold.pop(outcome.edge)
+                if outcome.ok:
+                    tell(replace(before, state=State.APPLIED, version=version, reason=""))
+                else:
+                    tell(replace(before, state=State.REFUSED, reason=outcome.reason or outcome.status))
+        for standing in untold.values():
+            tell(standing)
+
+    def _standing(self, name: str) -> Standing:
+        site, wanted = self._sites[name], self._wanted[name]
+        applied, coming = site.applied, site.on_its_way
+        if coming is None and site.will_have(wanted):
+            state, reason = State.IN_STEP, ""
+        elif coming is None:
+            state, reason = State.UNKNOWN if applied is None else State.DIFFERS, site.failure
+        elif site.will_have(wanted):
+            state = State.ON_ITS_WAY
+            reason = f"version {coming.version} " + ("has no answer yet" if site.online else "waits: the edge is away")
+        else:
+            state, reason, applied = State.DIFFERS, f"from version {coming.version}, which is on its way", coming
+        version = site.reported if site.applied is None else site.applied.version
+        changes = differences(applied or Document(), wanted)
+        return Standing(site=name, state=state, version=version, changes=changes, reason=reason)
+
+
+def next_version(sites: Iterable[Site]) -> int:
+    """One count for the fleet, so that the sites of one change have one version."""
+    return 1 + max((max(site.version_max, site.reported or 0) for site in sites), default=0)

@@ -1,0 +1,90 @@
+"""Wanted settings as they travel: the payload of a command to an edge itself, and of its answer. No I/O.
+
+The answer is the document that the edge then runs with. A command without a payload only asks for that.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Final, Self
+
+from tidegate_wire.uplink.commands import PAYLOAD_BYTES_MAX, TEXT_LENGTH_MAX, payload_bytes
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
+
+SETTINGS_HANDLER: Final = "settings"
+"""The `topic` of such a command."""
+SETTINGS_TOPICS: Final = "tidegate/settings/"
+"""At an edge; goes on with the device, whose document is retained there."""
+
+HOLD_S: Final = 60.0
+"""Longer than an idle uplink takes, by default, to notice that it is cut."""
+TRIAL_S: Final = 300.0
+TRIAL_S_MAX: Final = 86_400.0
+VERSION_MAX: Final = 2**53
+"""What JSON's numbers hold in any language."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Document:
+    """All that is wanted of one site; it replaces the document before it.
+
+    Raises:
+        UplinkMessageError: (when made) a field is wrong; the message names it.
+    """
+
+    version: int = 0
+    """Above that of every document before it; 0 stands for none."""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """Of the edge; they win over its own."""
+    devices: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """By client id; what they mean only the device knows."""
+    hold_s: float = field(default=HOLD_S, compare=False)
+    """New settings are kept once the uplink has worked with them for so long without a break."""
+    trial_s: float = field(default=TRIAL_S, compare=False)
+    """If that has not happened after so long, the edge goes back."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.version <= VERSION_MAX:
+            raise UplinkMessageError(f"'version' is from 0 to {VERSION_MAX}")
+        if {type(self.hold_s), type(self.trial_s)} - {int, float} or not 0 <= self.hold_s < self.trial_s <= TRIAL_S_MAX:
+            raise UplinkMessageError(f"'hold_s' is from 0 to below 'trial_s', and that is {TRIAL_S_MAX:.0f} at most")
+        for name, settings in self.devices.items():
+            if not 0 < len(name) <= TEXT_LENGTH_MAX or not name.isprintable() or {"+", "#", "*"} & set(name):
+                raise UplinkMessageError(f"{name[:80]!r} is no device: give one client id, without +, # and *")
+            if not isinstance(settings, dict):
+                raise UplinkMessageError(f"the settings of device {name} are no table")
+        if (size_bytes := len(self.encode())) > PAYLOAD_BYTES_MAX:
+            raise UplinkMessageError(f"the document has {size_bytes} bytes; the limit is {PAYLOAD_BYTES_MAX}")
+
+    def to_fields(self) -> dict[str, Any]:
+        """For JSON."""
+        return {one.name: getattr(self, one.name) for one in fields(self)}
+
+    def encode(self) -> bytes:
+        """The JSON payload."""
+        return payload_bytes(self.to_fields())
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Read a payload. An unknown field is an error: a misspelt `settings` would take them all away.
+
+        Raises:
+            UplinkMessageError: it is no document.
+        """
+        given, known = from_json(payload, "wanted settings"), [one.name for one in fields(cls)]
+        if unknown := given.keys() - known:
+            raise UplinkMessageError(f"{min(unknown)[:64]!r} is none of {', '.join(known)}")
+        return cls(
+            version=get(given, "version", int),
+            settings=get(given, "settings", dict, {}),
+            devices=get(given, "devices", dict, {}),
+            hold_s=given.get("hold_s", HOLD_S),
+            trial_s=given.get("trial_s", TRIAL_S),
+        )
+
+
+def as_text(value: Any) -> str:
+    """What values are compared by: to Python `true` is 1, and to a device it is not."""
+    return json.dumps(value, sort_keys=True, ensure_ascii=False)
