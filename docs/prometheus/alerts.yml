@@ -2,16 +2,36 @@
 # severity: critical = events are lost, refused or about to be; warning = they are safe, and something needs a look.
 # Rules about edges use what the bridges know, too. Give an edge that is scraped the label `edge`, as prometheus.yml
 # does, and it gets one alert, not one from each side.
+# One cause gives one alert: `unless` leaves out what follows from another. All rules are in one group, so that each sees
+# what the records at its top found at that very moment.
 # alerts.test.yml tests every rule: `promtool test rules alerts.test.yml`.
 groups:
-  - name: tidegate-edge
+  - name: tidegate
     rules:
+      - record: tidegate:no_controller
+        expr: sum(tidegate_core_is_controller) == 0 unless sum(tidegate_core_hears_controller) > 0
+
+      - record: tidegate:leaderless_partitions
+        # A node that is cut off, or whose replica has failed, does not hear of leaders.
+        expr: >-
+          max(tidegate_core_leaderless_partitions unless tidegate_core_is_cut_off == 1 unless tidegate_core_failed_partitions > 0) > 0
+
+      - record: tidegate:core_down
+        expr: tidegate:no_controller or max(up{job="tidegate-core"}) == 0
+
+      - record: tidegate:cloud_down
+        # No edge can deliver, and another alert says why.
+        expr: >-
+          tidegate:core_down or max(up{job="tidegate-bridge"}) == 0
+          or max(tidegate_bridge_core_connections) == 0 or max(tidegate_bridge_transport_up) == 0
+
       - alert: TidegateEdgeOffline
         # The longest silence that a bridge knows of: over a day, so that a bridge that starts again does not forget.
         expr: >-
           time() - max by (edge) (max_over_time(tidegate_bridge_edge_last_online_timestamp_seconds[1d])) > 1800
           unless on (edge) tidegate_bridge_edge_removed == 1
           unless on (edge) tidegate_edge_uplink_up == 0
+          unless on () last_over_time(tidegate:cloud_down[10m])
         for: 1m
         labels:
           severity: warning
@@ -24,7 +44,10 @@ groups:
             for `uplink.unreachable` or `uplink.disconnected`, which say why.
 
       - alert: TidegateEdgeUplinkDown
-        expr: tidegate_edge_uplink_up == 0
+        expr: >-
+          tidegate_edge_uplink_up == 0
+          unless on (edge) tidegate_bridge_edge_has_twin == 1
+          unless on () tidegate:cloud_down
         for: 30m
         labels:
           severity: warning
@@ -37,14 +60,15 @@ groups:
       - alert: TidegateEdgeBacklogGrows
         # Growing for half an hour although the uplink is there, and at least ten minutes old: a burst that drains does not count.
         expr: >-
-          min_over_time(deriv(tidegate_edge_backlog_bytes[10m])[30m:1m]) > 0
+          (min_over_time(deriv(tidegate_edge_backlog_bytes[10m])[30m:1m]) > 0
           and tidegate_edge_backlog_oldest_age_seconds > 600
           unless tidegate_edge_uplink_up == 0
           or on (edge) max by (edge) (
             delta(tidegate_bridge_edge_backlog_bytes[30m]) > 0
             and min_over_time(tidegate_bridge_edge_online[30m]) == 1
             and time() - (tidegate_bridge_edge_backlog_oldest_timestamp_seconds > 0) > 1800
-          )
+          ))
+          unless on () (tidegate:cloud_down or tidegate:leaderless_partitions)
         for: 10m
         labels:
           severity: warning
@@ -57,8 +81,9 @@ groups:
 
       - alert: TidegateEdgeBacklogNearLimit
         expr: >-
-          tidegate_edge_backlog_bytes / tidegate_edge_backlog_bytes_max > 0.8
-          or on (edge) max by (edge) (tidegate_bridge_edge_backlog_bytes / (tidegate_bridge_edge_backlog_bytes_max > 0)) > 0.8
+          (tidegate_edge_backlog_bytes / tidegate_edge_backlog_bytes_max > 0.8
+          or on (edge) max by (edge) (tidegate_bridge_edge_backlog_bytes / (tidegate_bridge_edge_backlog_bytes_max > 0)) > 0.8)
+          unless on (instance) tidegate_edge_takes_events == 0
         for: 1m
         labels:
           severity: critical
@@ -103,26 +128,24 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} gave up {{ $value | printf "%.0f" }} events: {{ $labels.reason }}'
           description: >-
-            Each range is in the stream tidegate.losses with its reason: `tidegate tail tidegate.losses --core ADDRESS`.
+            First: each range is in the stream tidegate.losses with its reason: `tidegate tail tidegate.losses --core ADDRESS`.
             backlog_full: the log was full and `when_full = drop_oldest`. refused: the core will never take them; the batches
             are kept in the edge's log (table refused_batches) for you to look at.
 
       - alert: TidegateEventsLostFarAway
         expr: >-
           max by (edge) (increase(tidegate_bridge_edge_lost_events_total[15m])) > 0
-          unless on (edge) increase(tidegate_edge_lost_events_total[30m]) > 0
+          unless on (edge) increase(tidegate_edge_lost_events_total[1d]) > 0
         labels:
           severity: critical
         annotations:
           summary: 'Edge {{ $labels.edge }} gave up {{ $value | printf "%.0f" }} events'
           description: >-
-            As TidegateEventsLost, told by the edge's presence for edges that can't be scraped. The stream tidegate.losses
+            As TidegateEventsLost, told by the edge's presence for edges that can't be scraped. First: the stream tidegate.losses
             has each range and its reason: `tidegate tail tidegate.losses --core ADDRESS`.
 
-  - name: tidegate-bridge
-    rules:
       - alert: TidegateBridgeWithoutCore
-        expr: tidegate_bridge_core_connections == 0
+        expr: tidegate_bridge_core_connections == 0 unless on () tidegate:core_down
         for: 2m
         labels:
           severity: critical
@@ -147,6 +170,8 @@ groups:
         expr: >-
           sum by (instance, reason) (rate(tidegate_bridge_refused_batches_total[5m]))
           / on (instance) group_left sum by (instance) (rate(tidegate_bridge_batches_total[5m])) > 0.1
+          unless on (instance) tidegate_bridge_core_connections == 0
+          unless on () (tidegate:core_down or tidegate:leaderless_partitions)
         for: 5m
         labels:
           severity: warning
@@ -154,11 +179,14 @@ groups:
           summary: "{{ $labels.instance }} refuses {{ $value | humanizePercentage }} of batches: {{ $labels.reason }}"
           description: >-
             Errors that pass (not_leader_or_follower, network_exception) mean that the core is in trouble: events wait at the
-            edges. Others (message_too_large, stream_not_allowed) mean that edge, bridge and core are set differently: the log
+            edges. Others (message_too_large, stream_not_allowed) mean that edge, bridge and core are set differently. First: the log
             line `batch_refused` of the bridge names the edge and the reason.
 
       - alert: TidegateProduceSlow
-        expr: histogram_quantile(0.99, sum by (instance, le) (rate(tidegate_bridge_produce_seconds_bucket[5m]))) > 1
+        expr: >-
+          histogram_quantile(0.99, sum by (instance, le) (rate(tidegate_bridge_produce_seconds_bucket[5m]))) > 1
+          unless on (instance) tidegate_bridge_core_connections == 0
+          unless on () (tidegate:core_down or tidegate:leaderless_partitions)
         for: 5m
         labels:
           severity: warning
@@ -170,13 +198,12 @@ groups:
             behind (`tidegate_core_partition_replicas_behind`), is a core node's CPU at one second a second
             (`rate(process_cpu_seconds_total[1m])`)?
 
-  - name: tidegate-core
-    rules:
       - alert: TidegatePartDown
         # An edge that bridges know has TidegateEdgeOffline.
         expr: >-
           up{job=~"tidegate-.*"} == 0
           unless on (edge) (tidegate_bridge_edge_online or tidegate_bridge_edge_removed)
+          unless (up{job="tidegate-core"} and on () (tidegate:no_controller or tidegate:leaderless_partitions))
         for: 1m
         labels:
           severity: critical
@@ -187,7 +214,7 @@ groups:
             may be missing without harm as long as a majority is there; then there is no reserve left.
 
       - alert: TidegatePartitionWithoutLeader
-        expr: max(tidegate_core_leaderless_partitions) > 0
+        expr: tidegate:leaderless_partitions unless tidegate:no_controller
         for: 1m
         labels:
           severity: critical
@@ -196,21 +223,22 @@ groups:
           description: >-
             They take no events and can't be read; events wait at the edges. An election takes a second or two, so a majority of
             their replicas is gone, or can't reach each other. First: bring nodes back; never delete a data directory to do so.
-            `kcat -L -b ADDRESS` shows which partitions, and where their replicas are.
+            `kcat -L -b ADDRESS` shows which partitions, and where their replicas are; `up == 0` which nodes are down.
 
       - alert: TidegateNoController
-        expr: sum(tidegate_core_is_controller) == 0
+        expr: tidegate:no_controller
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: The core has no controller
           description: >-
-            Partitions that have a leader go on; no topic can be made, and no replica moved. A majority of the voters (the
-            setting `voters`) has to be up and to reach each other.
+            No topic can be made, and no replica moved. A majority of the voters (the
+            setting `voters`) has to be up and to reach each other; a node that hears none turns clients away.
+            First: start the nodes that `up == 0` names; if all run, look at the network between them.
 
       - alert: TidegateNodeCutOff
-        expr: tidegate_core_is_cut_off == 1
+        expr: tidegate_core_is_cut_off == 1 unless on () tidegate:no_controller
         for: 1m
         labels:
           severity: warning
@@ -221,7 +249,8 @@ groups:
 
       - alert: TidegateReplicasBehind
         expr: >-
-          count(tidegate_core_partition_replicas_behind > 0) unless on () up{job="tidegate-core"} == 0
+          count(tidegate_core_partition_replicas_behind > 0)
+          unless on () (up{job="tidegate-core"} == 0 or tidegate_core_is_cut_off == 1 or tidegate_core_failed_partitions > 0)
         for: 5m
         labels:
           severity: warning
@@ -280,6 +309,7 @@ groups:
           ) > 0
           unless
           sum by (group, topic) (changes(tidegate_core_group_committed_offset[15m])) > 0
+          unless on () tidegate:core_down
         for: 15m
         labels:
           severity: warning
@@ -289,13 +319,12 @@ groups:
             Its consumers are gone, hang, or fail on the same event again and again. Events stay until the topic's retention
             deletes them (`retention.ms`). First: do its processes run, and what do their logs say? Delete a group that is gone for good.
 
-  - name: tidegate-disks
-    rules:
       - alert: TidegateDiskNearlyFull
         expr: >-
-          tidegate_core_disk_free_bytes / tidegate_core_disk_size_bytes < 0.1
+          (tidegate_core_disk_free_bytes / tidegate_core_disk_size_bytes < 0.1
           or tidegate_edge_disk_free_bytes / tidegate_edge_disk_size_bytes < 0.1
-          or on (edge) min by (edge) (tidegate_bridge_edge_disk_free_bytes / tidegate_bridge_edge_disk_size_bytes) < 0.1
+          or on (edge) min by (edge) (tidegate_bridge_edge_disk_free_bytes / tidegate_bridge_edge_disk_size_bytes) < 0.1)
+          unless on (instance) tidegate_edge_takes_events == 0
         for: 5m
         labels:
           severity: critical
@@ -329,8 +358,6 @@ groups:
             Its card will wear out early. First: `tidegate doctor edge` there says when. Raise `commit_interval_ms_max`,
             or fit a larger card or an SSD and raise `disk_write_budget_gb_day`.
 
-  - name: tidegate-sites
-    rules:
       - alert: TidegateCertificateEndsSoon
         expr: >-
           min by (name) (

@@ -152,7 +152,7 @@ def test_every_alert_has_a_case_that_fires_and_one_that_does_not() -> None:
 def test_every_alert_says_what_to_do_first() -> None:
     rules = RULES.read_text(encoding="utf-8").split("- alert: ")[1:]
     for rule in rules:
-        for part in ("severity:", "summary:", "description:"):
+        for part in ("severity:", "summary:", "description:", "First:"):
             assert part in rule, rule.split("\n", 1)[0]
 
 

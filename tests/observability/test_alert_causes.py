@@ -1,0 +1,398 @@
+"""Each alert by a real cause, and no other with it. A scene is taken once all that follows from its cause shows."""
+
+import re
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from pathlib import Path
+
+import pytest
+from confluent_kafka import Consumer, Producer, TopicPartition
+
+from tests.observability.time_lapse import RULES, TIMEOUT_S, Camera
+from tests.support.certificates import Authority, tls_options
+from tests.support.clock import JumpingClock
+from tests.support.cluster import Cluster
+from tests.support.device import Device
+from tests.support.injection import failing_syncs, slow_syncs
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.processes import TidegatePart, mosquitto_broker
+from tests.support.relay import Relay
+from tests.support.tmpfs import small_disk
+from tidegate_cli.local import topology
+from tidegate_cli.pki import issue
+from tidegate_wire.tls import TlsIdentity
+
+pytestmark = [pytest.mark.peer("promtool"), pytest.mark.slow, pytest.mark.timeout(600)]
+
+ANY_DISK = ("--disk-free-bytes-min", "0")
+NUMBERS = count()
+
+
+class Rig(Camera):
+    """Parts on a disk of their own, so that it does not matter how full the machine's is."""
+
+    def __init__(self, directory, stack, nodes):
+        super().__init__(directory)
+        self.stack = stack
+        self.disk = stack.enter_context(small_disk(directory, 2**30))
+        self.core = stack.enter_context(
+            Cluster(self.disk.path, nodes, options=[*ANY_DISK, "--offsets-partitions", "1"])
+        )
+        for node, plan in self.core.plans.items():
+            plan.options += self.aim("core", f"node-{node}")
+        self.core.start()
+        self.port = free_port()
+
+    def run(self, arguments, env=None):
+        part = self.stack.enter_context(TidegatePart(arguments, self.directory, name=f"part-{next(NUMBERS)}", env=env))
+        part.wait_ready()
+        return part
+
+    def start_bridge(self, *, is_broker=False):
+        options = [*self.aim("bridge", "bridge"), "--stream-partitions", "1", "--retry-ms", "200"]
+        self.bridge = self.run(
+            topology.bridge(f"127.0.0.1:{self.port}", self.core.bootstrap, *options, is_broker=is_broker)
+        )
+
+    def start_edge(self, *options, env=None, disk=None, name=None):
+        """Returns the scene in which it is online."""
+        self.name, self.edge_port = name or f"edge-{next(NUMBERS)}", free_port()
+        self.link = self.stack.enter_context(Relay(self.port))
+        options += (*self.aim("edge", self.name, edge=self.name),)
+        self.edge = self.run(self.edge_arguments(self.edge_port, (disk or self.disk).path / self.name, *options), env)
+        return self.when(is_well)
+
+    def edge_arguments(self, port, data_dir, *options):
+        eager = ("--presence-interval-s", "0.2", "--reconnect-delay-s-max", "0.2")
+        return topology.edge(
+            self.name, f"127.0.0.1:{port}", f"127.0.0.1:{self.link.port}", data_dir, *eager, *ANY_DISK, *options
+        )
+
+    def publish(self, events=1, size_bytes=10):
+        with Device(self.edge_port, f"meter-{next(NUMBERS)}") as device:
+            device.connect()
+            for _ in range(events):
+                device.publish_acknowledged([b"x" * size_bytes])
+
+    def produce(self, topic, records=1):
+        producer = Producer({"bootstrap.servers": self.core.bootstrap, "batch.num.messages": 1})
+        for _ in range(records):
+            producer.produce(topic, b"x" * 1000)
+        assert producer.flush(TIMEOUT_S) == 0
+
+    def near_and_far(self, *scenes):
+        """The alerts where the edge is scraped, and where only its bridge is."""
+        return self.alerts(*scenes), self.alerts(*(scene.without("edge") for scene in scenes))
+
+    def flip_a_bit(self, node, topic):
+        with min(self.core.plans[node].data_dir.glob(f"{topic}-0/*.log")).open("r+b") as segment:
+            segment.seek(segment.read(10_000).rindex(b"x" * 100))
+            segment.write(b"y")
+
+
+def is_well(scene):
+    is_online = scene("edge_uplink_up") and scene("bridge_edge_online") and scene("bridge_core_connections")
+    return is_online and not (
+        scene("edge_backlog_events") or scene("bridge_edge_backlog_events") or scene("core_leaderless_partitions")
+    )
+
+
+def is_away(scene):
+    return not (scene("edge_uplink_up") or scene("bridge_edge_online"))
+
+
+def only(alert):
+    return [alert], [alert]
+
+
+@contextmanager
+def rigged(directory, nodes=1):
+    with ExitStack() as stack:
+        yield Rig(directory, stack, nodes)
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory):
+    with rigged(tmp_path_factory.mktemp("alerts")) as rig:
+        rig.start_bridge()
+        yield rig
+
+
+@pytest.fixture
+def site(cloud):
+    """For one edge, which does nothing to core and bridge that lasts."""
+    targets = dict(cloud.targets)
+    with ExitStack() as cloud.stack:
+        yield cloud
+    cloud.targets = targets
+
+
+@pytest.fixture
+def rig(tmp_path):
+    with rigged(tmp_path) as rig:
+        yield rig
+
+
+def test_every_alert_has_its_cause_here():
+    text = Path(__file__).read_text()
+    assert [name for name in re.findall(r"- alert: Tidegate(\w+)", RULES.read_text()) if f'"{name}"' not in text] == []
+
+
+def test_a_site_without_link_or_power(site):
+    well = site.start_edge()
+    site.link.cut()
+    site.publish(2, 10_000)
+    cut = site.when(is_away).lasting(60, "edge_backlog_bytes")
+    assert site.near_and_far(well, cut) == (["EdgeUplinkDown"], ["EdgeOffline"])
+    site.edge.kill()
+    assert site.near_and_far(well, site.when(is_away).lasting(60)) == only("EdgeOffline")
+
+
+def test_a_backlog_that_does_not_drain_and_then_fills(site):
+    well = site.start_edge("--backlog-bytes-max", "8000000")
+    site.link.drop_publishes(b"/ack")
+
+    def holding(events):
+        return site.when(
+            lambda now: (
+                now("bridge_edge_backlog_events") == events and now("edge_uplink_up") and now("bridge_edge_online")
+            )
+        )
+
+    site.publish(2, 20_000)
+    grows = holding(2).lasting(60, "edge_backlog_bytes", "bridge_edge_backlog_bytes")
+    assert site.near_and_far(well, grows) == only("EdgeBacklogGrows")
+    site.publish(66, 100_000)
+    assert site.near_and_far(well, holding(68).lasting(60)) == only("EdgeBacklogNearLimit")
+
+
+def test_events_that_were_dropped_in_a_short_outage(site):
+    well = site.start_edge("--backlog-events-max", "2", "--when-full", "drop_oldest")
+    site.link.cut()
+    site.when(is_away)
+    site.publish(10)
+    cut = site.when(lambda now: now("edge_lost_events_total")).lasting(25)
+    site.link.mend()
+    back = site.when(lambda now: is_well(now) and now("bridge_edge_lost_events_total")).lasting(60)
+    assert site.near_and_far(well, cut, back) == (["EventsLost"], ["EventsLostFarAway"])
+
+
+def test_a_card_that_something_else_fills(site, tmp_path):
+    card = site.stack.enter_context(small_disk(tmp_path, 2**25))
+    well = site.start_edge("--disk-free-bytes-min", "1000000", disk=card)
+    (card.path / "films").write_bytes(bytes(card.free_bytes - 2_500_000))
+    low = site.when(lambda now: now("bridge_edge_disk_free_bytes") < 3e6 and is_well(now))
+    assert site.near_and_far(well, low.lasting(60)) == only("DiskNearlyFull")
+    card.fill()
+    with Device(site.edge_port, "meter") as device:
+        device.connect()
+        device.publish(bytes(900_000), 1)
+        full = site.when(lambda now: not now("edge_takes_events") and now("edge_uplink_up"))
+    assert site.alerts(well, full.lasting(60)) == ["EdgeTakesNothing"]
+
+
+def test_a_card_that_wears_too_fast(site):
+    site.start_edge("--disk-write-budget-gb-day", "0.000001", "--commit-interval-ms-max", "0")
+    site.publish(5)
+    worn = site.when(lambda now: is_well(now) and now("bridge_edge_disk_written_bytes_per_day") > 2_000)
+    assert site.alerts(worn.lasting(370)) == ["CardWearsFast"]
+
+
+@pytest.mark.parametrize(("age_days", "alert"), [(10, "CertificateEndsSoon"), (25, "CertificateEnds")])
+def test_a_certificate_that_is_about_to_end(site, tmp_path, age_days, alert):
+    scene = site.start_edge(
+        *tls_options(Authority(tmp_path).identity(f"aged-{age_days}", age_days=age_days)), name=f"aged-{age_days}"
+    )
+    assert site.near_and_far(scene) == only(alert)
+
+
+def test_a_device_without_an_account(site, tmp_path):
+    (tmp_path / "passwords").touch()
+    well = site.start_edge("--password-file", str(tmp_path / "passwords"))
+    device = Device(site.edge_port, "meter")
+    device.connect()
+    device.drop()
+    refused = site.when(lambda now: is_well(now) and now("edge_refused_logins_total"))
+    assert site.alerts(well, refused.lasting(20)) == []
+    assert site.alerts(well, refused.lasting(20, "edge_refused_logins_total")) == ["EdgeRefusesDevices"]
+
+
+@pytest.mark.peer("faketime")
+def test_a_clock_that_is_an_hour_off(site, tmp_path):
+    clock = JumpingClock(tmp_path / "clock")
+    clock.jump(-3600)
+    site.start_edge(env=clock.env)
+    off = site.when(lambda now: is_well(now) and now("bridge_edge_clock_offset_seconds"))
+    assert site.near_and_far(off.lasting(60)) == only("EdgeClockIsOff")
+
+
+def test_a_cloned_card(site):
+    well = site.start_edge()
+    site.run(site.edge_arguments(0, site.disk.path / "clone"))
+    twins = site.when(lambda now: now("bridge_edge_has_twin") and now("bridge_edge_online"))
+    assert site.near_and_far(well, twins.lasting(60)) == only("EdgeHasTwin")
+
+
+@pytest.mark.peer("strace")
+def test_a_core_whose_disk_is_slow(site):
+    site.start_edge()
+    site.publish()
+    well = site.when(is_well)
+    with slow_syncs(site.core.part(1).pid, site.directory / "strace", delay_ms=1_100):
+        site.publish()
+        slow = site.when(is_well)
+    assert site.alerts(well, slow.lasting(20, "bridge_produce_seconds")) == ["ProduceSlow"]
+
+
+def test_batches_for_a_stream_that_takes_none_of_them(site):
+    site.core.create_topic("strict", 1, min_insync_replicas="2")
+    well = site.start_edge("--default-stream", "strict")
+    site.publish()
+    refused = site.when(lambda now: now("bridge_refused_batches_total") > well("bridge_refused_batches_total"))
+    assert site.alerts(well, refused.lasting(20, "bridge_batches_total", "bridge_refused_batches_total")) == [
+        "BatchesRefused"
+    ]
+
+
+def test_faults_that_last_are_one_alert_and_a_week_of_short_ones_is_none(rig):
+    rig.start_bridge()
+    well = rig.start_edge()
+    rig.link.cut()
+    rig.publish(2, 10_000)
+    day = [well.lasting(40), rig.when(is_away).lasting(25, "edge_backlog_bytes")]
+    rig.link.mend()
+    day.append(rig.when(is_well).lasting(20))
+    rig.bridge.kill()
+    no_bridge = rig.when(is_away)
+    rig.start_bridge()
+    day += [no_bridge.lasting(1), again := rig.when(is_well).lasting(20)]
+    rig.core.kill(1)
+    rig.publish(2, 10_000)
+    no_core = rig.when(lambda now: now("bridge_refused_batches_total") and not now("bridge_core_connections"))
+    rig.core.start()
+    day += [no_core.lasting(1), rig.when(is_well).lasting(20)]
+    rig.edge.kill()
+    day.append(rig.when(is_away).lasting(10))
+
+    assert rig.near_and_far(*7 * day) == ([], [])
+    assert rig.near_and_far(well, no_bridge.lasting(60)) == only("PartDown")
+    no_core = no_core.lasting(60, "edge_backlog_bytes", "bridge_batches_total", "bridge_refused_batches_total")
+    assert rig.alerts(again, no_core) == ["PartDown"]
+    assert rig.alerts(again.without("core"), no_core.without("core")) == ["BridgeWithoutCore"]  # as with a hosted Kafka
+
+
+@pytest.mark.peer("mosquitto")
+def test_a_broker_that_is_gone(rig):
+    with mosquitto_broker(require_peer("mosquitto"), rig.directory, port=rig.port):
+        rig.start_bridge(is_broker=True)
+        well = rig.start_edge()
+    gone = rig.when(
+        lambda now: not (now("bridge_transport_up") or now("edge_uplink_up")) and now("bridge_core_connections")
+    )
+    assert rig.near_and_far(well, gone.lasting(60)) == only("BridgeWithoutEdges")
+
+
+def test_a_consumer_that_is_gone_and_damage_to_the_only_copy(rig):
+    rig.core.create_topic("old", 1, segment_bytes="16384")
+    rig.produce("old", 40)
+    well = rig.when(bool)
+    consumer = Consumer({"bootstrap.servers": rig.core.bootstrap, "group.id": "billing"})
+    try:
+        consumer.committed([TopicPartition("old", 0)], TIMEOUT_S)  # waits for the coordinator
+        consumer.commit(offsets=[TopicPartition("old", 0, 5)], asynchronous=False)
+        assert rig.alerts(well, rig.when(bool).lasting(60)) == ["GroupStandsStill"]
+        consumer.commit(offsets=[TopicPartition("old", 0, 40)], asynchronous=False)
+    finally:
+        consumer.close()
+    rig.flip_a_bit(1, "old")
+    lost = rig.when(lambda now: now("core_partition_lost_records") and is_whole(now, 1))
+    assert rig.alerts(well, lost.lasting(60)) == ["RecordsLost"]
+
+
+def is_whole(scene, nodes=3):
+    troubles = ("leaderless_partitions", "partition_replicas_behind", "failed_partitions", "is_cut_off")
+    return is_led(scene, nodes) and not any(scene(f"core_{name}") for name in troubles)
+
+
+def is_led(scene, nodes):
+    return scene("core_hears_controller") == nodes and scene("core_is_controller") == 1
+
+
+@pytest.fixture
+def three(tmp_path):
+    with rigged(tmp_path, 3) as rig:
+        rig.core.create_topic("old", 1, segment_bytes="16384")
+        rig.produce("old", 40)
+        rig.core.wait_in_step("old", 1, TIMEOUT_S)
+        yield rig
+
+
+def test_nodes_that_die(three):
+    core, well = three.core, three.when(is_whole)
+    victim = core.controller()
+    core.kill(victim)
+    dead = three.when(
+        lambda now: is_led(now, 2) and now("core_partition_replicas_behind") and not now("core_leaderless_partitions")
+    )
+    assert three.alerts(well, dead.lasting(60)) == ["PartDown"]
+    core.start(victim)
+    back = three.when(is_whole)
+    assert three.alerts(well, dead.lasting(1), back.lasting(20)) == []
+    assert three.alerts(well, *20 * [dead.lasting(1), back.lasting(1)]) == ["ManyElections"]
+
+    core.create_topic("single", 3, 1)
+    well = three.when(lambda now: is_whole(now) and now("core_partition_is_leader", topic="single") == 3)
+    core.kill(3)
+    dead = three.when(
+        lambda now: is_led(now, 2) and now("core_leaderless_partitions") and now("core_partition_replicas_behind")
+    )
+    assert three.alerts(well, dead.lasting(60)) == ["PartitionWithoutLeader"]
+    core.kill(2)
+    alone = three.when(lambda now: now("core_is_cut_off") and not now("core_is_controller"))
+    assert three.alerts(well, alone.lasting(60)) == ["NoController"]
+
+
+def test_a_node_that_alone_speaks_tls(three):
+    core, well = three.core, three.when(is_whole)
+    core.kill(3)
+    authority = Authority(three.directory / "pki")
+    issued = issue(authority.directory, "node-3", hosts=["127.0.0.1"], days=365)
+    core.plans[3].options += tls_options(TlsIdentity(issued.certificate, issued.key, authority.certificate))
+    core.launch(3)
+    cut = three.when(
+        lambda now: (
+            is_led(now, 2)
+            and now("core_is_cut_off") == 1
+            and now("core_partition_replicas_behind", topic="old")
+            and now("core_leaderless_partitions") == now("core_leaderless_partitions", instance="node-3")
+        )
+    )
+    assert three.alerts(well, cut.lasting(60)) == ["NodeCutOff"]
+
+
+@pytest.mark.peer("strace")
+def test_a_followers_disk_that_rots_hangs_and_fails(three):
+    core, well = three.core, three.when(is_whole)
+    victim = min({*core.node_ids} - {core.leader("old", 0), core.controller()})
+    pid, trace = core.part(victim).pid, three.directory / "strace"
+
+    def is_behind(now):
+        return (
+            now("core_partition_replicas_behind", topic="old")
+            and is_led(now, 3)
+            and not now("core_leaderless_partitions")
+        )
+
+    three.flip_a_bit(victim, "old")
+    mended = three.when(lambda now: now("core_scrub_damage_total") and is_whole(now))
+    assert three.alerts(well, mended.lasting(60)) == ["DiskDamage"]
+    core.wait_in_step("old", 1, TIMEOUT_S)
+    with slow_syncs(pid, trace, delay_ms=1_000 * TIMEOUT_S):
+        three.produce("old")
+        behind = three.when(is_behind)
+    assert three.alerts(behind.lasting(60)) == ["ReplicasBehind"]
+    with failing_syncs(pid, trace):
+        three.produce("old")
+        failed = three.when(lambda now: now("core_failed_partitions") and now("core_partition_replicas_behind"))
+    assert three.alerts(failed.lasting(60)) == ["ReplicasFailed"]
