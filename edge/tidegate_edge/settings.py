@@ -17,6 +17,7 @@ from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.topics import check_topic_filter
 from tidegate_wire.tls import ServerTls, TlsCertificate, TlsIdentity
+from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.watch import WATCHES_STREAM
 
@@ -32,14 +33,14 @@ _STREAM_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,248}")
 """What may be a Kafka topic, but for `.` and `..`."""
 
 _OWN_STREAMS: Final = frozenset(
-    {LOSS_STREAM, PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, WATCHES_STREAM}
+    {LOSS_STREAM, PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, WATCHES_STREAM, OUTCOMES_STREAM}
 )
 
 
 def _check_stream_name(name: str) -> str:
     if _STREAM_NAME.fullmatch(name) is None:
         raise ValueError(f"{name!r} is not a stream: letters, digits, `.`, `_` and `-`, at most 249")
-    if name in _OWN_STREAMS:
+    if name in _OWN_STREAMS or f"{name}.".startswith(f"{COMMANDS_STREAM}."):
         raise ValueError(f"{name} is written by Tidegate itself")
     return name
 

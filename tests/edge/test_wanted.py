@@ -33,6 +33,7 @@ def test_what_metered_stands_for_comes_and_goes_with_it():
         ({"local": "a"}, "local: should be a list"),
         ({"forward": ["a/#/b"]}, "is not a topic filter"),
         ({"streams": [{"name": "a"}]}, "streams: 0: topics: Field required"),
+        ({"default_stream": "tidegate.commands.heating"}, "written by Tidegate itself"),
         ({"tls_listen": "127.0.0.1:0"}, "set tls_certificate"),
         *[({name: "x"}, "only be set at the site") for name in ("id", "data_dir", "commands", "acl_file", "tls_key")],
     ],

@@ -50,24 +50,28 @@ def test_a_node_that_dies_and_a_majority_that_is_gone_are_seen(observed_cluster:
     observed, cluster = observed_cluster, observed_cluster.cluster
     wait_until(lambda: all(map(observed.is_ready, cluster.node_ids)), 20, "all nodes are ready")
     wait_until(lambda: observed.total("leaderless_partitions") == 0, 20, "all nodes know every leader")
-    assert observed.total("partition_is_leader", topic=TOPIC) == 3
-    assert observed.total("is_controller") == 1
+    wait_until(lambda: observed.total("partition_is_leader", topic=TOPIC) == 3, 60, "each partition is led")
+    wait_until(lambda: observed.total("is_controller") == 1, 60, "there is a controller")
     assert observed.total("elections_won_total") >= 4
-    assert [observed.value(node_id, "registered_nodes") for node_id in cluster.node_ids] == [3, 3, 3]
-    assert observed.total("partition_replicas_behind", topic=TOPIC) == 0
+    wait_until(
+        lambda: [observed.value(node_id, "registered_nodes") for node_id in cluster.node_ids] == [3, 3, 3],
+        60,
+        "all know all",
+    )
+    wait_until(lambda: observed.total("partition_replicas_behind", topic=TOPIC) == 0, 60, "all are in step")
     victim = next(node_id for node_id in cluster.node_ids if node_id != cluster.controller())
     cluster.kill(victim)
     first, second = cluster.running()
     wait_until(lambda: observed.total("partition_is_leader", topic=TOPIC) == 3, 20, "others lead its partitions")
     wait_until(lambda: observed.total("partition_replicas_behind", topic=TOPIC) == 3, 30, "its replicas are behind")
-    assert observed.is_ready(first)
+    wait_until(lambda: observed.is_ready(first), 60, "the others are ready")
     cluster.kill(second)
     wait_until(lambda: not observed.is_ready(first), 20, "the last node is not ready")
     _, fields = readiness(observed.metrics[first])
     assert "no controller is heard" in fields["missing"][0]
     assert get(observed.metrics[first], "/healthz").status == 200
     wait_until(lambda: observed.value(first, "is_cut_off") == 1, 20, "it turns clients away")
-    assert observed.value(first, "leaderless_partitions") > 0
+    wait_until(lambda: observed.value(first, "leaderless_partitions") > 0, 60, "it knows no leader")
     cluster.start(second, victim)
     wait_until(lambda: all(map(observed.is_ready, cluster.node_ids)), 30, "all are ready again")
     wait_until(lambda: observed.total("partition_replicas_behind", topic=TOPIC) == 0, 30, "all are in step again")

@@ -73,9 +73,7 @@ class Camera:
     def when(self, holds):
         deadline = time.monotonic() + TIMEOUT_S
         while not holds(scene := self._scrape()):
-            assert time.monotonic() < deadline, {
-                key: value for key, value in scene.values.items() if key[0] in USED and "bucket" not in key[0]
-            }
+            assert time.monotonic() < deadline, "\n".join(f"{name} {scene(name[9:])}" for name in sorted(USED))
             time.sleep(0.1)
         return scene
 
