@@ -68,7 +68,7 @@ groups:
             and min_over_time(tidegate_bridge_edge_online[30m]) == 1
             and time() - (tidegate_bridge_edge_backlog_oldest_timestamp_seconds > 0) > 1800
           ))
-          unless on () (tidegate:cloud_down or tidegate:leaderless_partitions)
+          unless on () (tidegate:cloud_down or tidegate:leaderless_partitions or tidegate_core_failed_partitions > 0)
         for: 10m
         labels:
           severity: warning
@@ -171,7 +171,7 @@ groups:
           sum by (instance, reason) (rate(tidegate_bridge_refused_batches_total[5m]))
           / on (instance) group_left sum by (instance) (rate(tidegate_bridge_batches_total[5m])) > 0.1
           unless on (instance) tidegate_bridge_core_connections == 0
-          unless on () (tidegate:core_down or tidegate:leaderless_partitions)
+          unless on () (tidegate:core_down or tidegate:leaderless_partitions or tidegate_core_failed_partitions > 0)
         for: 5m
         labels:
           severity: warning
@@ -186,7 +186,7 @@ groups:
         expr: >-
           histogram_quantile(0.99, sum by (instance, le) (rate(tidegate_bridge_produce_seconds_bucket[5m]))) > 1
           unless on (instance) tidegate_bridge_core_connections == 0
-          unless on () (tidegate:core_down or tidegate:leaderless_partitions)
+          unless on () (tidegate:core_down or tidegate:leaderless_partitions or tidegate_core_failed_partitions > 0)
         for: 5m
         labels:
           severity: warning

@@ -179,10 +179,10 @@ def test_events_that_were_dropped_in_a_short_outage(site):
 
 
 def test_a_card_that_something_else_fills(site, tmp_path):
-    card = site.stack.enter_context(small_disk(tmp_path, 2**25))
+    card = site.stack.enter_context(small_disk(tmp_path, 2**26))
     well = site.start_edge("--disk-free-bytes-min", "1000000", disk=card)
-    (card.path / "films").write_bytes(bytes(card.free_bytes - 2_500_000))
-    low = site.when(lambda now: now("bridge_edge_disk_free_bytes") < 3e6 and is_well(now))
+    (card.path / "films").write_bytes(bytes(card.free_bytes - 5_000_000))
+    low = site.when(lambda now: now("bridge_edge_disk_free_bytes") < 6e6 and is_well(now))
     assert site.near_and_far(well, low.lasting(60)) == only("DiskNearlyFull")
     card.fill()
     with Device(site.edge_port, "meter") as device:
@@ -245,14 +245,24 @@ def test_a_core_whose_disk_is_slow(site):
     assert site.alerts(well, slow.lasting(20, "bridge_produce_seconds")) == ["ProduceSlow"]
 
 
-def test_batches_for_a_stream_that_takes_none_of_them(site):
-    site.core.create_topic("strict", 1, min_insync_replicas="2")
-    well = site.start_edge("--default-stream", "strict")
-    site.publish()
-    refused = site.when(lambda now: now("bridge_refused_batches_total") > well("bridge_refused_batches_total"))
-    assert site.alerts(well, refused.lasting(20, "bridge_batches_total", "bridge_refused_batches_total")) == [
-        "BatchesRefused"
-    ]
+@pytest.mark.peer("strace")
+def test_a_core_that_can_store_nothing(rig):
+    rig.start_bridge()
+    rig.start_edge()
+    rig.publish()
+    well = rig.when(is_well)
+    with failing_syncs(rig.core.part(1).pid, rig.directory / "strace"):
+        rig.publish()
+        refused = rig.when(
+            lambda now: (
+                now("bridge_refused_batches_total") > well("bridge_refused_batches_total")
+                and now("core_failed_partitions")
+                and now("bridge_core_connections")
+            )
+        )
+    refused = refused.lasting(20, "bridge_batches_total", "bridge_refused_batches_total")
+    assert rig.alerts(well, refused) == ["ReplicasFailed"]
+    assert rig.alerts(well.without("core"), refused.without("core")) == ["BatchesRefused"]
 
 
 def test_faults_that_last_are_one_alert_and_a_week_of_short_ones_is_none(rig):
