@@ -275,6 +275,12 @@ class CoreSettings(BaseModel):
         "unless its coordinator holds more than half of groups_max.",
     )
 
+    # Former names.
+    heartbeat_ms = property(lambda self: self.heartbeat_interval_ms)
+    scrub_bytes_per_second = property(lambda self: self.scrub_bytes_per_s)
+    group_session_timeout_min_ms = property(lambda self: self.group_session_timeout_ms_min)
+    group_session_timeout_max_ms = property(lambda self: self.group_session_timeout_ms_max)
+
     @property
     def tls_identity(self) -> TlsIdentity | None:
         """Who this node is in TLS; None: it speaks plain text."""

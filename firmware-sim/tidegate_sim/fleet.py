@@ -114,7 +114,7 @@ def _set_up_device(settings: SimSettings, traces: Sequence[Trace], unix_ms: floa
         quantity=quantity,
         unit=unit,
         window_events_max=settings.window,
-        flash_events_max=settings.flash_events,
+        flash_events_max=settings.flash_events_max,
         qos=settings.qos,
     )
     return DeviceSetup(profile, signal, clock, rng)
@@ -176,8 +176,8 @@ class Fleet:
         for index, setup in enumerate(self._setups):
             self._switch_on(index)
             self._plan(self._phases_s[index], index, _Due.SAMPLE)
-            self._plan_fault(0.0, index, _Due.POWER_LOSS, self._settings.power_loss_every, setup.rng)
-            self._plan_fault(0.0, index, _Due.RADIO_LOSS, self._settings.disconnect_every, setup.rng)
+            self._plan_fault(0.0, index, _Due.POWER_LOSS, self._settings.power_loss_interval_s, setup.rng)
+            self._plan_fault(0.0, index, _Due.RADIO_LOSS, self._settings.disconnect_interval_s, setup.rng)
 
     def advance(self, now_s: float) -> None:
         """Do everything that is due at `now_s`, seconds after the start."""
@@ -300,9 +300,9 @@ class Fleet:
         rng = self._setups[index].rng
         self.status.power_losses += 1
         self._failing[index] = rng.choice(list(_PowerFails))
-        back_s = now_s + self._settings.power_off_seconds
+        back_s = now_s + self._settings.power_off_s
         heapq.heappush(self._agenda, (back_s, index, _Due.POWER_BACK))
-        self._plan_fault(back_s, index, _Due.POWER_LOSS, self._settings.power_loss_every, rng)
+        self._plan_fault(back_s, index, _Due.POWER_LOSS, self._settings.power_loss_interval_s, rng)
 
     def _power_back(self, index: int, now_s: float) -> None:
         if index in self._failing:  # it fails in this very commit: with an off time of 0 it comes back in the next
@@ -315,7 +315,7 @@ class Fleet:
         if self._devices[index] is not None:
             self._links[index].drop()
         rng = self._setups[index].rng
-        self._plan_fault(now_s, index, _Due.RADIO_LOSS, self._settings.disconnect_every, rng)
+        self._plan_fault(now_s, index, _Due.RADIO_LOSS, self._settings.disconnect_interval_s, rng)
 
     def _plan_fault(self, after_s: float, index: int, due: _Due, every_s: float | None, rng: Random) -> None:
         if every_s is not None:

@@ -57,8 +57,8 @@ async def run(settings: SimSettings) -> None:
             fleet,
             version=ProtocolVersion.V5 if settings.mqtt_version == "5" else ProtocolVersion.V311,
             qos=settings.qos,
-            keep_alive_s=settings.keep_alive_seconds,
-            reconnect_s_max=settings.reconnect_seconds_max,
+            keep_alive_s=settings.keepalive_s,
+            reconnect_s_max=settings.reconnect_delay_s_max,
             tls=None if identity is None else identity.client_context(),
         )
         targets = [str(MqttUrl.parse(url)) for url in settings.target]
@@ -97,7 +97,7 @@ async def _drive(settings: SimSettings, fleet: Fleet) -> None:
             if settings.status_file is not None:
                 write_status(settings.status_file, fleet.refresh_status())
         over_s = now_s - settings.sampling_s
-        if over_s >= 0 and (fleet.is_drained() or over_s >= settings.drain_seconds):
+        if over_s >= 0 and (fleet.is_drained() or over_s >= settings.drain_s):
             return
         await asyncio.sleep(CYCLE_S)
 

@@ -6,7 +6,7 @@ import math
 from pathlib import Path
 from typing import Annotated, Final, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, model_validator
 
 from tidegate_sim.device import FLASH_EVENTS_LIMIT
 from tidegate_sim.signals import SignalKind
@@ -47,8 +47,11 @@ class SimSettings(BaseModel):
     devices: int = Field(10, ge=1, le=DEVICES_MAX, description="How many devices there are.")
     rate: float = Field(1.0, gt=0, le=RATE_HZ_MAX, description="Samples a second of each device (Hz).")
     seconds: float = Field(10.0, ge=0, description="For how long the devices sample; 0: until they are stopped.")
-    drain_seconds: float = Field(
-        30.0, ge=0, description="How long to wait after that for what is not acknowledged yet, reconnecting if need be."
+    drain_s: float = Field(
+        30.0,
+        ge=0,
+        validation_alias=AliasChoices("drain_s", "drain_seconds"),
+        description="How long to wait after that for what is not acknowledged yet, reconnecting if need be.",
     )
     ledger: Path | None = Field(
         None, description="Where to write what was published and what was acknowledged; none is written by default."
@@ -83,27 +86,57 @@ class SimSettings(BaseModel):
     window: int = Field(
         100, ge=1, le=FLASH_EVENTS_LIMIT, description="Events on the way and not acknowledged, at most, of each device."
     )
-    flash_events: int = Field(
+    flash_events_max: int = Field(
         16_384,
         ge=1,
         le=FLASH_EVENTS_LIMIT,
+        validation_alias=AliasChoices("flash_events_max", "flash_events"),
         description="Un-acknowledged events that a device's flash holds; when it is full the device skips samples.",
     )
-    keep_alive_seconds: int = Field(30, ge=1, le=65_535, description="The MQTT keep-alive.")
-    reconnect_seconds_max: float = Field(
-        5.0, gt=0, description="The longest pause before a new attempt to connect; the pause is random (full jitter)."
+    keepalive_s: int = Field(
+        30,
+        ge=1,
+        le=65_535,
+        validation_alias=AliasChoices("keepalive_s", "keep_alive_seconds"),
+        description="The MQTT keep-alive.",
     )
-    power_loss_every: float | None = Field(
-        None, gt=0, description="Let each device lose power at random, once in so many seconds on average."
+    reconnect_delay_s_max: float = Field(
+        5.0,
+        gt=0,
+        validation_alias=AliasChoices("reconnect_delay_s_max", "reconnect_seconds_max"),
+        description="The longest pause before a new attempt to connect; the pause is random (full jitter).",
     )
-    power_off_seconds: float = Field(0.5, ge=0, description="How long a device without power stays off.")
-    disconnect_every: float | None = Field(
-        None, gt=0, description="Let each device's radio drop its connection, once in so many seconds on average."
+    power_loss_interval_s: float | None = Field(
+        None,
+        gt=0,
+        validation_alias=AliasChoices("power_loss_interval_s", "power_loss_every"),
+        description="Let each device lose power at random, once in so many seconds on average.",
+    )
+    power_off_s: float = Field(
+        0.5,
+        ge=0,
+        validation_alias=AliasChoices("power_off_s", "power_off_seconds"),
+        description="How long a device without power stays off.",
+    )
+    disconnect_interval_s: float | None = Field(
+        None,
+        gt=0,
+        validation_alias=AliasChoices("disconnect_interval_s", "disconnect_every"),
+        description="Let each device's radio drop its connection, once in so many seconds on average.",
     )
     seed: int = Field(0, description="Decides every random choice: signals, clocks, and when power and radio fail.")
     status_file: Path | None = Field(None, description="Where to write the counts, twice a second, as a JSON object.")
     as_json: bool = Field(False, description="Print the counts at the end as one JSON object on stdout.")
     ready_file: Path | None = Field(None, description="Written once the fleet runs.")
+
+    # Former names.
+    drain_seconds = property(lambda self: self.drain_s)
+    flash_events = property(lambda self: self.flash_events_max)
+    keep_alive_seconds = property(lambda self: self.keepalive_s)
+    reconnect_seconds_max = property(lambda self: self.reconnect_delay_s_max)
+    power_loss_every = property(lambda self: self.power_loss_interval_s)
+    power_off_seconds = property(lambda self: self.power_off_s)
+    disconnect_every = property(lambda self: self.disconnect_interval_s)
 
     @property
     def tls_identity(self) -> TlsIdentity | None:

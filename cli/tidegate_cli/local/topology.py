@@ -15,7 +15,7 @@ STREAM: Final = "events"
 NODES: Final = 3
 """Of the core: the smallest cluster that survives the death of one."""
 
-EAGER_UPLINK: Final = ("--reconnect-delay-max-s", "1")
+EAGER_UPLINK: Final = ("--reconnect-delay-s-max", "1")
 """An edge tries its uplink this often; the half minute that suits ten thousand edges is long for who watches one."""
 
 

@@ -62,6 +62,9 @@ class UplinkSettings(BaseModel):
         description="The edge says how it does so often (1 to 20 kB); unset: on change, and while a monitor looks",
     )
 
+    # Former names.
+    reconnect_delay_max_s = property(lambda self: self.reconnect_delay_s_max)
+
     @property
     def tls_identity(self) -> TlsIdentity | None:
         """Who this edge is in TLS; None unless all three files are named."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -196,3 +197,16 @@ def test_a_command_looks_at_every_core_that_it_is_given():
     result = tidegate("quorum", "describe", "--core", "127.0.0.1:first", "--core", "127.0.0.1:second")
     assert result.returncode == 2
     assert "first" in result.stderr
+
+
+@each_part
+def test_names_end_in_their_unit_and_then_in_their_bound(part):
+    odd = re.compile(r"_(min|max)_|_seconds?(_|$)|_every$|inflight|keep_alive")
+    assert [name for name in settings_model(part).model_fields if odd.search(name)] == []
+
+
+def test_a_former_name_works_and_is_not_shown(tmp_path):
+    settings = explain(tmp_path, "core", "--data-dir", "x", "--heartbeat-ms", "77")
+    assert settings["heartbeat_interval_ms"]["value"] == settings["heartbeat_ms"]["value"] == 77
+    assert settings_model(PARTS[0])(data_dir="x", heartbeat_ms=77).heartbeat_ms == 77
+    assert "--heartbeat-ms" not in tidegate("core", "--help").stdout
