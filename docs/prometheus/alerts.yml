@@ -168,16 +168,17 @@ groups:
 
       - alert: TidegateBatchesRefused
         expr: >-
-          sum by (instance, reason) (rate(tidegate_bridge_refused_batches_total[5m]))
-          / on (instance) group_left sum by (instance) (rate(tidegate_bridge_batches_total[5m])) > 0.1
+          sum by (instance) (rate(tidegate_bridge_refused_batches_total[5m]))
+          / sum by (instance) (rate(tidegate_bridge_batches_total[5m])) > 0.1
           unless on (instance) tidegate_bridge_core_connections == 0
           unless on () (tidegate:core_down or tidegate:leaderless_partitions or tidegate_core_failed_partitions > 0)
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value | humanizePercentage }} of batches: {{ $labels.reason }}"
+          summary: "{{ $labels.instance }} refuses {{ $value | humanizePercentage }} of batches"
           description: >-
+            `tidegate_bridge_refused_batches_total` has the reasons.
             Errors that pass (not_leader_or_follower, network_exception) mean that the core is in trouble: events wait at the
             edges. Others (message_too_large, stream_not_allowed) mean that edge, bridge and core are set differently. First: the log
             line `batch_refused` of the bridge names the edge and the reason.

@@ -16,7 +16,7 @@ from tests.support.device import Device
 from tests.support.injection import failing_syncs, slow_syncs
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, mosquitto_broker
+from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
 from tidegate_cli.local import topology
@@ -338,7 +338,7 @@ def three(tmp_path):
         yield rig
 
 
-def test_nodes_that_die(three):
+def test_nodes_that_die_or_hang(three):
     core, well = three.core, three.when(is_whole)
     victim = core.controller()
     core.kill(victim)
@@ -349,7 +349,11 @@ def test_nodes_that_die(three):
     core.start(victim)
     back = three.when(is_whole)
     assert three.alerts(well, dead.lasting(1), back.lasting(20)) == []
-    assert three.alerts(well, *20 * [dead.lasting(1), back.lasting(1)]) == ["ManyElections"]
+
+    core.freeze(victim := core.controller())
+    wait_until(lambda: core.controller() != victim, TIMEOUT_S, "another node is the controller")
+    core.thaw(victim)
+    assert three.alerts(back, three.when(is_whole).lasting(20, "core_elections_won_total")) == ["ManyElections"]
 
     core.create_topic("single", 3, 1)
     well = three.when(lambda now: is_whole(now) and now("core_partition_is_leader", topic="single") == 3)
