@@ -70,17 +70,14 @@ def test_an_operator_sees_where_each_command_waits(snap_compare, size):
     assert snap_compare(monitor(picture), terminal_size=size, press=["9"])
 
 
-def test_broken_json_is_not_sent(snap_compare):
+async def test_broken_json_is_not_sent():
     app = monitor(pictures.healthy_picture(), write=True)
-
-    async def type_it(pilot):
+    async with app.run_test(size=SMALL) as pilot:
         await pilot.press("2", "enter", "m")
         await shows(app, "Expires in s")
-        app.focused.cursor_blink = False
         await pilot.press("{", "enter")
         await shows(app, "begins as JSON")
-
-    assert snap_compare(app, terminal_size=SMALL, run_before=type_it)
+        assert [field.value for field in app.screen.query("Input")] == ["bergen-1", "bergen-1/boiler-4", "{", "3600"]
     assert feed_of(app).changes == []
 
 

@@ -15,7 +15,7 @@ from textual.widgets import Static
 
 from tidegate_tui import units
 from tidegate_tui.model import Freshness, Health, Link, LinkState, Picture, Source
-from tidegate_tui.screens import PLACES, MonitorContext
+from tidegate_tui.screens import PLACES, MonitorContext, Place
 from tidegate_tui.signs import health_tone, tone_style
 from tidegate_tui.text import safe_text
 
@@ -30,20 +30,25 @@ _LINK_HEALTH = {LinkState.CONNECTED: Health.OK, LinkState.CONNECTING: Health.UNK
 class ScreenTab(Static):
     """One screen's name; a click goes there."""
 
-    def __init__(self, key: str, name: str, title: str) -> None:
-        super().__init__(Content.assemble((key, "bold $accent"), f" {title}"), id=f"tab-{name}")
-        self._place = name
-        self._words = key, title
+    def __init__(self, place: Place, terminal_width: int) -> None:
+        self._place = place
+        self._label = self._label_for(terminal_width)
+        super().__init__(self._label, id=f"tab-{place.name}")
 
-    def fit(self, *, is_tight: bool) -> None:
+    def fit(self, terminal_width: int) -> None:
         """On a narrow terminal the key stands right before the name."""
-        key, title = self._words
-        self.update(Content.assemble((key, "bold $accent"), "" if is_tight else " ", title))
+        if (label := self._label_for(terminal_width)) != self._label:
+            self._label = label
+            self.update(label)
+
+    def _label_for(self, terminal_width: int) -> Content:
+        is_tight = terminal_width < sum(len(f" {place.key} {place.title}") for place in PLACES)
+        return Content.assemble((self._place.key, "bold $accent"), "" if is_tight else " ", self._place.title)
 
     async def on_click(self, event: events.Click) -> None:
         """Go to the screen."""
         event.stop()
-        await self.app.run_action(f"app.open('{self._place}')")
+        await self.app.run_action(f"app.open('{self._place.name}')")
 
 
 class MonitorHeader(Widget):
@@ -62,12 +67,12 @@ class MonitorHeader(Widget):
             yield Static(id="header-link")
         with Horizontal(id="header-tabs"):
             for place in PLACES:
-                yield ScreenTab(place.key, place.name, place.title)
+                yield ScreenTab(place, self.app.size.width)
 
     def on_resize(self, event: events.Resize) -> None:
         """All tabs stay in view."""
         for tab in self.query(ScreenTab):
-            tab.fit(is_tight=event.size.width < sum(len(f" {place.key} {place.title}") for place in PLACES))
+            tab.fit(event.size.width)
 
     def show(self, picture: Picture, screen: MonitorScreen) -> None:
         """Draw the link's state and mark the screen's own tab."""
