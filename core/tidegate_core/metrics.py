@@ -225,7 +225,7 @@ class CoreMetrics:
 def _of_cluster(node: Node) -> list[Reading]:
     replicas = node.replicas
     leaderless = sum(
-        replicas.leaders.get(topic.key(index)) is None
+        (led := replicas.leaders.get(topic.key(index))) is None or not replicas.is_alive(led.leader)
         for topic in node.image.topics.values()
         for index in range(topic.partition_count)
     )

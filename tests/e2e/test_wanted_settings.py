@@ -40,7 +40,7 @@ def config(gateway, verb, text, *options):
     file.write_text(text)
     options += ("--hold-s", "0.1") if verb == "apply" else ()
     result = tidegate("config", verb, str(file), "--core", gateway.address("core"), *options, timeout_s=TIMEOUT_S)
-    assert "Traceback" not in result.stderr, result.stderr
+    assert result.returncode not in (1, 2), result.stderr
     return result.returncode, result.stdout.splitlines()
 
 

@@ -321,12 +321,16 @@ def test_a_consumer_that_is_gone_and_damage_to_the_only_copy(rig):
 
 
 def is_whole(scene, nodes=3):
-    troubles = ("leaderless_partitions", "partition_replicas_behind", "failed_partitions", "is_cut_off")
+    troubles = ("leaderless_partitions", "partition_replicas_behind", "failed_partitions")
     return is_led(scene, nodes) and not any(scene(f"core_{name}") for name in troubles)
 
 
-def is_led(scene, nodes):
-    return scene("core_hears_controller") == nodes and scene("core_is_controller") == 1
+def is_led(scene, nodes, cut_off=0):
+    return (
+        scene("core_hears_controller") == nodes
+        and scene("core_is_controller") == 1
+        and scene("core_is_cut_off") == cut_off
+    )
 
 
 @pytest.fixture
@@ -355,14 +359,14 @@ def test_nodes_that_die_or_hang(three):
     core.thaw(victim)
     assert three.alerts(back, three.when(is_whole).lasting(20, "core_elections_won_total")) == ["ManyElections"]
 
-    core.create_topic("single", 3, 1)
-    well = three.when(lambda now: is_whole(now) and now("core_partition_is_leader", topic="single") == 3)
-    core.kill(3)
+    core.create_topic("single", 1, 1)
+    well = three.when(lambda now: is_whole(now) and now("core_partition_is_leader", topic="single") == 1)
+    core.kill(core.leader("single", 0))
     dead = three.when(
         lambda now: is_led(now, 2) and now("core_leaderless_partitions") and now("core_partition_replicas_behind")
     )
     assert three.alerts(well, dead.lasting(60)) == ["PartitionWithoutLeader"]
-    core.kill(2)
+    core.kill(core.controller())
     alone = three.when(lambda now: now("core_is_cut_off") and not now("core_is_controller"))
     assert three.alerts(well, alone.lasting(60)) == ["NoController"]
 
@@ -376,8 +380,7 @@ def test_a_node_that_alone_speaks_tls(three):
     core.launch(3)
     cut = three.when(
         lambda now: (
-            is_led(now, 2)
-            and now("core_is_cut_off") == 1
+            is_led(now, 2, cut_off=1)
             and now("core_partition_replicas_behind", topic="old")
             and now("core_leaderless_partitions") == now("core_leaderless_partitions", instance="node-3")
         )
@@ -388,6 +391,7 @@ def test_a_node_that_alone_speaks_tls(three):
 @pytest.mark.peer("strace")
 def test_a_followers_disk_that_rots_hangs_and_fails(three):
     core, well = three.core, three.when(is_whole)
+    core.wait_preferred("old")
     victim = min({*core.node_ids} - {core.leader("old", 0), core.controller()})
     pid, trace = core.part(victim).pid, three.directory / "strace"
 
@@ -408,5 +412,5 @@ def test_a_followers_disk_that_rots_hangs_and_fails(three):
     assert three.alerts(behind.lasting(60)) == ["ReplicasBehind"]
     with failing_syncs(pid, trace):
         three.produce("old")
-        failed = three.when(lambda now: now("core_failed_partitions") and now("core_partition_replicas_behind"))
+        failed = three.when(lambda now: now("core_failed_partitions") and is_behind(now))
     assert three.alerts(failed.lasting(60)) == ["ReplicasFailed"]

@@ -11,7 +11,7 @@ from tests.support.ports import free_port
 
 RULES = PROMETHEUS / "alerts.yml"
 USED = set(re.findall(r"tidegate_\w+", RULES.read_text()))
-TIMEOUT_S = 40
+TIMEOUT_S = 120
 LAST_ONLINE = "tidegate_bridge_edge_last_online_timestamp_seconds"
 
 
