@@ -75,7 +75,7 @@ groups:
         annotations:
           summary: The backlog of {{ or $labels.edge $labels.instance }} has grown for half an hour
           description: >-
-            More comes in than goes out. The link or the core is too slow. First, on the edge:
+            More comes in than goes out. The link or the core is too slow. First: on the edge,
             compare `rate(tidegate_edge_freed_events_total[5m])` with `rate(tidegate_edge_stored_events_total[5m])`, and look
             at `tidegate_edge_uplink_rtt_seconds` and at TidegateProduceSlow.
 
