@@ -33,6 +33,8 @@ def test_power_cuts_of_all_nodes_lose_and_double_nothing(tmp_path: Path) -> None
                 disks.power_on()
                 for node_id in everyone:
                     under.cluster.launch(node_id)
+                for node_id in everyone:
+                    under.cluster.wait_listening(node_id)  # until then it is the machine that starts processes
                 under.recovered(time.monotonic())
                 under.healed()
             under.finish()
