@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
+from tests.bridge.test_missing_acls import identity_settings
 from tests.bridge.waiting import eventually
 from tests.edge.support import event
 from tests.observability.scrape import scrape, value_of
@@ -23,6 +24,7 @@ from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
 from tests.support.relay import Relay
 from tidegate_bridge import lane, presences
+from tidegate_bridge.endpoint_transport import EndpointTransport
 from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_edge.agent import Agent
@@ -366,3 +368,14 @@ async def test_behind_a_bridge_that_may_not_read_watches_edges_report_often(site
     async with site.edge():
         await site.presence(lambda presence: presence.watched)
     assert [line["log_level"] for line in site.said("watches_not_read")].count("warning") == 1
+
+
+async def test_an_edge_with_the_certificate_of_another_says_so(site, tmp_path):
+    authority = Authority(tmp_path / "pki")
+    transport = EndpointTransport(batch_bytes_max=1_000, connections_max=10, tls=authority.identity("bridge-1"))
+    address = await transport.start(None, Address("127.0.0.1", 0))
+    try:
+        async with site.edge(uplink=f"mqtts://{address}", **identity_settings(authority.identity("plant-8"))) as edge:
+            await until(lambda: "its certificate names plant-8, and its id is plant-7" in edge.uplink.condition.trouble)
+    finally:
+        await transport.close()

@@ -52,9 +52,10 @@ from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_edge.uplink.resumption import Resumption
 from tidegate_edge.uplink.window import SizeLimit, Window
 from tidegate_wire.address import Address
+from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
-from tidegate_wire.tls import ClientTls
+from tidegate_wire.tls import ClientTls, TlsIdentity
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Presence
 from tidegate_wire.uplink.topics import ROLL_CALL, TO_EDGE, UplinkKind, client_id, topic
@@ -204,7 +205,7 @@ class Uplink:
                 try:
                     client = await self._open()
                 except BrokerUnreachable as error:
-                    self.condition.fails("uplink.unreachable", str(error))
+                    self.condition.fails("uplink.unreachable", str(error) + self._misnamed(error))
                 else:
                     since_s = time.monotonic()
                     if await self._serve(client):
@@ -262,6 +263,14 @@ class Uplink:
         if was_ignored:
             self._without_v5_until_s = began_s + WITHOUT_V5_S
         return client
+
+    def _misnamed(self, error: BrokerUnreachable) -> str:
+        """A bridge lets an edge in only under the name in its certificate, and can't say so."""
+        tls, edge = self._options.tls, self._options.edge
+        with suppress(ConfigError):
+            if isinstance(tls, TlsIdentity) and "not authorized" in str(error).lower() and tls.name() != edge:
+                return f"; its certificate names {tls.name()}, and its id is {edge}"
+        return ""
 
     async def _connect(self, version: ProtocolVersion) -> BrokerClient:
         options = self._options
