@@ -41,7 +41,7 @@ OUTCOMES_TOPIC: Final = api.TopicSpec(partitions=1, configs={"retention.ms": str
 
 REQUEST_TIMEOUT_MS: Final = 8_000
 FETCH_WAIT_MS: Final = 3_000
-BATCH_BYTES: Final = 128 * 1024
+BATCH_BYTES: Final = 32 * 1024
 """Read or written at once; events wait for the event loop meanwhile."""
 POLLS_BYTES_MAX: Final = 32 * 1024 * 1024
 """Of those that wait; beyond it a poll is passed over, and comes again."""
