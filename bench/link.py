@@ -119,7 +119,7 @@ def _gathered(gateway: BenchGateway) -> list[Measurement]:
 def _slow(gateway: BenchGateway) -> list[Measurement]:
     events, payload_bytes = 50, 1_000
     with (
-        _edge(gateway, "slow", "--reconnect-delay-max-s", "0.2") as (port, relay),
+        _edge(gateway, "slow", "--reconnect-delay-s-max", "0.2") as (port, relay),
         closing(StreamEnd(gateway.core, "slow")) as end,
     ):
         relay.cut()

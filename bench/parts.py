@@ -36,7 +36,7 @@ class BenchGateway:
             "core": topology.core_node(1, self.core, self.directory / "core"),
             "bridge": topology.bridge(self.bridge, self.core),
             "edge": topology.edge(
-                "bench", self.edge, self.bridge, self.directory / "edge", "--reconnect-delay-max-s", "0.2"
+                "bench", self.edge, self.bridge, self.directory / "edge", "--reconnect-delay-s-max", "0.2"
             ),
         }
         part = self.stack.enter_context(TidegatePart(arguments[name], self.directory, name=name))

@@ -10,6 +10,7 @@ from bench import (
     apache_kafka,
     cluster,
     cluster_kafka,
+    commands,
     drain,
     failover,
     fanout,
@@ -29,7 +30,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, fanout, drain, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
-        *(latency, startup, memory, monitor),
+        *(latency, commands, startup, memory, monitor),
     )
 }
 """Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of, and
