@@ -1,0 +1,51 @@
+#!/bin/sh
+# A step of the Dockerfile: installs the extras in $1 and gathers in /image all that they need to run.
+set -eu
+
+python3 -m venv --without-pip /opt/tidegate
+pip --python /opt/tidegate/bin/python install --no-cache-dir --no-compile --only-binary :all: "$(echo /wheel/*.whl)[$1]"
+python=$(basename "$(readlink -f /usr/bin/python3)")
+packages=/opt/tidegate/lib/$python/site-packages
+
+# zstandard's second backend, for PyPy, and debugging symbols: 25 MB.
+rm -f "$packages"/zstandard/_cffi*.so
+strip --preserve-dates "$packages"/zstandard/*.so "$packages"/cryptography/hazmat/bindings/*.so
+# A part can't write bytecode here, and would start three times slower without. Of pygments it imports next to nothing.
+python3 -m compileall -q -j 0 -x /pygments/lexers/ "$packages"
+
+mkdir -p /image
+cp -au --parents /opt/tidegate /usr/bin/python3 "/usr/bin/$python" "/usr/lib/$python" /etc/ssl/certs/ca-certificates.crt /image
+(cd "/image/usr/lib/$python" && rm -rf distutils lib2to3 pydoc_data test sitecustomize.py lib-dynload/_dbm.* lib-dynload/nis.* lib-dynload/_test*)
+libraries=$(find /image/usr /image/opt -name '*.so' -exec ldd "/usr/bin/$python" {} + | grep -oE '\s/(usr/)?lib\S+' | sort -u)
+cp -Lu --parents $libraries /etc/os-release /image
+
+# Licences, and versions where scanners for vulnerabilities look in an image without a package manager.
+mkdir -p /image/var/lib/dpkg/status.d
+owners=$(for library in $libraries; do echo "*$library"; done | xargs dpkg-query --search | cut -d: -f1 | sort -u)
+for package in $owners "$python-minimal" "lib$python-stdlib" ca-certificates; do
+  dpkg-query --status "$package" >"/image/var/lib/dpkg/status.d/$package"
+  cp -L --parents "/usr/share/doc/$package/copyright" /image
+done
+cp -au --parents /usr/share/common-licenses /image
+
+cd /image
+install -d -m 1777 tmp
+install -d -o 1883 -g 1883 var/lib/tidegate etc/tidegate
+echo 'tidegate:x:1883:1883::/var/lib/tidegate:/nonexistent' >etc/passwd
+echo 'tidegate:x:1883:' >etc/group
+echo 'hosts: files dns' >etc/nsswitch.conf
+
+# In files, since variables would win over a file that is mounted in their place.
+cat >etc/tidegate/edge.toml <<END
+listen = "0.0.0.0:1883"
+data_dir = "/var/lib/tidegate/edge"
+metrics_listen = "0.0.0.0:9101"
+END
+cat >etc/tidegate/bridge.toml <<END
+metrics_listen = "0.0.0.0:9102"
+END
+cat >etc/tidegate/core.toml <<END
+listen = "0.0.0.0:9092"
+data_dir = "/var/lib/tidegate/core"
+metrics_listen = "0.0.0.0:9103"
+END
