@@ -8,6 +8,8 @@ from random import Random
 
 import pytest
 
+from tests.edge.format1 import write_format1
+from tests.edge.support import event, open_log
 from tidegate_bridge.batch_checks import CheckedBatch
 from tidegate_bridge.progress import ProducerRecord, Progress
 from tidegate_edge.event_log import CutRows, Event, EventLog, LogLimits, SettleCut, epochs
@@ -15,7 +17,7 @@ from tidegate_edge.event_log.cuts import CutPlan
 from tidegate_edge.uplink.resumption import Resumption
 from tidegate_wire.records import BatchHeader, read_records
 from tidegate_wire.uplink.messages import Hello, UplinkMessageError, Welcome
-from tidegate_wire.uplink.resumption import Reach, compare
+from tidegate_wire.uplink.resumption import Behind, Delivered, Reach, compare
 
 LIMITS = LogLimits(disk_free_bytes_min=0, reserve_bytes=0)
 WELCOME = Welcome(session="", producer_id=None, producer_epoch=0, streams=(), batch_bytes_max=1, window_batches_max=1)
@@ -142,3 +144,15 @@ async def test_no_event_of_the_card_is_lost_and_no_sequence_means_two_events(tmp
 def test_a_hello_with_something_else_for_a_log_is_refused(log):
     with pytest.raises(UplinkMessageError):
         Hello.decode(replace(HELLO, logs={"s": log}).encode())
+
+
+async def test_a_log_of_the_first_format_catches_up_and_opens_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(epochs, "STEP_EVENTS_MAX", 16)
+    events = [event(number) for number in range(100)]
+    write_format1(tmp_path, events)
+    async with open_log(tmp_path) as log:
+        await Resumption(log, {}).catch_up({"events": Behind(reached=35, shared=30, delivered=(Delivered(1, 30),))})
+    async with open_log(tmp_path) as log:
+        rows = await log.read("events", 0, 2**62, lambda rows: rows, rows_max=1_000, bytes_max=2**30)
+        assert (log.stats.events, log.stats.lost_events) == (70, 0)
+    assert (rows.sequences, rows.payloads) == (list(range(36, 106)), [one.payload for one in events[30:]])
