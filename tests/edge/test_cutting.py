@@ -29,6 +29,7 @@ async def never_idle(log):
 
 @pytest.mark.parametrize("partitions", [1, 3])
 async def test_cuts_between_busy_commits_are_implied_and_a_crash_repeats_none(tmp_path, monkeypatch, partitions):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 3_600)  # a cut behind a flush rides with it
     core, changed = Core(), asyncio.Event()
     written, crashes, commit = set(), [], Committer.commit
 
