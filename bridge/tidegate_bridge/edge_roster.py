@@ -17,6 +17,8 @@ EDGES_MAX: Final = 10_000
 INSTANCES_MAX: Final = 8
 """Processes that are remembered of one id: a card may have been copied more than once."""
 
+ADDRESS_LENGTH_MAX: Final = 300
+
 RETURNS_OF_TWINS: Final = 3
 """A dead process's last report, written late by its bridge, makes two."""
 
@@ -128,7 +130,8 @@ class EdgeRoster:
             known.returns = known.returns + 1 if is_back else 0
             known.changed_s, known.is_asked = time_s, False
         known.addresses.pop(process, None)
-        _put(known.addresses, process, presence.address or "an unknown address", INSTANCES_MAX)
+        address = presence.address[:ADDRESS_LENGTH_MAX].encode(errors="replace").decode()  # it goes into a call
+        _put(known.addresses, process, address or "an unknown address", INSTANCES_MAX)
 
     def twins_to_call(self, now_s: float) -> Iterator[TwinCall]:
         """Edges that are online here while another process has reported under their id.
