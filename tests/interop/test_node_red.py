@@ -22,6 +22,7 @@ def node_red(tmp_path):
     home, fresh = Path(__file__).parents[2] / "build" / f"node-red-{VERSION}", tmp_path / "npm"
     if not home.exists():
         options = ["--ignore-scripts", "--no-audit", "--no-fund", "--omit=optional", f"--prefix={fresh}"]
+        options += ["--before=2026-12-25", "--fetch-retries=5"]  # what it depends on stays as it was tried
         command = [require_peer("npm"), "install", *options, f"node-red@{VERSION}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
