@@ -241,7 +241,9 @@ def test_a_core_whose_disk_is_slow(site):
     well = site.when(is_well)
     with slow_syncs(site.core.part(1).pid, site.directory / "strace", delay_ms=1_100):
         site.publish()
-        slow = site.when(is_well)
+        slow = site.when(
+            lambda now: is_well(now) and now("bridge_produce_seconds_sum") > well("bridge_produce_seconds_sum") + 1
+        )
     assert site.alerts(well, slow.lasting(20, "bridge_produce_seconds")) == ["ProduceSlow"]
 
 

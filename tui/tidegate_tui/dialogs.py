@@ -256,7 +256,7 @@ class CommandDialog(ModalScreen[Command | None]):
 
 # What changes something in the cluster: only with `--write`, and only after its name was typed in.
 
-SEND_COMMAND: Final = Binding("m", "command", "Command", tooltip="Send a command to a device (needs --write)")
+SEND_COMMAND: Final = Binding("m", "command", "Send", tooltip="Send a command to a device (needs --write)")
 
 
 def ask_to_command(app: MonitorApp, edge: str = "", device: str = "") -> None:
