@@ -83,6 +83,15 @@ def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_p
             assert run(f"user add {name}", "the same\n").exit_code == 0
         assert gateway.start_fleet(devices=2, rate_hz=20, seconds=0.5).wait(60) == 0
         gateway.wait_drained(60)
+
+        ping = f"command send edge-1 - hello --topic ping --core 127.0.0.1:9094 {login} carl"
+        assert run("user add carl", "the same\n").exit_code == 0
+        refused = run(ping)
+        assert refused.exit_code == 4, refused.output
+        assert run("acl add carl --role commander").exit_code == 0
+        answered = run(ping)
+        assert answered.exit_code == 0, answered.output
+        assert run("acl remove carl --all").exit_code == run("user remove carl").exit_code == 0
     verified = run(f"verify --ledger {tmp_path}/ledger-d.jsonl --stream events --core 127.0.0.1:9094 {login} monitor")
     assert verified.exit_code == 0, verified.output
     for name in ("bridge", "monitor"):
