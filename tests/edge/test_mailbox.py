@@ -225,3 +225,10 @@ def test_the_largest_payload_passes_down_and_up(byte):
 def test_a_wrong_field_is_named(field, value):
     with pytest.raises(UplinkMessageError, match=field):
         Command.from_record(COMMANDS_STREAM, 0, 0, b"e", json.dumps({"device": "a", field: value}).encode())
+
+
+def test_the_last_possible_timestamp_does_not_stop_the_ledger():
+    with closing(CommandLedger()) as ledger:
+        record = SimpleNamespace(offset=0, timestamp_ms=2**63 - 1, key=b"e", value=b'{"device": "a"}')
+        assert ledger.add_command(COMMANDS_STREAM, record) == "e"
+        assert ledger.expected_by_ms("e") == 0

@@ -122,7 +122,7 @@ class Command:
     @property
     def expires_ms(self) -> int:
         """From when on it is not delivered (Unix time)."""
-        return self.time_ms + round(1000 * self.expires_s)
+        return min(self.time_ms + round(1000 * self.expires_s), 2**63 - 1)  # a sender may choose any timestamp
 
     @property
     def device_topic(self) -> str:
