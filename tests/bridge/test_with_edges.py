@@ -379,3 +379,15 @@ async def test_an_edge_with_the_certificate_of_another_says_so(site, tmp_path):
             await until(lambda: "its certificate names plant-8, and its id is plant-7" in edge.uplink.condition.trouble)
     finally:
         await transport.close()
+
+
+async def test_a_bridge_without_tls_says_that_the_core_may_speak_it(stage, tmp_path):
+    identity = Authority(tmp_path / "pki").identity("node-1")
+    core = await stage.core(
+        tls_certificate=identity.certificate, tls_key=identity.key, tls_authorities=identity.authorities
+    )
+    with capture_logs() as logs:
+        await stage.bridge(core)
+        await until(
+            lambda: any(line["event"] == "core_unreachable" and "speaks TLS" in line["reason"] for line in logs)
+        )

@@ -168,6 +168,15 @@ def test_a_slip_in_a_variable_is_refused() -> None:
     ]
 
 
+def test_a_misspelt_setting_is_not_called_missing_as_well(tmp_path: Path) -> None:
+    file = tmp_path / "gate.toml"
+    file.write_text("nodeid = 1\n")
+    assert mistakes(file=file) == [f"{file}:1: nodeid is no setting of gate; did you mean node_id?"]
+    assert mistakes(environment={"TIDEGATE_GATE_NODEID": "1"}) == [
+        "TIDEGATE_GATE_NODEID is no setting of gate; did you mean TIDEGATE_GATE_NODE_ID?"
+    ]
+
+
 def test_a_missing_setting_is_answered_with_the_ways_to_give_it() -> None:
     ways = "give --node-id, TIDEGATE_GATE_NODE_ID, or node_id in a --config file"
     assert mistakes() == [f"gate: node_id is missing: The gate's number; {ways}"]

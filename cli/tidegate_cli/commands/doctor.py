@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -155,9 +154,7 @@ def _settings(
     if file is None and missing_alone:
         names = ", ".join(mistake.split()[1] for mistake in gathered.mistakes)
         return [skipped("settings", f"no --config file, and no {names}", f"tidegate init {chosen.name}")], values
-    misspelt = re.findall(r"did you mean (\w+)\?", " ".join(gathered.mistakes))
-    causes = [one for one in gathered.mistakes if not any(f": {name} is missing: " in one for name in misspelt)]
-    return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in causes], values
+    return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in gathered.mistakes], values
 
 
 def _show(finding: Finding, *, as_json: bool) -> None:

@@ -295,7 +295,8 @@ def gather_settings(
         settings = model.model_validate(values)
     except ValidationError as error:
         words = _Words(model=model, part=part, shapes=shapes, provenance=provenance, config=config)
-        mistakes += dict.fromkeys(words.describe(detail) for detail in error.errors(include_url=False))
+        details = [detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, part, mistakes)]
+        mistakes += dict.fromkeys(map(words.describe, details))
     return GatheredSettings(
         settings=None if mistakes else settings, values=values, provenance=provenance, mistakes=mistakes
     )
@@ -349,6 +350,14 @@ def _from_environment(
         else:
             found.append((field, variable, environment[variable]))
     return found
+
+
+def _is_misspelt(detail: ErrorDetails, part: str, mistakes: Sequence[str]) -> bool:
+    """Whether a setting is missing because of a slip that has its line already."""
+    if detail["type"] != "missing" or len(detail["loc"]) != 1:
+        return False
+    name = str(detail["loc"][0])
+    return any(mistake.endswith((f" {name}?", f" {variable_for(part, name)}?")) for mistake in mistakes)
 
 
 def _split_list(value: Any, shape: SettingShape) -> Any:

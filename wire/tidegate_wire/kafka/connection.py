@@ -280,6 +280,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         login = self.options.login
         if self._answers == 1 and self.conversation.versions and self.conversation.waiting and not login.mechanism:
             what += " at its first request, as with a node that wants a login (sasl_username) or is cut off"
+        elif self._answers == 0 and self.conversation.waiting and not (login.is_tls or self.options.is_node):
+            what += " before any answer, as with a node that speaks TLS, which this client does not"
         self.close(_unreachable(what, exc or ConnectionError("closed by the core"), login))
 
     def pause_writing(self) -> None:

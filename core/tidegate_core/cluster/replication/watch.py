@@ -149,6 +149,7 @@ class Watch:
             _log.warning(
                 "node_cut_off",
                 node_id=self._node_id,
+                reason="a majority of the voters is down, or out of this node's reach",
                 hint="it hears no controller, and turns clients away: start the other nodes, or mend the network",
             )
         elif was_cut_off and is_heard:
