@@ -81,7 +81,7 @@ def _explainer(part: Part) -> Callable[..., None]:
 def _explain(call: PartCall, *, print_json: bool) -> None:
     from tidegate_cli.configuration.facts import former_facts, setting_facts  # noqa: PLC0415 # as above
 
-    gathered = _with_wanted(call.gather()) if call.part.name == "edge" else call.gather()
+    gathered = with_wanted(call.gather()) if call.part.name == "edge" else call.gather()
     facts = setting_facts(call.model, gathered, part=call.part.name)
     if print_json:
         answer = {
@@ -97,7 +97,8 @@ def _explain(call: PartCall, *, print_json: bool) -> None:
         raise ConfigError("\n".join(gathered.mistakes))
 
 
-def _with_wanted(gathered: GatheredSettings[Any]) -> GatheredSettings[Any]:
+def with_wanted(gathered: GatheredSettings[Any]) -> GatheredSettings[Any]:
+    """An edge's settings as it would run with them: the wanted ones that it keeps take the place of its own."""
     from tidegate_cli.configuration.loading import Origin, Provenance  # noqa: PLC0415 # as above
     from tidegate_edge.wanted import TODAYS_NAMES, WantedSettings  # noqa: PLC0415 # as above
 

@@ -131,6 +131,7 @@ def _settings(
             raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
         return [], dict(options)
     from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+    from tidegate_cli.commands.config import with_wanted  # noqa: PLC0415 # as above
     from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # as above
     from tidegate_cli.configuration.loading import gather_settings  # noqa: PLC0415 # as above
     from tidegate_cli.doctor.findings import EXIT_SETTINGS, failed, ok, skipped  # noqa: PLC0415 # as above
@@ -143,6 +144,8 @@ def _settings(
         gathered = gather_settings(model, part=chosen.name, flags=mine, environment=os.environ, file=file)
     except ConfigError as error:
         return [failed("settings", str(error), error.hint, EXIT_SETTINGS)], dict(options)
+    if chosen.name == "edge":
+        gathered = with_wanted(gathered)
     values = {fact.name: fact.value for fact in setting_facts(model, gathered, part=chosen.name)} | {
         name: value for name, value in options.items() if name not in mine
     }

@@ -20,6 +20,8 @@ from tests.sdk.streams import Core
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tests.support.tmpfs import small_disk
+from tidegate_edge import wanted
+from tidegate_wire.uplink.wanted import Document
 
 
 def examine(*arguments: str, cwd: Path | None = None, exit_code: int | None = None) -> dict[str, dict[str, Any]]:
@@ -156,6 +158,16 @@ def test_the_settings_of_a_file_are_checked_and_say_what_to_look_at(tmp_path: Pa
     assert found["disk sync"]["verdict"] in {"ok", "warning"}
     assert f"uplink 127.0.0.1:{port}" in found
     assert not (tmp_path / "data").exists()
+
+
+def test_an_edge_is_examined_with_the_wanted_settings_that_it_keeps(tmp_path: Path) -> None:
+    own, applied = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+    (tmp_path / "edge.toml").write_text(f'id = "a"\nuplink = "mqtt://{own}"\ndata_dir = "."\nlisten = "127.0.0.1:0"\n')
+    kept = Document(version=1, settings={"uplink": f"mqtt://{applied}"})
+    (tmp_path / wanted.FILE_NAME).write_bytes(wanted.Stored(kept=kept).encode())
+    found = examine("edge", "--config", "edge.toml", cwd=tmp_path, exit_code=3)
+    assert f"uplink {applied}" in found
+    assert f"uplink {own}" not in found
 
 
 def test_a_mistake_in_the_file_is_told_with_its_line_and_the_rest_is_checked(tmp_path: Path) -> None:
