@@ -82,7 +82,7 @@ def test_it_evaluates_every_rule(prometheus: Prometheus) -> None:
 
     wait_until(lambda: all(rule["health"] == "ok" for rule in rules()), 30, "each rule was evaluated")
     assert len(rules()) > 15
-    assert [rule["name"] for rule in rules() if rule["state"] == "firing"] == []
+    assert [rule["name"] for rule in rules() if rule["type"] == "alerting" and rule["state"] == "firing"] == []
 
 
 def test_every_panel_of_the_dashboard_can_be_drawn(prometheus: Prometheus) -> None:
