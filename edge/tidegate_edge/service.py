@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Coroutine
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -18,6 +17,7 @@ from tidegate_wire.address import MqttUrl
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.observability.serving import observable
 from tidegate_wire.readiness import announce_ready
+from tidegate_wire.tasks import first_of
 from tidegate_wire.uplink.wanted import SETTINGS_HANDLER
 
 SWITCH_INTERVAL_S: Final = 50e-6
@@ -68,22 +68,10 @@ async def _serve(wanted: WantedSettings) -> None:
             addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}
             announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
             log.info("edge.ready", edge=settings.id, listen=str(address), uplink=str(MqttUrl.parse(settings.uplink)))
-            await _first_of(agent.wait(), wanted.accompany(agent))
+            await first_of(agent.wait(), wanted.accompany(agent))
     finally:
         closing = asyncio.create_task(agent.close())
         try:
             await asyncio.shield(closing)
         finally:
             await closing  # SIGTERM may come between two agents, and an open log would keep the process alive
-
-
-async def _first_of(*jobs: Coroutine[Any, Any, None]) -> None:
-    tasks = [asyncio.create_task(job) for job in jobs]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    for task in done:
-        task.result()

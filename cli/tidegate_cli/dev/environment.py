@@ -9,10 +9,10 @@ import sys
 import termios
 import time
 from collections import deque
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from rich.text import Text
 
@@ -28,6 +28,7 @@ from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 from tidegate_cli.local.process_identity import end_all, own_age_s, own_identity
 from tidegate_cli.local.processes import die_with
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.tasks import first_of
 
 RATE_WINDOW_S: Final = 5.0
 """Over which rates are taken."""
@@ -222,10 +223,10 @@ class _Environment:
             log = self._data_dir.logs / "dev.log"
             bound_log(log)
             with narrator.elsewhere(log):
-                await _first_of(supervisor.until_stopped(), run_monitor(ports.core))
+                await first_of(supervisor.until_stopped(), run_monitor(ports.core))
         elif narrator.draws:
             with narrator.running():
-                await _first_of(supervisor.until_stopped(), self._draw(supervisor))
+                await first_of(supervisor.until_stopped(), self._draw(supervisor))
         else:
             await supervisor.until_stopped()
 
@@ -236,16 +237,3 @@ class _Environment:
             self._line.take(stored, time.monotonic(), down=supervisor.parts_down(), cut=supervisor.uplink_is_cut)
             self._narrator.moved("")
             await asyncio.sleep(_TICK_S)
-
-
-async def _first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
-    """Wait for the first to end, and end the others; a failure is raised."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    for task in done:
-        task.result()
