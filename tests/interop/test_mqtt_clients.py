@@ -55,6 +55,10 @@ class Served:
         self._thread.join(DEADLINE_S)
         self._loop.close()
 
+    def wait_appended(self, count: int) -> None:
+        """Subscribers may have a message before it is appended; only an acknowledgement comes after."""
+        wait_until(lambda: len(self.appended) >= count, DEADLINE_S, f"{count} messages are appended")
+
     def payloads(self) -> list[bytes]:
         return [message.payload for message in self.appended]
 
@@ -169,6 +173,7 @@ def test_paho_publishes_and_subscribes(
     received = [subscriber.next() for _ in payloads]
     assert [message.payload for message in received] == payloads
     assert {message.qos for message in received} == {qos}
+    served.wait_appended(len(payloads))
     assert served.payloads() == payloads
 
 
@@ -189,6 +194,7 @@ def test_pahos_will_is_published_when_it_vanishes(
     watcher.subscribe("will", 1)
     connect_paho("c", version, will=b"gone").vanish()
     assert watcher.next().payload == b"gone"
+    served.wait_appended(1)
     assert served.payloads() == [b"gone"]
 
 
@@ -312,6 +318,7 @@ async def test_mosquitto_pub_reaches_mosquitto_sub(served: Served, version: str,
         assert subscriber.stdout is not None
         output = await asyncio.wait_for(subscriber.stdout.read(), DEADLINE_S)
     assert output.decode().splitlines() == lines
+    served.wait_appended(len(lines))
     assert [message.payload.decode() for message in served.appended] == lines
     assert {message.qos for message in served.appended} == {qos}
 
