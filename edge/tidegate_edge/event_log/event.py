@@ -199,11 +199,21 @@ NO_ROWS: Final = Rows([], [], [], [])
 
 def pack_run(stream: str, rows: Rows) -> bytes:
     """Rows of consecutive sequences as they are stored."""
-    count = len(rows)
+    count, times_ms = len(rows), rows.event_times_ms
     offsets = accumulate(map(len, rows.bodies), initial=_bodies_at(count))
-    numbers = (rows.sequences[0], count, *offsets, *rows.event_times_ms, *rows.packet_ids)
-    checked = b"".join([struct.pack(f">qI{count + 1}I{count}q{count}H", *numbers), *rows.bodies])
-    return crc32c(checked, crc32c(stream.encode())).to_bytes(4) + checked
+    is_one_time = times_ms.count(times_ms[0]) == count  # as all have that came in one group
+    columns = (
+        struct.pack(f">qI{count + 1}I", rows.sequences[0], count, *offsets),
+        struct.pack(">q", times_ms[0]) * count if is_one_time else struct.pack(f">{count}q", *times_ms),
+        struct.pack(f">{count}H", *rows.packet_ids),
+    )
+    checked = b"".join([*columns, *rows.bodies])
+    return _checksum(stream, checked).to_bytes(4) + checked
+
+
+def _checksum(stream: str, checked: bytes | memoryview) -> int:
+    """Getting the interpreter lock back would take longer than the sum of a run does."""
+    return crc32c(checked, crc32c(stream.encode()), gil_release_mode=0)
 
 
 def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes]:
@@ -218,7 +228,7 @@ def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes
     except (struct.error, TypeError) as error:
         raise Damage(f"a run of {stream} is cut short") from error
     run = data[start : start + size_bytes]
-    if size_bytes < RUN_HEADER.size or crc != crc32c(memoryview(run)[4:], crc32c(stream.encode())):
+    if size_bytes < RUN_HEADER.size or crc != _checksum(stream, memoryview(run)[4:]):
         raise Damage(f"the checksum of a run of {stream} is wrong")
     return first, count, run
 

@@ -11,6 +11,7 @@ import re
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Final
 
 from tidegate_wire.mqtt.access import PermittedTopics
@@ -414,11 +415,17 @@ def _cut_alike(data: bytes, head: bytes, between: bytes, stride: int) -> tuple[t
     if data.startswith(head, len(data) - stride):
         count, id_end = len(data) // stride, len(head) + 2
         layout = f"{len(head)}sH{len(between)}x{stride - id_end - len(between)}s"
-        fields = struct.Struct(">" + layout * count).unpack(data)
+        fields = _compiled(layout, count).unpack(data)
         ids = fields[1::3]
         if b"".join(fields[::3]) == head * count and all(ids) and data[id_end::stride].startswith(between * count):
             return ids, fields[2::3]
     return (), ()
+
+
+@lru_cache(8)
+def _compiled(layout: str, count: int) -> struct.Struct:
+    """Compiling takes as long as unpacking, and a device's reads are of few sizes."""
+    return struct.Struct(">" + layout * count)
 
 
 def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:
