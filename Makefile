@@ -57,8 +57,9 @@ check: lint
 	$(MAKE) test; status=$$?; \
 	wait $$simulation || status=1; cat build/simulation.log; exit $$status
 
+# With BESIDE=COMMIT that commit's edge, bridge and core are measured too, and the ratios shown.
 bench: .venv/installed
-	$(BIN)/python -m bench
+	$(BIN)/python -m bench $(if $(BESIDE),--beside $(BESIDE))
 
 # The pages that are made from the code: settings, commands, metrics.
 docs: .venv/installed

@@ -19,7 +19,7 @@ from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tests.support.relay import Relay
 
-from bench.parts import BenchGateway, StreamEnd, bench_gateway
+from bench.parts import EAGER, BenchGateway, StreamEnd, bench_gateway
 from bench.report import Measurement
 from tidegate_wire.address import Address
 
@@ -119,7 +119,7 @@ def _gathered(gateway: BenchGateway) -> list[Measurement]:
 def _slow(gateway: BenchGateway) -> list[Measurement]:
     events, payload_bytes = 50, 1_000
     with (
-        _edge(gateway, "slow", "--reconnect-delay-s-max", "0.2") as (port, relay),
+        _edge(gateway, "slow", *EAGER) as (port, relay),
         closing(StreamEnd(gateway.core, "slow")) as end,
     ):
         relay.cut()

@@ -16,6 +16,9 @@ from tests.support.processes import TidegatePart
 from tidegate_cli.local import topology
 from tidegate_cli.local.topology import STREAM
 
+EAGER = ("--reconnect-delay-max-s", "0.2")
+"""By the name that every version of the edge knows."""
+
 POLL_INTERVAL_S = 0.1
 """Often enough for measurements of seconds, and next to no work for the core."""
 
@@ -35,9 +38,7 @@ class BenchGateway:
         arguments = {
             "core": topology.core_node(1, self.core, self.directory / "core"),
             "bridge": topology.bridge(self.bridge, self.core),
-            "edge": topology.edge(
-                "bench", self.edge, self.bridge, self.directory / "edge", "--reconnect-delay-s-max", "0.2"
-            ),
+            "edge": topology.edge("bench", self.edge, self.bridge, self.directory / "edge", *EAGER),
         }
         part = self.stack.enter_context(TidegatePart(arguments[name], self.directory, name=name))
         self.parts[name] = part

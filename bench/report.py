@@ -43,3 +43,16 @@ def print_table(name: str, measurements: list[Measurement], seconds: float) -> N
     for row in measurements:
         note = f"   {row.note}" if row.note else ""
         print(f"  {row.subject:<{width}}  {number_text(row.value):>12} {row.unit}{note}", flush=True)
+
+
+def side_by_side(ours: Sequence[Measurement], theirs: Sequence[Measurement], commit: str) -> str:
+    """A table of both and their ratios. The rows of peers, the same programs on both sides, show how runs vary."""
+    others = {(row.subject, row.unit): row.value for row in theirs}
+    width = max(len(row.subject) for row in ours)
+    lines = [f"  {'':<{width}}  {commit:>12}  {'now':>12}  now/then"]
+    for row in ours:
+        other = others.get((row.subject, row.unit))
+        then = "-" if other is None else number_text(other)
+        ratio = f"{row.value / other:.2f}" if other else "-"
+        lines.append(f"  {row.subject:<{width}}  {then:>12}  {number_text(row.value):>12}  {ratio:>8}  {row.unit}")
+    return "\n".join(lines)

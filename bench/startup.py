@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
-import importlib.util
 from pathlib import Path
 from statistics import median
 
@@ -17,9 +15,6 @@ STARTS = 7
 
 
 def run(directory: Path) -> list[Measurement]:
-    for package in ("tidegate", "tidegate_cli", "tidegate_wire", "tidegate_edge", "tidegate_bridge", "tidegate_core"):
-        spec = importlib.util.find_spec(package)
-        compileall.compile_dir(Path(str(spec and spec.origin)).parent, quiet=2)
     nobody = f"127.0.0.1:{free_port()}"
     options = {
         "edge": ["--id", "plant-7", "--uplink", f"mqtt://{nobody}", "--data-dir", str(directory / "edge")],

@@ -36,4 +36,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
 """Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of, and
 `LIMIT`, where it has one, what keeps them from being better."""
 
+COMPARED: Final = ("puback", "drain", "kafka", "cluster", "latency", "startup", "memory")
+"""Those that measure edges, bridges and nodes by what every version can do."""
+
 RESULTS: Final = Path(__file__).parent / "results"

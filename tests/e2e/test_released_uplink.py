@@ -1,47 +1,33 @@
 """The released edge with today's bridge, and the reverse: sites are upgraded a year after the centre, or before it."""
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from tests.e2e.test_status_streams import last
+from tests.support.commits import RELEASED, parts_of, unpack
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
 from tests.support.relay import Relay
 from tidegate_wire.uplink.event import EDGES_STREAM
 
-RELEASED = "3aeb5a4"
-FOLDERS = ("wire", "core", "edge", "bridge", "sdk", "tui", "firmware-sim")
-
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
     """A PYTHONPATH with the released source."""
-    directory = tmp_path_factory.mktemp("released")
-    command = ["git", "-C", str(Path(__file__).parents[2]), "archive", RELEASED, *FOLDERS]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"this checkout has no commit {RELEASED}")
-    subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
-    path = os.pathsep.join(str(directory / folder) for folder in FOLDERS)
-    where = [sys.executable, "-c", "import tidegate_edge; print(tidegate_edge.__file__)"]
-    assert str(directory) in subprocess.check_output(where, env=os.environ | {"PYTHONPATH": path}, text=True)
-    return path
+    try:
+        return unpack(RELEASED, tmp_path_factory.mktemp("released"))
+    except LookupError as error:
+        pytest.skip(str(error))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["edge", "bridge"])
-def test_events_arrive_once_over_lost_acks_and_an_upgrade(tmp_path, monkeypatch, released, old):
+def test_events_arrive_once_over_lost_acks_and_an_upgrade(tmp_path, released, old):
     events = [b"event %d" % number for number in range(600)]
     gateway = Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.2"]}))
     with gateway, Relay(gateway.ports["bridge"]) as relay, Device(gateway.ports["edge"], "pump-7") as device:
         gateway.wiring.uplink_port = relay.port
-        with monkeypatch.context() as patch:
-            patch.setenv("PYTHONPATH", released)
+        with parts_of(released):
             gateway.start(old)
         gateway.start("core", "bridge" if old == "edge" else "edge")
         device.connect()

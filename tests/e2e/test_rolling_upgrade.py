@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from tests.e2e import test_released_uplink
 from tests.support.cluster import Cluster
+from tests.support.commits import parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
@@ -41,7 +42,7 @@ def read(cluster):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path, monkeypatch, released):
+def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path, released):
     today, numbers, done, seen = version("tidegate"), itertools.count(1), threading.Event(), []
     options = {"edge": ["--reconnect-delay-max-s", "0.2"], "bridge": ["--stream-partitions", "1"]}
     gateway = Gateway(tmp_path, Wiring(options=options))
@@ -59,8 +60,7 @@ def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_pa
 
     with Cluster(tmp_path) as cluster, gateway, Device(gateway.ports["edge"], "pump-7") as device:
         gateway.ports["core"] = cluster.plans[1].address.port
-        with monkeypatch.context() as patch:
-            patch.setenv("PYTHONPATH", released)
+        with parts_of(released):
             cluster.start()
             cluster.create_topic("events", 1)
             gateway.start("bridge", "edge")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import ClassVar, Self
 
 from tests.support.ports import free_port
 from tidegate_cli.local import processes
@@ -71,6 +71,12 @@ class Process(processes.Process):
 
 class TidegatePart(processes.Part, Process):
     """`tidegate core|bridge|edge|sim ...` under test."""
+
+    source: ClassVar[dict[str, str]] = {}
+    """The variables that make it another commit's: see `commits.parts_of`."""
+
+    def __init__(self, arguments, directory, *, env=None, **options) -> None:
+        super().__init__(arguments, directory, env={**self.source, **(env or {})}, **options)
 
 
 @contextmanager
