@@ -139,10 +139,12 @@ class Hellos:
         producer_id, producer_epoch = None, -1
         partitions = {info.name: info.partitions for info in streams}
         logs = {name: log for name, log in hello.logs.items() if name in partitions}
-        behind = await self._producers.behind(hello.edge, logs)
+        topic_ids = await self._client.topic_ids(logs) if logs else {}
+        behind = await self._producers.behind(hello.edge, logs, topic_ids)
         if hello.wants_producer_id and not behind:
             reaches = {
-                name: Reach(log.epochs, partitions[name] if log.by_device else 0, {}) for name, log in logs.items()
+                name: Reach(log.epochs, partitions[name] if log.by_device else 0, {}, topic_ids.get(name, ""))
+                for name, log in logs.items()
             }
             producer_id, producer_epoch = await self._producers.give_out(hello.edge, reaches)
         batch_bytes_max = self._batch_bytes_max

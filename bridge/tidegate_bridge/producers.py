@@ -117,7 +117,7 @@ class Producers:
         self.progress.write_due(time.monotonic(), is_away=lambda _: True)
         await self._writer.flush()
 
-    async def behind(self, edge: str, logs: Mapping[str, StreamLog]) -> dict[str, Behind]:
+    async def behind(self, edge: str, logs: Mapping[str, StreamLog], topic_ids: Mapping[str, str]) -> dict[str, Behind]:
         """The streams in which the edge had got further than its log knows, through whichever bridge.
 
         Raises:
@@ -133,18 +133,20 @@ class Producers:
                 continue
             names = {epoch.name for epoch in log.epochs}
             checked = [
-                await self._checked(stream, producer_id, reach) if names & {one.name for one in reach.epochs} else reach
+                await self._checked(stream, topic_ids.get(stream, ""), producer_id, reach)
+                if names & {one.name for one in reach.epochs}
+                else reach
                 for producer_id, reach in reaches.items()
             ]
             if (behind := compare(log, checked)) is not None:
                 found[stream] = behind
         return found
 
-    async def _checked(self, stream: str, producer_id: int, reach: Reach) -> Reach:
+    async def _checked(self, stream: str, topic_id: str, producer_id: int, reach: Reach) -> Reach:
         """The core may have been put back, or the stream made anew: then an edge's backup is what has the events."""
-        marks = dict(reach.marks)
+        marks, is_new = dict(reach.marks), reach.topic_id not in ("", topic_id)
         for partition, (sequence, offset) in reach.marks.items():
-            if offset is not None and not await self._has_batch(stream, partition, Offset(offset), producer_id):
+            if is_new or offset is None or not await self._has_batch(stream, partition, Offset(offset), producer_id):
                 marks[partition] = Mark(sequence, None)
         return reach._replace(marks=marks)
 

@@ -48,7 +48,7 @@ class ProducerRecord:
     def encode(self) -> bytes:
         """As JSON."""
         streams = {
-            name: [*reach[:2], [[partition, *mark] for partition, mark in reach.marks.items()]]
+            name: [*reach[:2], [[partition, *mark] for partition, mark in reach.marks.items()], reach.topic_id]
             for name, reach in self.streams.items()
         }
         progress = {"cluster": self.cluster, "streams": streams} if streams else {}
@@ -66,7 +66,8 @@ class ProducerRecord:
         for name, row in get(fields, "streams", dict, {}).items():
             epochs, partitions, rows = read_row(row, list, int, list)
             marks = {partition: Mark(*mark) for partition, *mark in (read_row(one, int, int, int) for one in rows)}
-            self.streams[name] = Reach(read_epochs(epochs), partitions, marks)
+            (topic_id,) = read_row(row[3:] or [""], str)
+            self.streams[name] = Reach(read_epochs(epochs), partitions, marks, topic_id)
         return self
 
     def advance(self, stream: str, partition: int, mark: Mark) -> None:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import time
 from types import SimpleNamespace
 
 import pytest
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.bridge import test_with_edges
 from tests.bridge.test_with_edges import stop, until
 from tests.edge.support import event
 from tests.support.ports import free_port
 from tidegate import Event
+from tidegate_bridge.batch_checks import StreamPolicy
+from tidegate_bridge.errors import refused
+from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_edge.event_log.backup import back_up, restore
 from tidegate_edge.uplink import condition
+from tidegate_wire.kafka.messages import ErrorCode
 
 site = test_with_edges.site
 
@@ -98,6 +104,52 @@ async def test_what_a_core_that_was_put_back_has_lost_comes_again_from_an_edges_
         site.published.insert(10, b"x")
     async with site.edge(card="copy") as edge:
         await site.all_arrive(edge)
+
+
+async def test_a_stream_that_was_made_anew_gets_all_of_a_backup(site, tmp_path, monkeypatch):
+    async def fetch(client, stream, *place):  # as for the role of a bridge
+        if stream == "events":
+            raise refused(stream, ErrorCode.topic_authorization_failed)
+        return await with_all_rights(client, stream, *place)
+
+    async with site.edge() as edge:
+        await site.publish(edge, 10)
+    shutil.copytree(tmp_path / "card", tmp_path / "copy")
+    await site.bridge()
+    async with site.edge() as edge:
+        await site.all_arrive(edge)
+    admin = AdminClient({"bootstrap.servers": str(site.core)})
+    await asyncio.wrap_future(admin.delete_topics(["events"])["events"])
+    await asyncio.wrap_future(admin.create_topics([NewTopic("events", 1)])["events"])
+    del admin
+    for _ in range(11):
+        await site.write("events", "another", b"x")
+        site.published.insert(0, b"x")
+    with_all_rights = KafkaClient.fetch
+    with monkeypatch.context() as patch:
+        patch.setattr(KafkaClient, "fetch", fetch)
+        async with site.edge(card="copy") as edge:
+            await until(lambda: edge.log.stats.events == 0)
+    assert await site.values() == site.published
+
+
+@pytest.mark.parametrize("refused_to", ["card", "copy"])
+async def test_a_stream_that_is_refused_at_first_doubles_nothing(site, tmp_path, monkeypatch, refused_to):
+    closed = {}
+    monkeypatch.setattr(StreamPolicy, "refusal", lambda _, stream: closed.get(stream))
+    monkeypatch.setattr("tidegate_edge.uplink.limits.RECHECK_MS", 100)
+    async with site.edge() as edge:
+        await site.publish(edge, 10)
+    shutil.copytree(tmp_path / "card", tmp_path / "copy")
+    await site.bridge()
+    for card in ("card", "copy"):
+        closed["events"] = "not yet" if card == refused_to else None
+        async with site.edge(card=card) as edge:
+            await site.publish(edge, 5)
+            await until(lambda: edge.log.stats.producer)
+            closed.clear()
+            await site.all_arrive(edge)
+    assert [one.sequence for one in await events(site)] == list(range(1, 21))
 
 
 async def test_a_backup_brings_wanted_settings_back_and_sends_all_again_if_told_to(site, tmp_path):

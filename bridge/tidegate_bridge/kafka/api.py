@@ -19,6 +19,7 @@ from kio.schema.list_offsets.v5 import request as list_offsets
 from kio.schema.list_offsets.v5.response import ListOffsetsResponse
 from kio.schema.metadata.v8 import request as metadata
 from kio.schema.metadata.v8.response import MetadataResponse
+from kio.schema.metadata.v10 import request as metadata_with_ids
 from kio.schema.types import BrokerId, TopicName
 from kio.static.primitive import i8, i16, i32, i32Timedelta, i64
 
@@ -100,6 +101,16 @@ def metadata_request(topics: Iterable[str]) -> metadata.MetadataRequest:
     """Asks for nodes, controller and `topics`; creates nothing."""
     return metadata.MetadataRequest(
         topics=tuple([metadata.MetadataRequestTopic(name=TopicName(name)) for name in topics]),
+        allow_auto_topic_creation=False,
+        include_cluster_authorized_operations=False,
+        include_topic_authorized_operations=False,
+    )
+
+
+def topic_ids_request(topics: Iterable[str]) -> metadata_with_ids.MetadataRequest:
+    """The one request that a core need not know: Apache Kafka has topic ids since 2.8 (KIP-516)."""
+    return metadata_with_ids.MetadataRequest(
+        topics=tuple([metadata_with_ids.MetadataRequestTopic(topic_id=None, name=TopicName(name)) for name in topics]),
         allow_auto_topic_creation=False,
         include_cluster_authorized_operations=False,
         include_topic_authorized_operations=False,

@@ -16,12 +16,12 @@ from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.cluster import ClusterView
 from tidegate_bridge.kafka.connection import ProducerConnection
-from tidegate_bridge.kafka.limits import ClusterLimits
+from tidegate_bridge.kafka.limits import ClusterLimits, node_setting
 from tidegate_wire.address import Address
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
 from tidegate_wire.kafka.connection import ClientOptions, ConnectionPool
-from tidegate_wire.kafka.conversation import LoginRefused
+from tidegate_wire.kafka.conversation import ApiMissing, LoginRefused
 from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
@@ -188,6 +188,27 @@ class KafkaClient:
         await self._look_at_limits([name for name, partitions in found.items() if isinstance(partitions, int)])
         return found | not_made
 
+    async def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
+        """In hexadecimal, of those for which the core tells one.
+
+        Raises:
+            CoreUnreachable: no node answered.
+        """
+        try:
+            response = await self._call_any(api.topic_ids_request(topics))
+        except ApiMissing:
+            return {}
+        return {topic.name: topic.topic_id.hex for topic in response.topics if topic.topic_id is not None}
+
+    async def restored_ms(self, connection: ProducerConnection) -> int:
+        """When that node was put back from a backup (Unix time); 0 if it never was, or does not say.
+
+        Raises:
+            CoreUnreachable: no answer.
+        """
+        node = self._view.node_at(connection.address)
+        return await node_setting(connection.call, node, "tidegate.restored.ms") or 0
+
     async def _look_at_limits(self, topics: Sequence[str]) -> None:
         await self.limits.look_at_topics(self._call_any, topics)
         for address in self._candidates():
@@ -321,6 +342,8 @@ class KafkaClient:
         for address in self._candidates():
             try:
                 return await self._call(address, request)
+            except ApiMissing:
+                raise
             except TidegateError as error:
                 last_error = error
         assert last_error is not None, "at least one bootstrap address"

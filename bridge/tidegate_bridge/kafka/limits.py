@@ -76,18 +76,17 @@ class ClusterLimits:
             return
         self._knows_node = True
         try:
-            found = await _numbers(call, _BROKER, [str(node)], _EXPIRATION)
+            expiration_ms = await node_setting(call, node, _EXPIRATION)
         except TidegateError:
             self._knows_node = False
             return
-        for expiration_ms in found.values():
-            if expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
-                _log.warning(
-                    "core_limit",
-                    limit=f"producers are forgotten after {expiration_ms / 3_600_000:.3g} hours: an edge that is cut "
-                    "off for longer may store its last batches twice",
-                    remedy=f"set {_EXPIRATION} to {2**31 - 1}, or have consumers skip a sequence that they have seen",
-                )
+        if expiration_ms is not None and expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
+            _log.warning(
+                "core_limit",
+                limit=f"producers are forgotten after {expiration_ms / 3_600_000:.3g} hours: an edge that is cut "
+                "off for longer may store its last batches twice",
+                remedy=f"set {_EXPIRATION} to {2**31 - 1}, or have consumers skip a sequence that they have seen",
+            )
 
     def not_created(self, topic: str, spec: TopicSpec, refusal: CoreRefused) -> None:
         """The cluster does not let this bridge create a topic."""
@@ -96,6 +95,12 @@ class ClusterLimits:
             settings = "".join(f", {name}={value}" for name, value in spec.configs.items())
             remedy = f"create {topic} yourself: partitions={spec.partitions}{settings}"
             _log.warning("core_limit", limit=f"can't create {refusal}", remedy=remedy)
+
+
+async def node_setting(call: Call, node: int | None, setting: str) -> int | None:
+    """A number among the settings of the node that `call` reaches, where it is told."""
+    name = "" if node is None else str(node)
+    return (await _numbers(call, _BROKER, [name], setting)).get(name)
 
 
 async def _numbers(call: Call, kind: int, names: Iterable[str], setting: str) -> dict[str, int]:

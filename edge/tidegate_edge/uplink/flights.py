@@ -163,6 +163,8 @@ class StreamWindow:
     """0 until a welcome grants the stream."""
     is_held: bool = False
     """The bridge will not take it: its rows and batches wait until a later welcome grants it."""
+    is_registered: bool = False
+    """The bridge compared it with the core when it gave out the producer id, and notes how far that gets in it."""
     uncut_rows: int = 0
     uncut_since_ms: float = 0.0
     due_rows: int = 0

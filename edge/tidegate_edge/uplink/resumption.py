@@ -38,9 +38,11 @@ class Resumption:
 
     def welcomed(self, welcome: Welcome) -> dict[str, Behind]:
         """What is to be given to `catch_up` before the next hello; nearly always nothing."""
-        if welcome.producer_id is not None:
-            self._first_unsent.clear()
         asked = {name for name in self._first_unsent if not self._log.stats.streams[name].batches}
+        if welcome.producer_id is not None:  # of a stream that it refuses, a bridge has looked at nothing
+            for name in asked & {info.name for info in welcome.streams}:
+                del self._first_unsent[name]
+            return {}
         behind = {name: how_far for name, how_far in welcome.behind.items() if name in asked}
         self.is_busy = bool(behind)
         return behind

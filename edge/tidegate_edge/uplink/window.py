@@ -149,7 +149,8 @@ class Window:
             return
         self._unanswered_since_ms = None
         self._enter(welcome.cluster)
-        if greeting.pending.wants_producer_id and not self._take_producer(welcome):
+        is_new_producer = greeting.pending.wants_producer_id
+        if is_new_producer and not self._take_producer(welcome):
             greeting.answered_in_vain(now_ms + limits.RETRY_MS)
             return
         greeting.welcomed(welcome)
@@ -159,11 +160,14 @@ class Window:
         for stream in self._streams.values():
             was_held, stream.is_held = stream.is_held, stream.name not in granted
             stream.partitions = granted.get(stream.name, 0)
+            if is_new_producer:
+                stream.is_registered = not (stream.is_held or stream.cuts)
             if stream.is_held:
                 greeting.again_by(now_ms + limits.RECHECK_MS)
                 if not was_held:
                     reason = welcome.refused_streams.get(stream.name, "the bridge did not name it")
                     self._notice("uplink.stream_not_granted", stream=stream.name, reason=reason)
+        self._check_registered()
         self._now_ms = now_ms
 
     def hello_by(self, time_ms: float) -> None:
@@ -176,6 +180,7 @@ class Window:
         assert self._taking is not None
         self._producer, self._taking = self._taking, None
         self._next_base.clear()
+        self._check_registered()
         self._now_ms = now_ms
 
     def confirmed(self, now_ms: float, number: int) -> None:
@@ -582,6 +587,11 @@ class Window:
         for chain in list(self._chains.values()):
             for flight in list(chain.flights):
                 self._resolve(chain, flight, "returned")
+
+    def _check_registered(self) -> None:
+        """A stream that is granted late takes a new producer id: its log may be an older copy, or become one."""
+        if not all(stream.is_held or stream.is_registered for stream in self._streams.values()):
+            self._producer = None
 
     def _take_producer(self, welcome: Welcome) -> bool:
         if welcome.producer_id is None:

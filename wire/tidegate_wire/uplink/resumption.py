@@ -54,6 +54,8 @@ class Reach(NamedTuple):
     """0: all events go to one partition. Otherwise each to that of its device, among so many."""
     marks: Mapping[int, Mark]
     """By partition."""
+    topic_id: str = ""
+    """A stream that is deleted and made anew has another. Empty: the core tells none."""
 
 
 class Delivered(NamedTuple):
