@@ -65,6 +65,8 @@ class CommandLedger:
     """Told the records of the streams, in any order between streams, and as often as one likes: the first counts."""
 
     def __init__(self) -> None:
+        self.restored_ms = 0
+        """When the core was put back from a backup: of older commands the streams may not say all."""
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.executescript(_SCHEMA)
 
@@ -115,11 +117,16 @@ class CommandLedger:
             f"SELECT fields, refusal FROM commands WHERE stage = {Stage.NEW} AND expires_ms < ? LIMIT ?",
             (now_ms - SKEW_MS, ENDED_AT_ONCE_MAX),
         )
-        away = "the edge did not fetch it: it is away, unknown, or of version 0.1"
-        return [
-            _command(fields).outcome(Status.REFUSED if refusal else Status.EXPIRED, now_ms, reason=refusal or away)
-            for fields, refusal in rows
-        ]
+        return [self._end(_command(fields), refusal, now_ms) for fields, refusal in rows]
+
+    def _end(self, command: Command, refusal: str, now_ms: int) -> Outcome:
+        if refusal:
+            return command.outcome(Status.REFUSED, now_ms, reason=refusal)
+        if command.time_ms < self.restored_ms:
+            reason = "the core was put back from a backup, in which no edge had fetched it"
+            return command.outcome(Status.EXPIRED, now_ms, reason=reason, in_doubt=True)
+        reason = "the edge did not fetch it: it is away, unknown, or of version 0.1"
+        return command.outcome(Status.EXPIRED, now_ms, reason=reason)
 
     def prepare(self, edge: str, poll: Poll, now_ms: int) -> tuple[list[Outcome], list[Command]]:
         """What the core must have before the reply, and the commands to go with that."""
@@ -156,6 +163,7 @@ class CommandLedger:
             commands=tuple(commands),
             known=tuple((*key, status) for key in asked if (status := self._status(edge, *key)) is not None),
             granted=granted,
+            restored_ms=self.restored_ms,
             held=self._db.execute(f"SELECT count(*) {_OF_EDGE} AND stage = {Stage.AT_EDGE}", (edge,)).fetchone()[0],
         )
 

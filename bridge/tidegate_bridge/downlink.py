@@ -66,6 +66,8 @@ class _Cursor:
         self.stream = stream
         self.position = Offset(0)
         self.is_at_end = False
+        self.restored_ms = 0
+        """The latest that a leader has told."""
         self._client = client
         self._partition = partition
         self._last: Record | None = None
@@ -89,7 +91,11 @@ class _Cursor:
 
     async def _read(self, wait_ms: int) -> list[Record]:
         connection = await self._client.leader(self.stream, self._partition)
-        last = None if connection is self._checked_on else self._last
+        last = None
+        if connection is not self._checked_on:
+            last = self._last
+            if self.stream == OUTCOMES_STREAM:
+                self.restored_ms = max(self.restored_ms, await self._client.restored_ms(connection))
         start = self.position if last is None else Offset(last.offset)
         request = api.fetch_request(self.stream, self._partition, start, BATCH_BYTES)
         request = replace(request, max_wait=i32Timedelta.parse(timedelta(milliseconds=wait_ms)))
@@ -307,6 +313,7 @@ class Downlink:
 async def _catch_up(ledger: CommandLedger, cursor: _Cursor) -> None:
     while True:
         _note(ledger, await cursor.read())
+        ledger.restored_ms = cursor.restored_ms
         if cursor.is_at_end:
             return
 

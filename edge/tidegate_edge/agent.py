@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
 
 import structlog
 
@@ -21,12 +20,10 @@ from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.sys_topics import publish_sys_topics
 from tidegate_edge.uplink import Uplink, UplinkOptions
 from tidegate_wire.address import Address
-from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
+from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.mqtt import MqttEndpoint
 from tidegate_wire.tls import ServerTls
 from tidegate_wire.uplink.commands import COMMAND_TOPICS
-
-FLUSH_TIMEOUT_S: Final = 5.0
 
 log = structlog.get_logger()
 
@@ -131,8 +128,7 @@ class Agent:
             with suppress(asyncio.CancelledError, Exception):
                 await self._uplink
         if self.running is not None:
-            with suppress(TidegateError, TimeoutError):  # a failed or full disk: as after a power cut
-                await asyncio.wait_for(self.running.downlink.flush(), FLUSH_TIMEOUT_S)
+            await self.running.downlink.close()
         if self._log is not None:
             await self._log.close()
 
@@ -140,7 +136,7 @@ class Agent:
         self, event_log: EventLog, rules: Mapping[str, DeviceAccess | None], downlink: Downlink
     ) -> tuple[MqttEndpoint, dict[str, Address]]:
         settings = self._settings
-        store = BrokerStore(settings, event_log, self._devices, self._uplink_bytes_max, downlink.take_answers)
+        store = BrokerStore(settings, event_log, self._devices, self._uplink_bytes_max, downlink)
         kept = await store.load()
         self._endpoint = endpoint = MqttEndpoint(
             store,

@@ -23,14 +23,14 @@ from typing import Final, NoReturn
 import structlog
 
 from tidegate_edge.devices import DeviceTable
+from tidegate_edge.downlink import Downlink
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
-from tidegate_edge.event_log.event import count_events
 from tidegate_edge.event_log.transaction import Transaction, committed_notes
 from tidegate_edge.router import Route, Router
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
 from tidegate_wire.mqtt import ReceivedMessage, journal
 from tidegate_wire.mqtt.journal import Changes, Kept, Loss, Page, Row
-from tidegate_wire.mqtt.messages import Append, Arrival, count_messages, messages_of
+from tidegate_wire.mqtt.messages import Arrival
 from tidegate_wire.mqtt.repeats import merge_rows
 from tidegate_wire.mqtt.topics import filter_matches
 from tidegate_wire.uplink.commands import ANSWER_TOPICS
@@ -66,6 +66,7 @@ class BrokerStore:
     """See `Host`. `uplink_bytes_max()` is the largest record batch that the uplink takes, once that is known."""
 
     is_durable = True
+    own_topics: tuple[str, ...] = (ANSWER_TOPICS,)
 
     def __init__(
         self,
@@ -73,9 +74,10 @@ class BrokerStore:
         log: EventLog,
         devices: DeviceTable,
         uplink_bytes_max: Callable[[], int | None],
-        take_answers: Append,
+        downlink: Downlink,
     ) -> None:
-        self._take_answers = take_answers
+        self._downlink = downlink
+        self._pages_in_order = asyncio.Lock()
         self._settings = settings
         self._log = log
         self._devices = devices
@@ -130,6 +132,10 @@ class BrokerStore:
         """See `Host`."""
         return self._goes_up(topic)
 
+    def take_own(self, message: ReceivedMessage, /) -> None:
+        """See `Host`."""
+        self._downlink.take_answer(message)
+
     def gather_s(self) -> float:
         """See `Host`."""
         return self._log.gather_s()
@@ -138,9 +144,6 @@ class BrokerStore:
         """See `Host`."""
         now_ms = time.time_ns() // 1_000_000
         events = self._router.events(arrivals, now_ms)
-        if count_events(events) != sum(map(count_messages, arrivals)):
-            # Before the receipts, by which an answer that comes again is left out.
-            await self._take_answers(messages_of(arrivals))
         heard = self._devices.heard_in(events)
         await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
         self._devices.note(heard)
@@ -152,10 +155,12 @@ class BrokerStore:
         note = self._note(list(page.changes.items()))
         others: list[Change[object]] = [self._loss_record(loss) for loss in page.losses]
         await self._log.change(_KeepPage(note, [*others, _Fold(self._log)] if self._is_fold_due() else others))
+        async with self._pages_in_order:
+            await self._downlink.flush_urgent()  # answers are acknowledged with the page
 
     def _judge_topic(self, topic: str) -> bool:
         levels = topic.split("/")
-        return topic.startswith(ANSWER_TOPICS) or (
+        return (
             self._router.stream_of(topic) is not None
             and any(filter_matches(topic_filter, levels) for topic_filter in self._forward)
             and not any(filter_matches(topic_filter, levels) for topic_filter in self._local)

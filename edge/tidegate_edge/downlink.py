@@ -8,7 +8,7 @@ import secrets
 import sqlite3
 import time
 import zlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
@@ -22,7 +22,7 @@ from tidegate_edge.event_log.schema import has_table
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.mailbox import Mailbox
 from tidegate_edge.settings import CommandRule, EdgeSettings
-from tidegate_wire.errors import RefusedError
+from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import MqttEndpoint, ReceivedMessage
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.session import Session
@@ -48,12 +48,14 @@ _SHARE_OF_BACKLOG: Final = 8
 ASK_FIRST_S: Final = 5.0
 """How long commands from the disk wait for the core's word, before the site goes on without."""
 TICK_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 5.0
 RETRY_FIRST_S: Final = 2.0
 RETRY_MAX_S: Final = 60.0
 """From a poll's PUBACK to its repetition."""
 HANG_UPS_MAX: Final = 3
 """After so many connections in a row that ended over a poll, events get a while without: some brokers refuse so."""
 CLOCK_SLACK_MS: Final = 60_000
+_SPACE_LOOK_S: Final = 0.05
 
 Handler = Callable[[Command], Awaitable[bytes]]
 """Carries out a command to the edge itself: returns the answer, or raises `RefusedError`. If the edge stops first, the
@@ -130,7 +132,7 @@ class Downlink:
         self._edge = settings.id
         self._log = event_log
         self._wake = asyncio.Event()
-        self._writing = asyncio.Lock()
+        self._write: asyncio.Task[None] | None = None
         self._handling: asyncio.Task[None] | None = None
         self._send: Callable[[bytes, Callable[[], None]], None] | None = None
         self._bytes_max = MESSAGE_BYTES_MAX
@@ -139,7 +141,7 @@ class Downlink:
         """Infinite until the PUBACK."""
         self._retry_s = RETRY_FIRST_S
         self._hang_ups = 0
-        self._heard_s = self._ticked_s = time.monotonic()
+        self._started_s = self._heard_s = self._ticked_s = time.monotonic()
         self._bridge_ms: int | None = None
         """Its clock at `_heard_s`."""
 
@@ -173,14 +175,34 @@ class Downlink:
                 self._handling.cancel()
 
     async def flush(self) -> None:
-        """Return when all that has happened is on disk.
+        """Return when all that has happened is on disk, or the disk has no byte left for it.
+
+        Then commands go on from memory. A crash leaves a disk that is like a backup, and the core knows the rest.
 
         Raises:
             EventLogFailed, EventLogClosed: the log can't be written.
         """
-        async with self._writing:
-            if self.mailbox.has_changes:
-                await self._log.change(_WriteRows(self.mailbox.take_changes()))
+        await self._written()
+        if self._write is None and self.mailbox.has_changes:
+            self._write = asyncio.create_task(self._log.change(_WriteRows(self.mailbox.take_changes())))
+        await self._written()
+
+    async def close(self) -> None:
+        """After `run`: write what is left. With a failed or full disk it is as after a power cut."""
+        with suppress(TidegateError, TimeoutError):
+            await asyncio.wait_for(self.flush(), CLOSE_TIMEOUT_S)
+        if self._write is not None:
+            self._write.cancel()
+
+    async def _written(self) -> None:
+        if (write := self._write) is None:
+            return
+        while not (write.done() or self._log.out_of_space):
+            await asyncio.wait([write], timeout=_SPACE_LOOK_S)
+        if write.done():
+            if self._write is write:
+                self._write = None
+            write.result()
 
     # What the uplink tells
 
@@ -213,6 +235,7 @@ class Downlink:
             self._poll, self._poll_due_s, self._retry_s, self._hang_ups = None, 0.0, RETRY_FIRST_S, 0
             self._heard_s, self._bridge_ms = time.monotonic(), reply.time_ms
             self._set_clock()
+            self.mailbox.started_ms = reply.time_ms - round(1000 * (self._heard_s - self._started_s))
             self.mailbox.replied(poll, reply)
         self._wake.set()
 
@@ -223,15 +246,18 @@ class Downlink:
         if self.mailbox.look_at(device):
             self._wake.set()
 
-    async def take_answers(self, messages: Iterable[ReceivedMessage]) -> None:
-        """Return when the answers among them are on disk. A device answers for itself alone."""
-        self._set_clock()
-        for message in messages:
-            topic, _, name = message.topic.rpartition("/")
-            if topic == ANSWER_TOPICS + message.client_id:
-                self.mailbox.answered((name, message.client_id), message.payload)
-        self._wake.set()
-        await self.flush()
+    def take_answer(self, message: ReceivedMessage) -> None:
+        """A device answers for itself alone."""
+        topic, _, name = message.topic.rpartition("/")
+        if topic == ANSWER_TOPICS + message.client_id:
+            self._set_clock()
+            self.mailbox.answered((name, message.client_id), message.payload)
+            self._wake.set()
+
+    async def flush_urgent(self) -> None:
+        """As `flush`, but for what can wait."""
+        if self.mailbox.is_urgent or self._write is not None:
+            await self.flush()
 
     # Within
 
@@ -254,8 +280,7 @@ class Downlink:
         due = mailbox.take_due(waits_for_core=waits)
         if self._poll is None and self._send is not None and mailbox.wants_poll:
             self._poll = mailbox.poll(secrets.token_hex(6), self._bytes_max)
-        if is_tick or mailbox.is_urgent or self._writing.locked():
-            await self.flush()
+        await (self.flush() if is_tick else self.flush_urgent())
         for command in due:
             self._hand(endpoint, command)
         if self._poll is not None and self._send is not None and now_s >= self._poll_due_s:

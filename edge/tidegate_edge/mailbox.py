@@ -4,7 +4,8 @@ Whoever runs it writes `take_changes` to disk before it carries out what `take_d
 command on its way at a time, so a power cut leaves at most that one in doubt.
 
 No edge can tell its own disk from a backup of it. So after a start it asks the core how far its commands are, and a
-command with `once` is attempted only by the process whose claim the core got first.
+command with `once` is attempted only by the process whose claim the core got first. If the core is from a backup,
+that proves nothing of older commands, but for those that were sent while this process ran.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ REMEMBERED_MAX: Final = 5_000
 """Commands that have ended, for a core that was restored and sends them again."""
 ENTRY_BYTES: Final = 600
 """What a command takes on disk beside its payload, about."""
+CLOCK_SKEW_MS: Final = 60_000
+"""By which a reply may be late, and the clocks of core and bridge may differ."""
 _POLL_OVERHEAD_BYTES: Final = 200
 _KNOWN_OVERHEAD_BYTES: Final = 24
 
@@ -70,6 +73,8 @@ class Mailbox:
 
     def __init__(self, site: Site, claim: str, bytes_max: int) -> None:
         self.now_ms = 0
+        self.started_ms = 0
+        """When this mailbox began, by the clock of `now_ms`."""
         self.latest_ms = 0
         """The last time on disk: a clock that shows less is wrong."""
         self.counts: Counter[Status] = Counter()
@@ -182,7 +187,7 @@ class Mailbox:
             self._unasked.pop(key, None)
             self.look_at(key[1])
         for outcome in poll.outcomes:
-            self._told(outcome, is_granted=outcome.key in reply.granted)
+            self._told(outcome, reply)
         if poll.asks:
             self._unsettled = set(self._untold)
         if poll.again_after is not None:
@@ -349,7 +354,7 @@ class Mailbox:
         elif status is Status.CLAIMED and entry.is_waiting and entry.last.claim != self._claim:
             self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
 
-    def _told(self, outcome: Outcome, *, is_granted: bool) -> None:
+    def _told(self, outcome: Outcome, reply: Reply) -> None:
         entry = self._entry(*outcome.key)
         assert entry is not None, "nothing untold is forgotten"
         del entry.untold[0]
@@ -358,9 +363,10 @@ class Mailbox:
             del self._untold[entry]
             self._unsettled.discard(entry)
         if outcome.status is Status.CLAIMED and entry.is_waiting:
-            entry.is_granted = is_granted
+            may_be_forgotten = entry.command.time_ms < min(reply.restored_ms, self.started_ms + CLOCK_SKEW_MS)
+            entry.is_granted = outcome.key in reply.granted and not may_be_forgotten
             self.look_at(outcome.device)
-            if not is_granted:
+            if not entry.is_granted:
                 self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
         self._close_if_done(outcome.id)
 

@@ -12,9 +12,12 @@ from structlog.testing import capture_logs
 
 from tests.bridge.conftest import stop
 from tests.bridge.test_with_edges import EDGE, TIMEOUT_S, Site, mosquitto, until
+from tests.support.tmpfs import small_disk
 from tidegate import Gateway
 from tidegate.errors import ConfigError
 from tidegate_bridge import command_ledger, downlink
+from tidegate_core.cluster import backup
+from tidegate_edge.event_log.space import Reserve
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Outcome
 
 
@@ -190,6 +193,53 @@ async def test_a_core_from_a_backup_repeats_nothing_and_is_told_again(site, tmp_
             assert (await gateway.command(EDGE, "pump", "third")).ok
             assert [outcomes[-1].status for _, outcomes in await gateway.history()] == ["delivered"] * 2
         assert pump.got == [b"first", b"second", b"third"]
+
+
+async def test_core_and_edge_from_backups_give_up_what_must_not_come_twice(site, tmp_path):
+    await site.bridge()
+    async with sender(site) as gateway, site.edge():
+        await accepted(await gateway.send(EDGE, "pump", "dose", once=True))
+    shutil.copytree(tmp_path / "card", tmp_path / "copy")
+    copy = await asyncio.to_thread(backup.back_up, tmp_path / "core", tmp_path / "backup")
+    async with site.edge() as edge, device(edge, "pump") as pump:
+        await until(lambda: pump.got)
+    await stop(site.core_task)
+    backup.restore(tmp_path / "backup", copy, tmp_path / "core", replace=True)
+    await site.start_core()
+    async with site.edge(card="copy") as edge, device(edge, "pump") as pump, sender(site) as gateway:
+        assert (await gateway.command(EDGE, "pump", "next", once=True)).ok
+        (_, outcomes), _ = await gateway.history()
+        assert (pump.got, outcomes[-1].status, outcomes[-1].in_doubt) == ([b"next"], "refused", True)
+
+
+async def test_commands_and_answers_need_not_one_free_byte(site, tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.RETRY_MAX_S", 0.1)
+    await site.bridge()
+    with small_disk(tmp_path, 64 * 2**20) as disk:
+        release = Reserve.release
+        async with (
+            site.edge(card="disk/card", disk_free_bytes_min=0) as edge,
+            sender(site) as gateway,
+            device(edge, "pump", answers=True) as pump,
+        ):
+            monkeypatch.setattr(Reserve, "release", lambda reserve: (release(reserve), disk.fill())[0])
+            disk.fill()
+            pump.publish("an/event", b"waits", 1)
+            await until(lambda: edge.log.blocked)
+            in_a_row = 0
+            while in_a_row < 25:  # more than the device's window
+                disk.fill()  # another program takes whatever the edge gives back
+                if not edge.log.out_of_space:
+                    await gateway.send(EDGE, "asleep", b"x" * 60_000)
+                outcome = await gateway.command(EDGE, "pump", in_a_row, once=in_a_row % 2 == 0, answer=True)
+                assert outcome.answer == b"did %d" % in_a_row
+                in_a_row = in_a_row + 1 if edge.log.out_of_space else 0
+            monkeypatch.setattr(Reserve, "release", release)
+            await accepted(await gateway.send(EDGE, "valve", "open", once=True))
+        disk.make_room()
+        async with site.edge(card="disk/card") as edge, device(edge, "pump") as pump, device(edge, "valve") as valve:
+            await until(lambda: valve.got)
+            assert (pump.got, valve.got) == ([], [b"open"])
 
 
 @pytest.mark.parametrize("shared", [True, False])

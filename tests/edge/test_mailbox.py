@@ -27,7 +27,9 @@ class World:
         self.commands, self.outcomes, self.got, self.up, self.down = [], [], [], [], []
         self.disk, self.backup, self.core_backup = {}, {}, 0
         self.awake = set()
+        self.is_disk_full = False
         self.power_cut()
+        self.box.started_ms = 0
 
     def close(self):
         self.ledger.close()
@@ -68,7 +70,7 @@ class World:
         self.handing += self.box.take_due(waits_for_core=self.chance.random() < 0.8)
         if self.poll is None and self.box.wants_poll:
             self.poll = self.box.poll(self.chance.randbytes(6).hex(), self.bytes_max)
-        if self.box.is_urgent:
+        if self.box.is_urgent and not self.is_disk_full:
             self.disk = {number: row for number, row in (self.disk | self.box.take_changes()).items() if row}
         if self.poll is not None:
             self.up = [*self.up[-2:], self.poll.encode()]
@@ -107,8 +109,12 @@ class World:
 
     def power_cut(self):
         self.box = mailbox.Mailbox(self, self.chance.randbytes(6).hex(), 1_000_000)
+        self.box.started_ms = self.now_ms
         self.damaged = self.box.restore(sorted(self.disk.items()))
         self.poll, self.handing = None, []
+
+    def full_disk(self):
+        self.is_disk_full ^= True
 
     def back_up(self):
         self.backup, self.core_backup = self.disk, len(self.outcomes)
@@ -120,6 +126,7 @@ class World:
     def restore_core(self):
         self.close()
         self.ledger, kept, self.outcomes = CommandLedger(), self.outcomes[: self.core_backup], []
+        self.ledger.restored_ms = self.now_ms = self.now_ms + 1
         self._write(kept)
         for command in self.commands:
             self._read(command)
@@ -155,11 +162,12 @@ def live(seed, faults):
     counts = Counter(command.key for command in world.got)
     assert all(command.key in ends for command in world.commands), seed
     assert world.box.waiting == 0, seed
+    may_forget = bool({"restore_edge", "full_disk"} & set(faults))
     may_repeat = bool(set(faults) - {"restore_core"})
     assert all(counts[one.key] == 1 for one in world.got if one.once or not may_repeat), seed
     for device in DEVICES:
         order = [int(command.id) for command in world.got if command.device == device]
-        order = list(dict.fromkeys(order)) if "restore_edge" in faults else order
+        order = list(dict.fromkeys(order)) if may_forget else order
         assert order == sorted(order), seed
     for key, end in ends.items():
         command = world.commands[int(end.id)]
@@ -167,17 +175,42 @@ def live(seed, faults):
             continue
         assert counts[key] or not end.ok, (seed, end)
         assert end.ok or command.expires_s == 2, (seed, end)
-        if "restore_core" not in faults and (command.once or "restore_edge" not in faults):
+        if "restore_core" not in faults and (command.once or not may_forget):
             assert end.ok or not counts[key], (seed, end)
 
 
-FAULTS = [(), ("power_cut", "lost_puback"), ("power_cut", "restore_edge"), ("restore_core",)]
+FAULTS = [
+    (),
+    ("power_cut", "lost_puback"),
+    ("power_cut", "restore_edge"),
+    ("restore_core",),
+    ("power_cut", "full_disk"),
+]
 
 
 @pytest.mark.parametrize("faults", FAULTS, ids="+".join)
 def test_every_command_ends_truthfully_in_order_and_is_not_doubled_where_it_must_not(faults):
     for seed in (*range(8), 16):
         live(seed, faults)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_core_and_edge_from_backups_double_nothing_that_must_not_be(seed):
+    with closing(World(seed)) as world:
+        steps = ["edge", "bridge", "reply", "device"] * 10 + ["send", "ring", "doze"] * 3
+        for turn in range(600):
+            getattr(world, world.chance.choice(steps))()
+            if turn % 200 == 50:
+                world.back_up()
+            elif turn % 200 == 150:
+                world.restore_core()
+                world.restore_edge()
+        world.send(device="a", once=True, expires_s=900)
+        ends = world.heal()
+    once = [command.key for command in world.got if command.once]
+    assert len(once) == len(set(once))
+    assert all(command.key in ends for command in world.commands)
+    assert ends[world.commands[-1].key].ok
 
 
 def test_a_sleeping_device_leaves_room_for_the_others_and_old_ends_leave_the_disk(monkeypatch):

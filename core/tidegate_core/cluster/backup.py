@@ -34,7 +34,7 @@ from tidegate_core.log.identity import IDENTITY_NAME, METADATA_TOPIC, load_ident
 from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
 from tidegate_core.log.snapshots import RESET_NAME, load_app_state
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
-from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, read_meta
+from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, RESTORED_NAME, read_meta
 from tidegate_wire.errors import ConfigError, IntegrityError
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.open_files import allow_open_files
@@ -361,6 +361,7 @@ def restore(backup: Path, copy: NodeCopy, data_dir: Path, *, replace: bool = Fal
                 )
             with _staging(staging):
                 _unpack(backup / copy.name, copy, staging)
+                replace_file(staging / RESTORED_NAME, b"", durable=True)
                 _give(data_dir, staging.rglob("*"))
                 _exchange(data_dir, old, staging)
 

@@ -5,6 +5,7 @@ The directory's own id is made with it, so that a node whose disk was wiped is t
 DIR/lock            held (flock) while the core runs; contains its process id
 DIR/meta.json       format version, node id, directory id; once the node has a cluster, that one's id and founders
 DIR/clock           how long the node has run, by which records and producers age
+DIR/restored        empty; as old as the last restore from a backup, if there was one
 DIR/votes           votes in elections, of all partitions
 DIR/TOPIC-INDEX/    a partition
 """
@@ -41,6 +42,7 @@ _SINGLE_NODE_VERSION: Final = 1
 LOCK_NAME: Final = "lock"
 META_NAME: Final = "meta.json"
 CLOCK_NAME: Final = "clock"
+RESTORED_NAME: Final = "restored"
 _CLOCK_KIND: Final = b"TGCLOCK1"
 
 _REMEDIES: Final = {
@@ -215,6 +217,14 @@ def _lock(path: Path) -> int:
 def new_cluster_id() -> str:
     """A random one, written as Kafka writes them."""
     return base64.urlsafe_b64encode(uuid4().bytes).rstrip(b"=").decode()
+
+
+def restored_ms(path: Path) -> int:
+    """When a data directory was put back from a backup (Unix time); 0 if it never was."""
+    try:
+        return (path / RESTORED_NAME).stat().st_mtime_ns // 1_000_000
+    except FileNotFoundError:
+        return 0
 
 
 def read_meta(directory: Path, node_id: NodeId) -> dict[str, Any] | None:

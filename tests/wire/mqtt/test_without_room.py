@@ -23,3 +23,23 @@ def test_commands_are_acknowledged_ahead_of_events_that_wait(retain):
     site.commit()
     assert controller.read() == [Puback(packet_id=number) for number in range(1, 6)]
     assert site.stored == [b"1", b"2", b"3", b"4", b"5"]
+
+
+@pytest.mark.parametrize(("count", "retain"), [(1, False), (3, False), (1, True)])
+def test_what_is_for_the_host_waits_for_a_page_and_not_for_room(count, retain):
+    site, taken = Site(), []
+    site.disk.own_topics, site.disk.take_own = ("local/answers/",), taken.append
+    valve = site.connect("valve")
+    site.disk.has_room = False
+    for _ in ("a new topic", "a known one"):
+        page = site.server.journal.page
+        valve.send(
+            *[
+                Publish(topic="local/answers/1", payload=b"", qos=1, packet_id=n + 1, retain=retain)
+                for n in range(count)
+            ]
+        )
+        site.settle()
+        assert site.server.journal.kept >= page
+        assert valve.read() == [Puback(packet_id=n + 1) for n in range(count)]
+    assert len(taken) == 2 * count

@@ -136,6 +136,8 @@ class Host(Protocol):
     is_durable: bool
     """Whether it keeps pages and receipts. If not, nothing outlives a restart, no repeat is left out, and a client that
     publishes more than is taken is closed."""
+    own_topics: tuple[str, ...]
+    """Beginnings of topics that are no events, and whose messages are for `take_own`."""
 
     @property
     def has_room(self) -> bool:
@@ -155,6 +157,9 @@ class Host(Protocol):
     def is_event(self, topic: str, /) -> bool:
         """Whether a topic's messages are to be appended; the others stay local."""
 
+    def take_own(self, message: ReceivedMessage, /) -> None:
+        """It is acknowledged once the next page is kept, whatever room there is for events."""
+
     def gather_s(self) -> float:
         """How long a group or a page is to fill, to spare the disk."""
 
@@ -169,6 +174,7 @@ class MemoryHost:
     """The `Host` of a program that takes messages and keeps nothing of the broker."""
 
     is_durable = False
+    own_topics: tuple[str, ...] = ()
     has_room = True
     can_keep = True
     event_bytes_max = sys.maxsize
@@ -183,6 +189,9 @@ class MemoryHost:
     def is_event(self, _topic: str, /) -> bool:
         """All are."""
         return True
+
+    def take_own(self, _message: ReceivedMessage, /) -> None:
+        """It has no topics of its own."""
 
     def gather_s(self) -> float:
         """There is no disk to spare."""

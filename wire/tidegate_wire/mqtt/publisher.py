@@ -101,6 +101,8 @@ class Publisher:
         if is_event:
             group = server.intake.open_group()
             self._append(group, message, len(data), now_s)
+        elif self._is_own(message.topic):
+            self._give_to_host(message)
         if message.qos:
             self._answer(_PUBACK + message.packet_id.to_bytes(2), group, writes, 1)
         return True
@@ -131,6 +133,9 @@ class Publisher:
         events = burst.on_topics(server.host.is_event)
         if events is not None:
             self._append(group, events, packet_bytes, now_s)
+        if events is not burst and (own := burst.on_topics(self._is_own)) is not None:
+            for message in own:
+                self._give_to_host(message)
         if packet_ids := list(filter(None, burst.packet_ids)):
             is_owed = events is not None and any(events.packet_ids)
             self._answer(_pubacks(packet_ids), group if is_owed else None, writes, len(packet_ids))
@@ -318,6 +323,8 @@ class Publisher:
                 server.shed(message, now_s)
             elif group is not None:
                 self._append(group, message, message.content_bytes, now_s)
+            elif self._is_own(message.topic):
+                self._give_to_host(message)
         if qos == 2:
             if state is not Qos2.STORED:
                 session.set_qos2(packet_id, Qos2.STORED if group is None else Qos2.APPENDING, _crc(message))
@@ -327,6 +334,16 @@ class Publisher:
                     group.receipts.append(session.qos2_receipt(packet_id))
         if qos:
             self._answer(_ack(qos, packet_id), group, writes, int(qos == 1))
+
+    def _is_own(self, topic: str) -> bool:
+        return topic.startswith(self._server.host.own_topics)
+
+    def _give_to_host(self, message: ReceivedMessage) -> None:
+        """It counts as a change on the page that fills, so that its acknowledgement waits for that."""
+        server = self._server
+        server.host.take_own(message)
+        server.journal.writes += 1
+        server.journal.is_awaited = True
 
     def _append(self, group: Group, events: Arrival, packet_bytes: int, now_s: float) -> None:
         self._server.intake.add(group, events, packet_bytes)

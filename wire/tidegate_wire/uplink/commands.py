@@ -332,11 +332,15 @@ class Reply:
     """Those of the poll's claims that were the first."""
     held: int = 0
     """How many commands the edge has accepted and not ended."""
+    restored_ms: int = 0
+    """When the core was put back from a backup: of older commands it may have forgotten a claim."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
         commands = [command.to_fields() for command in self.commands]
-        said = _said(commands=commands, known=self.known, granted=self.granted, held=self.held)
+        said = _said(
+            commands=commands, known=self.known, granted=self.granted, held=self.held, restored_ms=self.restored_ms
+        )
         return to_json({"word": self.word, "time_ms": self.time_ms} | said)
 
     @classmethod
@@ -360,6 +364,7 @@ class Reply:
             known=known,
             granted=_keys(fields, "granted"),
             held=get(fields, "held", int, 0),
+            restored_ms=get(fields, "restored_ms", int, 0),
         )
 
 

@@ -11,6 +11,7 @@ from tidegate_core.cluster.metadata.assignments import config_of
 from tidegate_core.cluster.metadata.topic_settings import check_not_internal, describe_settings, note_on
 from tidegate_core.front.node import Client, Node
 from tidegate_core.log.config import LogConfig
+from tidegate_core.partition.data_dir import restored_ms
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_wire.kafka.messages import ErrorCode
@@ -176,6 +177,7 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "group.min.session.timeout.ms": (str(settings.group_session_timeout_ms_min), _Type.LONG),
         "group.max.session.timeout.ms": (str(settings.group_session_timeout_ms_max), _Type.LONG),
         "tidegate.version": (_VERSION, _Type.STRING),
+        "tidegate.restored.ms": (str(restored_ms(settings.data_dir)), _Type.LONG),
         "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
     }
     return [
