@@ -155,7 +155,9 @@ class ClusterNode:
             metadata.on_change.append(lambda changes: groups.on_topics_deleted() if changes.deleted else None)
             passing_on = asyncio.create_task(_pass_on(replicas, membership, groups), name="changes of replicas")
             stack.callback(passing_on.cancel)
-            scrubber = Scrubber(logs.partitions, bytes_per_second=settings.scrub_bytes_per_s, found=replicas.on_damage)
+            scrubber = Scrubber(
+                logs.partitions, bytes_per_second=settings.scrub_bytes_per_s, found=Partition.notice_damage
+            )
             stack.push_async_callback(scrubber.close)
             node = Node(
                 node_id=node_id,

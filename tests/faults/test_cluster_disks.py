@@ -321,7 +321,7 @@ def test_flips_on_a_minority_of_a_partitions_copies_are_repaired_and_nothing_is_
                 victim = chance.choice(cluster.node_ids)
                 path = wait_content(cluster.plans[victim].data_dir, f"{TOPIC}-{index}/*.log")
                 damaged[path] = path.parent.stat().st_ino
-                flip_under(under, index, path, chance)
+                flip_under(path, chance)
                 under.hit()
             for path, inode in damaged.items():
                 wait_until(lambda: is_anew(path.parent, inode), 120, f"{path.parent} is fetched anew")  # noqa: B023 # called at once
@@ -330,14 +330,11 @@ def test_flips_on_a_minority_of_a_partitions_copies_are_repaired_and_nothing_is_
         under.finish()
 
 
-def flip_under(under: Trial, index: int, path: Path, chance: Random) -> None:
-    """A bit in a file that a node goes on writing to, behind the group: until the scrub comes there, the node would
-    serve the damaged batch, and a reader that passes over errors would miss events.
-    """
+def flip_under(path: Path, chance: Random) -> None:
+    """A bit in what is written to a file that a node has open and goes on writing to."""
     with path.open("r+b") as file:
         written = len(file.read().rstrip(b"\0"))
         position = chance.randrange(written * 3 // 4)
-        under.load.wait_committed(index, 60)
         file.seek(position)
         (byte,) = file.read(1)
         file.seek(position)

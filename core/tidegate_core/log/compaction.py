@@ -235,7 +235,7 @@ class Compactor:
         descriptor = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             for position, header, batch in read_forward(descriptor, 0, segment.size_bytes):
-                expected = epochs.at(header.base_offset) if segment.epochs is not None else None
+                expected = epochs.at(header.base_offset)
                 if not crc_fits(header, batch) or expected not in (None, header.leader_epoch):
                     break
                 if not last_offset < header.base_offset <= header.last_offset < segment.end_offset:

@@ -334,8 +334,8 @@ class Log:
                 break
             is_last = segment.base_offset == end.segment_base
             try:
-                first = max(offset, segment.base_offset)
-                data, is_whole = segment.read(first, room, end if is_last else segment.end, at_least_one=not buffers)
+                first, until = max(offset, segment.base_offset), end if is_last else segment.end
+                data, is_whole = segment.read(first, room, until, self.epochs, at_least_one=not buffers)
                 if not data and not buffers and offset >= segment.end_offset:
                     raise segment.damaged(segment.size_bytes, f"offset {offset} is missing: a file is gone")
             except PartitionDamaged as error:
@@ -477,8 +477,6 @@ class Log:
             self._remove(self.segments[:at:-1])
             segment.cut(end)
             segment.is_dense = self.is_dense
-            if segment.epochs is not None:
-                segment.epochs = self.epochs
             self._active = segment
             self._active_created_ms = segment.last_append_ms
             # a checkpoint on its way, which would have written the indexes of these, is void now

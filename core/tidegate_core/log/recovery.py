@@ -184,8 +184,6 @@ def open_log(
     active = scan.segments[-1]
     for segment in scan.segments[:-1]:
         segment.is_sealed = True
-    for segment in scan.segments:
-        segment.epochs = scan.epochs
     point = checkpoint.recovery_point
     if point is None or point.segment_base != active.base_offset:
         checkpoint = replace(checkpoint, segment_created_ms=0)
@@ -291,14 +289,13 @@ def _open_sealed(scan: _Scan, base: Offset, next_base: Offset) -> Segment:
     path = segment_path(scan.directory, base)
     stat = path.stat()
     size_bytes, end_offset = stat.st_size, next_base
-    trusted_from = size_bytes
     summary, index = _read_index(path, base)
     if summary is not None and index is not None and summary.is_final:
         if summary.size_bytes != size_bytes:
             scan.mark_damaged(path, f"has {size_bytes} bytes instead of {summary.size_bytes}")
         if summary.end_offset != next_base:
             scan.mark_damaged(path, f"ends at offset {summary.end_offset}, but the next file begins at {next_base}")
-        size_bytes = trusted_from = summary.size_bytes
+        size_bytes = summary.size_bytes
         end_offset = min(summary.end_offset, next_base)
     else:
         index = SparseIndex()
@@ -309,12 +306,11 @@ def _open_sealed(scan: _Scan, base: Offset, next_base: Offset) -> Segment:
             scan.mark_damaged(path, f"ends at offset {end.offset}, but the next file begins at {next_base}")
             end_offset = end.offset
         else:
-            trusted_from = 0
             replace_file(
                 path.with_suffix(INDEX_SUFFIX), index.encode(base, next_base, size_bytes, is_final=True), durable=False
             )
         _logger.warning("index_rebuilt", path=str(path))
-    return _make_segment(scan, path, index, LogPosition(end_offset, base, size_bytes), trusted_from)
+    return _make_segment(scan, path, index, LogPosition(end_offset, base, size_bytes))
 
 
 def _scan_segment(scan: _Scan, base: Offset, scan_from: Offset, next_base: Offset | None, *, may_cut: bool) -> Segment:
@@ -346,7 +342,7 @@ def _scan_segment(scan: _Scan, base: Offset, scan_from: Offset, next_base: Offse
             path.with_suffix(INDEX_SUFFIX), index.encode(base, next_base, end.byte, is_final=True), durable=False
         )
         end = LogPosition(next_base, base, end.byte)
-    return _make_segment(scan, path, index, end, start)
+    return _make_segment(scan, path, index, end)
 
 
 def _judge_tail(scan: _Scan, path: Path, end: LogPosition, size_bytes: int, *, may_cut: bool) -> None:
@@ -383,7 +379,7 @@ def _read_index(path: Path, base: Offset) -> tuple[SegmentSummary | None, Sparse
     return (summary, index) if summary.base_offset == base else (None, None)
 
 
-def _make_segment(scan: _Scan, path: Path, index: SparseIndex, end: LogPosition, trusted_from: int) -> Segment:
+def _make_segment(scan: _Scan, path: Path, index: SparseIndex, end: LogPosition) -> Segment:
     return Segment(
         path,
         scan.files,
@@ -392,7 +388,6 @@ def _make_segment(scan: _Scan, path: Path, index: SparseIndex, end: LogPosition,
         size_bytes=end.byte,
         index=index,
         last_append_ms=min(_last_append_ms(scan, path, end.offset), scan.now_ms),
-        trusted_from=trusted_from,
         is_dense=scan.is_dense,
     )
 

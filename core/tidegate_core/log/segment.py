@@ -1,7 +1,7 @@
 """One file of record batches, back to back, named by the offset it begins at: `00000000000000001234.log`.
 
-Only the newest segment of a log is appended to. What this process wrote was checked on its way in; what an earlier one
-wrote is checked (CRC-32C) when it is first read, so a bit that flipped on the disk is an error and never an event.
+Only the newest segment of a log is appended to. Every batch is checked whenever it is read (CRC-32C, and offset and
+epoch, which that does not cover), so a bit that flipped on the disk is an error and never an event.
 
 A segment's sparse index: for every 32 KiB or so, an offset, its position, and the largest timestamp before it.
 
@@ -31,6 +31,7 @@ from tidegate_core.log.control import LeaderEpochs
 from tidegate_core.log.files import DamagedFile, OpenFiles, seal, unseal, write_all
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
+from tidegate_wire.records.header import CRC_START, LENGTH_PREFIX_BYTES, MAGIC
 
 INDEX_INTERVAL_BYTES: Final = 32 * 1024
 """Bytes between two entries: a look-up walks at most this, and 1 GiB of log has an index of 768 KiB."""
@@ -61,9 +62,7 @@ CHUNK_BYTES: Final = 4 * 1024 * 1024
 _RESUME_POINTS_MAX: Final = 64
 """Readers of one segment whose next position is remembered; one more and all look it up in the index again."""
 
-_EXTENT: Final = struct.Struct(">qi11xi")  # base offset, length, last offset delta
-_LENGTH_PREFIX_BYTES: Final = 12
-_CRC_START: Final = 21
+_HEAD: Final = struct.Struct(">qiibI2xi")  # base offset, length, leader epoch, magic, CRC, last offset delta
 
 
 @dataclass(slots=True)
@@ -210,7 +209,7 @@ def read_forward(descriptor: int, start: int, end: int) -> Iterator[tuple[int, B
             header = BatchHeader.parse(chunk, at)
         except BatchError:
             return
-        needed = header.batch_length + _LENGTH_PREFIX_BYTES
+        needed = header.batch_length + LENGTH_PREFIX_BYTES
         if len(chunk) - at < needed:
             continue
         yield position, header, memoryview(chunk)[at : at + needed]
@@ -230,7 +229,7 @@ def segment_bases(directory: Path) -> list[Offset]:
 
 def crc_fits(header: BatchHeader, batch: memoryview | bytes) -> bool:
     """Whether the bytes of `batch` are those its CRC-32C was made of."""
-    return crc32c(memoryview(batch)[_CRC_START:]) == header.crc
+    return crc32c(memoryview(batch)[CRC_START:]) == header.crc
 
 
 class Segment:
@@ -241,9 +240,7 @@ class Segment:
         "_index",
         "_resume",
         "base_offset",
-        "checked_to",
         "end_offset",
-        "epochs",
         "is_dense",
         "is_dirty",
         "is_sealed",
@@ -251,7 +248,6 @@ class Segment:
         "last_append_ms",
         "path",
         "size_bytes",
-        "trusted_from",
     )
 
     def __init__(
@@ -264,7 +260,6 @@ class Segment:
         size_bytes: int,
         index: SparseIndex,
         last_append_ms: int,
-        trusted_from: int,
         is_dense: bool,
     ) -> None:
         self.path = path
@@ -277,12 +272,6 @@ class Segment:
         self.is_sealed = False
         self.is_dense = is_dense
         """Whether each offset from base to end has its record: compaction took none."""
-        self.trusted_from = trusted_from
-        """Bytes from here on were written, or checked, since this process opened the log."""
-        self.checked_to = 0
-        """Bytes before here were checked when they were read."""
-        self.epochs: LeaderEpochs | None = None
-        """What epochs its batches have, if that is known and matters: other nodes believe what they say."""
         self._files = files
         self._index: SparseIndex | None = index
         self._resume: dict[int, int] = {}
@@ -298,7 +287,6 @@ class Segment:
             size_bytes=0,
             index=SparseIndex(),
             last_append_ms=now_ms,
-            trusted_from=0,
             is_dense=is_dense,
         )
 
@@ -348,7 +336,7 @@ class Segment:
         assert index is not None
         for header in headers:
             index.add(header, position)
-            position += header.batch_length + _LENGTH_PREFIX_BYTES
+            position += header.batch_length + LENGTH_PREFIX_BYTES
         assert position == self.size_bytes + len(batches)
         last = headers[-1]
         self.size_bytes = position
@@ -357,12 +345,12 @@ class Segment:
         self.last_append_ms = now_ms
 
     def read(
-        self, offset: Offset, bytes_max: int, end: LogPosition, *, at_least_one: bool = True
+        self, offset: Offset, bytes_max: int, end: LogPosition, epochs: LeaderEpochs, *, at_least_one: bool = True
     ) -> tuple[bytes, bool]:
         """Whole batches from the first that ends after `offset` on, before `end`: at most `bytes_max` bytes.
 
         The first batch may be larger than that if there must be `at_least_one`. The second value says whether they
-        reach to `end`, so that one may read on in the next segment.
+        reach to `end`, so that one may read on in the next segment. They end before a damaged one.
 
         Raises:
             PartitionDamaged: the first batch is not what was written.
@@ -372,98 +360,68 @@ class Segment:
         if start >= end.byte:
             return b"", True
         size = min(max(bytes_max, 0), end.byte - start)
-        data: bytes | None = None
-        next_offset: int = end.offset
-        if start < self.trusted_from and start + max(size, 1) > self.checked_to:
-            data = self._pread(min(max(size, HEADER_BYTES), end.byte - start), start)
-            data, next_offset = self._checked_batches(data, start, size, offset, end)
-            size = len(data)
-        elif start + size < end.byte:
-            size, next_offset = self._whole_batches(start, size, end.byte)
+        if start + size < end.byte:
+            size = self._whole_batches(start, size, end.byte)
         if size > bytes_max and not at_least_one:
             return b"", False
+        data = os.pread(self._files.get(self), size, start)
+        size, next_offset = self._check(data, start, offset, epochs)
         if len(self._resume) >= _RESUME_POINTS_MAX:
             self._resume.clear()
         self._resume[next_offset] = start + size
-        return self._pread(size, start) if data is None else data, start + size == end.byte
+        return data[:size], start + size == end.byte
 
-    def _pread(self, size: int, position: int) -> bytes:
-        data = os.pread(self._files.get(self), size, position)
-        if len(data) < size:
-            raise self.damaged(position + len(data), f"the file ends here, and was {self.size_bytes} bytes long")
-        return data
+    def _whole_batches(self, start: int, size: int, end_byte: int) -> int:
+        """How many of `size` bytes from `start` are whole batches (the first always), by the lengths that they name.
 
-    def _whole_batches(self, start: int, size: int, end_byte: int) -> tuple[int, int]:
-        """How many of `size` bytes from `start` are whole batches (the first always), and the next offset.
-
-        Only for bytes that are known to be good. Reads just the headers behind the last place that the index knows, so
-        that the batches themselves are read once, into a buffer of their size.
+        Reads just the headers behind the last place that the index knows, so that the batches themselves are read
+        once, into a buffer of their size.
         """
         limit = start + size
-        first, next_offset = max(self.load_index().boundary_at_or_below(limit) or (start, -1), (start, -1))
-        headers = self._pread(min(min(limit - first, INDEX_INTERVAL_BYTES) + HEADER_BYTES, end_byte - first), first)
+        first, _ = max(self.load_index().boundary_at_or_below(limit) or (start, -1), (start, -1))
+        headers = os.pread(self._files.get(self), min(limit - first, INDEX_INTERVAL_BYTES) + HEADER_BYTES, first)
         at = 0
         while at + HEADER_BYTES <= len(headers):
-            base_offset, length, last_delta = _EXTENT.unpack_from(headers, at)
-            after = at + length + _LENGTH_PREFIX_BYTES
-            if not at + HEADER_BYTES <= after <= end_byte - first:
-                raise self.damaged(first + at, f"a batch of {length} bytes does not fit there")
-            if first + after > limit and first + at > start:
+            after = at + _HEAD.unpack_from(headers, at)[1] + LENGTH_PREFIX_BYTES
+            if not at + HEADER_BYTES <= after <= end_byte - first or (first + after > limit and first + at > start):
                 break
-            at, next_offset = after, base_offset + last_delta + 1
-        return first + at - start, next_offset
+            at = after
+        return first + at - start
 
-    def _checked_batches(
-        self, data: bytes, start: int, size: int, offset: Offset, end: LogPosition
-    ) -> tuple[bytes, int]:
-        """The whole batches of `size` bytes read from `start`, up to the first that is damaged, and the next offset."""
-        at, next_offset = 0, -1
-        while at == 0 or at + HEADER_BYTES <= size:
-            try:
-                header = BatchHeader.parse(data, at)
-                after = at + header.size_bytes
-                if at == 0 and size < after <= end.byte - start:
-                    data = self._pread(after, start)
-                elif after > size and at > 0:
-                    break
-                problem = self._problem(header, memoryview(data)[at:after], next_offset, offset)
-                if not problem and not self.is_dense and header.base_offset != next_offset:
-                    problem = self._overlap(header, start + after)
-            except BatchError as error:
-                problem = str(error)
-            if problem:
-                if at == 0:
-                    raise self.damaged(start, problem)
+    def _check(self, data: bytes, start: int, offset: Offset, epochs: LeaderEpochs) -> tuple[int, int]:
+        """How many bytes of `data`, read at `start` for `offset`, are as written; and the offset after them."""
+        view, size, at, problem = memoryview(data), len(data), 0, "no whole batch stands there"
+        next_offset: int = offset
+        while at + HEADER_BYTES <= size:
+            base_offset, length, epoch, magic, crc, last_delta = _HEAD.unpack_from(data, at)
+            after, end_offset = at + length + LENGTH_PREFIX_BYTES, base_offset + last_delta + 1
+            if magic != MAGIC or not at + HEADER_BYTES <= after <= size:
                 break
-            at, next_offset = after, header.last_offset + 1
-        if start <= self.checked_to:
-            self.checked_to = max(self.checked_to, start + at)
-        return data[:at], next_offset
+            if crc32c(view[at + CRC_START : after]) != crc:
+                problem = "the CRC of the batch does not fit"
+                break
+            if base_offset < next_offset:  # only a first batch that `walk` found may begin before what was asked for
+                follows = at == 0 and offset < end_offset and offset not in self._resume
+            else:
+                follows = base_offset == next_offset or self._may_follow_gap(end_offset, start + after)
+            if not follows or end_offset > self.end_offset:
+                problem = f"a batch of offsets {base_offset} to {end_offset - 1} does not belong there"
+                break
+            expected = epochs.at(base_offset)
+            if epoch != expected and expected is not None:
+                problem = f"a batch of epoch {epoch} at offset {base_offset}, which is of epoch {expected}"
+                break
+            at, next_offset = after, end_offset
+        if not at:
+            raise self.damaged(start, problem)
+        return at, next_offset
 
-    def _problem(self, header: BatchHeader, batch: memoryview, next_offset: int, offset: Offset) -> str:
-        """What is wrong with a batch that follows `next_offset`, or, where that is -1, that should hold `offset`."""
-        base_offset, last_offset = header.base_offset, header.last_offset
-        if next_offset < 0:
-            follows = last_offset >= offset and (base_offset <= offset or not self.is_dense)
-        else:
-            follows = base_offset == next_offset if self.is_dense else base_offset >= next_offset
-        if not follows or not self.base_offset <= base_offset <= last_offset < self.end_offset:
-            return f"a batch of offsets {base_offset} to {last_offset} does not belong there"
-        if len(batch) < header.size_bytes:
-            return f"a batch of {header.size_bytes} bytes does not fit there"
-        if not crc_fits(header, batch):
-            return "the CRC of the batch does not fit"
-        expected = self.epochs.at(base_offset) if self.epochs is not None else None
-        if expected is None or header.leader_epoch == expected:
-            return ""
-        return f"a batch of epoch {header.leader_epoch} at offset {base_offset}, which is of epoch {expected}"
-
-    def _overlap(self, header: BatchHeader, after: int) -> str:
+    def _may_follow_gap(self, end_offset: int, after: int) -> bool:
         """Behind a gap only the batch at `after` shows that an offset is too high, at which a reader would go on."""
-        if after >= self.size_bytes:
-            return ""
-        next_base, _, _ = _EXTENT.unpack(self._pread(_EXTENT.size, after))
-        return f"offset {header.last_offset} stands before {next_base}" if next_base <= header.last_offset else ""
+        if self.is_dense:
+            return False
+        following = os.pread(self._files.get(self), _HEAD.size, after)
+        return len(following) < _HEAD.size or end_offset <= _HEAD.unpack(following)[0]
 
     def _position_of(self, offset: Offset, end: LogPosition) -> int:
         """Where the first batch begins that ends after `offset`; `end.byte` if none does."""
@@ -472,10 +430,17 @@ class Segment:
         resume = self._resume.get(offset)
         if resume is not None:
             return resume
+        found, passed = end.byte, None
         for position, header in self.walk(self.load_index().place_for_offset(offset), end.byte):
-            if header.base_offset + header.last_offset_delta >= offset:
+            if header.base_offset > offset:
+                found = position
+                break
+            if header.last_offset >= offset:
                 return position
-        return end.byte
+            passed = position, header
+        if passed is not None:
+            self.read_batch(*passed)  # a gap is believed only behind a batch whose last offset the CRC vouches for
+        return found
 
     def walk(self, place: IndexPlace | None, end_byte: int) -> Iterator[tuple[int, BatchHeader]]:
         """The headers of the batches from `place` (None: the start) on, and where each begins; no CRC is checked.
@@ -495,7 +460,7 @@ class Segment:
                 header = BatchHeader.parse(chunk, at)
             except BatchError as error:
                 raise self.damaged(position, str(error)) from error
-            after = position + header.batch_length + _LENGTH_PREFIX_BYTES
+            after = position + header.batch_length + LENGTH_PREFIX_BYTES
             base_offset, last_offset = header.base_offset, header.last_offset
             follows = base_offset == next_offset if self.is_dense else base_offset >= next_offset
             if not follows or after > end_byte or not base_offset <= last_offset < self.end_offset:
@@ -543,8 +508,6 @@ class Segment:
         for position, header in self.walk(place, end.byte):
             index.add(header, position)
         self.largest_timestamp_ms = index.largest_timestamp_ms
-        self.checked_to = min(self.checked_to, end.byte)
-        self.trusted_from = min(self.trusted_from, end.byte)
         self.is_sealed = False
         self.is_dirty = True
         self._resume.clear()
@@ -576,12 +539,6 @@ class Segment:
         """The file was closed to make room: let the index go as well, if it can be read again."""
         if self.is_sealed:
             self._index = None
-        self._resume.clear()
-
-    def distrust(self, epochs: LeaderEpochs) -> None:
-        """It was found damaged: whoever reads it has it checked, although this process may have written it."""
-        self.trusted_from, self.checked_to = self.size_bytes, 0
-        self.epochs = epochs
         self._resume.clear()
 
     def damaged(self, position: int, what: str) -> PartitionDamaged:

@@ -474,7 +474,9 @@ class Partition:
         first = offsets.to_log(offset)
         if first >= high_watermark and self.log.failure is not None:  # this is not where it ends
             raise self.log.failure.with_traceback(None)
-        buffers, read_to = self.read(first, bytes_max).buffers, high_watermark
+        self._check_open()
+        with self._watched(can_wait=True):
+            buffers, read_to = tuple(self.log.read(first, bytes_max, self._high_watermark.position)), high_watermark
         if buffers and not offsets.is_same_from(first):
             batches, read_to = offsets.translate(buffers)
             buffers = (batches,) if batches else ()
@@ -512,7 +514,7 @@ class Partition:
             PartitionClosed: deleted, or shutting down.
         """
         self._check_open()
-        with self._watched():
+        with self._watched(can_wait=True):
             return offset_for_time(self.log, time_ms, self._high_watermark.position)
 
     def offset_of_latest_time(self) -> tuple[Offset, int] | None:
@@ -524,26 +526,33 @@ class Partition:
             PartitionClosed: deleted, or shutting down.
         """
         self._check_open()
-        with self._watched():
+        with self._watched(can_wait=True):
             return offset_of_latest_time(self.log, self._high_watermark.position)
 
     @contextmanager
-    def _watched(self) -> Iterator[None]:
+    def _watched(self, *, can_wait: bool = False) -> Iterator[None]:
         """What can't be read here is fetched from another node, or mended: tell those who see to that."""
         try:
             yield
-        except (PartitionDamaged, StorageFailed) as error:
-            if self.identity.is_shared or isinstance(error, PartitionDamaged):
+        except PartitionDamaged as error:
+            (self.notice_damage if can_wait else self.found_damaged)(error)
+            raise
+        except StorageFailed as error:
+            if self.identity.is_shared:
                 self.found_damaged(error)
             raise
 
-    def found_damaged(self, error: StorageError) -> None:
-        """Somebody who looked did not find what was written; another node may have it."""
+    def notice_damage(self, error: StorageError) -> None:
+        """Somebody did not find what was written. A replica serves the rest until the others can do without it."""
         segment = error.segment if isinstance(error, PartitionDamaged) else None
         self.log.note_damage(PartitionDamaged(str(error), hint=error.hint, segment=segment))
         if self.is_only_copy:
             self._storage.needs_mending.set()
-        elif self.identity.is_shared:
+
+    def found_damaged(self, error: StorageError) -> None:
+        """As `notice_damage`, but a replica stops at once, to be fetched anew."""
+        self.notice_damage(error)
+        if self.identity.is_shared and not self.is_only_copy:
             self.news.failed(self)
 
     def note_set_aside(self) -> None:

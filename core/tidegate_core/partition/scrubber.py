@@ -136,10 +136,7 @@ class Scrubber:
                     return True  # it was replaced, or cut, while it was read
                 self.stats.damage_found += 1
                 _log.error("log_damaged", path=str(segment.path), problem=str(damage), found_by="scrub")
-                segment.distrust(partition.log.epochs)
-                if partition.is_only_copy:
-                    partition.log.damage = partition.log.damage or damage  # which is said already
-                    partition.found_damaged(damage)
+                partition.log.damage = partition.log.damage or damage  # which is said already
                 self._found(partition, damage)
                 return False
             self.stats.bytes_checked += size_bytes

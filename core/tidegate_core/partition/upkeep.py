@@ -156,7 +156,6 @@ def _swap_in(partition: Partition, files: OpenFiles, new: CleanedSegment, *, is_
         size_bytes=new.size_bytes,
         index=new.index,
         last_append_ms=new.last_append_ms,
-        trusted_from=0,
         is_dense=is_dense,
     )
     try:

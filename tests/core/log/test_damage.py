@@ -6,6 +6,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+from itertools import product
 from random import Random
 
 import pytest
@@ -245,3 +246,29 @@ async def test_a_flipped_epoch_of_a_change_of_voters_is_put_right(tmp_path):
     change(path, len(BATCHES) * SIZE + 13, 128)
     async with opened(tmp_path / "p") as partition:
         assert (partition.failure, partition.last_epoch, partition.client_span) == (None, 0, (0, END + 1))
+
+
+@pytest.mark.parametrize("config", [None, COMPACTED], ids=["dense", "compacted"])
+@pytest.mark.parametrize("was_read", [False, True])
+async def test_no_bit_that_flips_under_a_running_log_is_served_or_makes_a_reader_skip(tmp_path, config, was_read):
+    async with opened(tmp_path / "p", config) as partition:
+        for batch in BATCHES[:3]:
+            await commit(partition, batch)
+        (segment,) = partition.log.segments
+        whole = segment.path.read_bytes()
+        with segment.path.open("r+b", buffering=0) as file:
+            for hit, byte, bit in product(range(3), (*range(28), SIZE - 1), range(8)):
+                segment.released()
+                for offset in range(6 * was_read):
+                    partition.read_for_client(offset, 1)
+                at = hit * SIZE + byte
+                os.pwrite(file.fileno(), bytes([whole[at] ^ 1 << bit]), at)
+                for offset, bytes_max in product(range(6), (1, 3 * SIZE)):
+                    try:
+                        served = b"".join(partition.read_for_client(offset, bytes_max).buffers)
+                    except PartitionDamaged:
+                        assert offset // 2 >= hit
+                    else:
+                        assert served
+                        assert whole.startswith(served, offset // 2 * SIZE), (hit, byte, bit, offset)
+                os.pwrite(file.fileno(), whole, 0)

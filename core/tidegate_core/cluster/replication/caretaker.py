@@ -1,6 +1,7 @@
 """What a leader does for its partitions now and then: hands them over, moves them, says who is in step.
 
-A hand-over goes unnoticed: what was written is committed, and answered, before another leads.
+A hand-over goes unnoticed: what was written is committed, and answered, before another leads. A leader in whose
+log a reader or the scrub found damage hands over too, and is fetched anew once it follows.
 
 A partition moves one voter at a time (KIP-853). First the new replicas, which follow already, catch up and become
 voters; then the old ones leave. A leader that is not to stay hands over before it would remove itself.
@@ -19,7 +20,7 @@ from tidegate_core.cluster.replication.hosted import HostedReplica
 from tidegate_core.cluster.replication.messages import METADATA_KEY, ElectPreferred, Lane, Moved
 from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork, PeerRefused
 from tidegate_core.cluster.replication.replicas import ReplicaManager
-from tidegate_core.errors import DiskFull, PartitionError
+from tidegate_core.errors import DiskFull, PartitionDamaged, PartitionError
 from tidegate_core.raft.messages import ReplicaKey, is_unsure
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
@@ -75,6 +76,9 @@ class Caretaker:
         while True:
             await asyncio.sleep(ROUND_S)
             self._replicas.announce_changes()
+            for hosted in self._replicas.hosted_replicas:
+                if hosted.partition.log.damage is not None and hosted.key not in self._handing_over:
+                    self._repair(hosted, hosted.partition.log.damage)
             for hosted in [one for one in self._replicas.hosted_replicas if one.replica.is_leader]:
                 if hosted.key in self._handing_over or not hosted.replica.is_leader:
                     continue
@@ -88,6 +92,16 @@ class Caretaker:
                     _log.warning(
                         "reassignment_delayed", topic=partition.topic, partition=partition.index, error=str(error)
                     )
+
+    def _repair(self, hosted: HostedReplica, damage: PartitionDamaged) -> None:
+        """Give up a damaged copy once the others can do without it; its vote may be needed to elect one of them."""
+        replicas, replica = self._replicas, hosted.replica
+        if replica.is_leader:
+            others, followers = set(hosted.partition.voters) - {replicas.node_id}, replicas.followers
+            if others and all(followers.is_there(one) and followers.is_in_step(hosted, one) for one in others):
+                self._hand_over(hosted, None)
+        elif replicas.hears_leader(hosted) and replica.leader_high_watermark >= 0:
+            hosted.partition.found_damaged(damage)
 
     def _begin_late(self, hosted: HostedReplica) -> None:
         """Of an epoch whose first record found no room: it may now, here or where another leads."""

@@ -41,7 +41,7 @@ from tidegate_core.cluster.replication.seal import Seal, Sealer, keep_diverged
 from tidegate_core.cluster.replication.sessions import FollowerSessions, Snapshots, Throttle
 from tidegate_core.cluster.replication.vote_store import VoteStore
 from tidegate_core.cluster.replication.watch import Followers, Room, Watch
-from tidegate_core.errors import DiskFull, PartitionDamaged, PartitionError, StorageError
+from tidegate_core.errors import DiskFull, PartitionError, StorageError
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
@@ -394,6 +394,10 @@ class ReplicaManager:
         metadata = self._hosted.get(METADATA_KEY)
         return metadata is not None and self._watch.hears_leader(metadata)
 
+    def hears_leader(self, hosted: HostedReplica) -> bool:
+        """Whether the node that leads a partition answers."""
+        return self._watch.hears_leader(hosted)
+
     @property
     def leads_any(self) -> bool:
         """Whether this node leads a partition."""
@@ -487,24 +491,6 @@ class ReplicaManager:
 
     def _is_alone(self, partition: Partition) -> bool:
         return partition.had_one_voter_only and partition.voters == (self.node_id,)
-
-    def on_damage(self, partition: Partition, damage: PartitionDamaged) -> None:
-        """A scrub found damage: repair it from the others, as soon as they can do without this replica.
-
-        While they can't, the next pass finds it again, and whoever reads there is refused.
-        """
-        hosted = self._hosted.get(partition.key)
-        others = [voter for voter in partition.voters if voter != self.node_id]
-        if hosted is None or not others:
-            partition.log.damage = partition.log.damage or damage
-            return
-        if hosted.replica.is_leader:
-            can_leave = all(self.followers.is_in_step(hosted, voter) for voter in others)
-        else:
-            can_leave = self._watch.hears_leader(hosted)
-        if can_leave:
-            partition.log.damage = partition.log.damage or damage  # which the scrub has said already
-            partition.found_damaged(damage)
 
     def _damaged(self, hosted: HostedReplica) -> None:
         """Bytes that were on disk are not what was written: found while reading."""
