@@ -104,7 +104,7 @@ def convert(path: Path) -> Converted:
     lines = list(_read(path, may_include=True))
     listeners, shared = _sort(lines)
     tables = [table for listener in listeners if (table := _listener_table(listener, shared)) is not None]
-    settings = {**_first_listener(tables), **_limits(lines)}
+    settings = {**_first_listener(tables), **_limits(lines), "allow_control_characters": False}
     if forward := [topic for line in lines if line.name == "topic" and (topic := _forwarded(line)) is not None]:
         settings["forward"] = list(dict.fromkeys(forward))
     toml = _HEAD + "\n" + _toml(settings) + "".join(f"\n[[listeners]]\n{_toml(table)}" for table in tables)

@@ -241,6 +241,9 @@ class EdgeSettings(LogSettings, UplinkSettings):
         validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
         description="The same, of all subscribers together",
     )
+    allow_control_characters: bool = Field(
+        default=True, description="False closes a client that sends one in a topic, name or property, as mosquitto does"
+    )
     retain_available: bool = Field(default=True, description="Whether messages are retained for later subscribers")
     retained_messages_max: int = Field(
         default=100_000, ge=0, description="Topics with a retained message; a further one is named in the log"
@@ -271,6 +274,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
             queued_messages_max=self.queue_messages_max,
             queued_bytes_max=self.queue_bytes_max,
             queued_bytes_total_max=self.queue_total_bytes_max,
+            allow_control_characters=self.allow_control_characters,
             retain_available=self.retain_available,
             retained_messages_max=self.retained_messages_max,
             retained_bytes_max=self.retained_bytes_max,

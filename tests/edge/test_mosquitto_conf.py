@@ -39,6 +39,7 @@ def test_a_site_with_accounts_three_listeners_and_a_bridge(tmp_path):
     assert settings.forward == ("sensors/#", "plant/#")
     assert (settings.queue_messages_max, settings.session_expiry_s_max) == (5000, 14 * 86_400)
     assert not settings.retain_available
+    assert not settings.endpoint_limits.allow_control_characters
     assert [int(line.split(":")[0]) for line in left_out] == [2, 5, 7, 8, 10, 11]
     assert "secret" not in str(left_out)
 

@@ -141,7 +141,7 @@ def test_the_fast_way_leaves_what_is_wrong_to_the_slow_way() -> None:
 @pytest.mark.parametrize(
     ("data", "what"),
     [
-        (b"\x00\x00", "packet type 0"),
+        (b"\x82\x07\0\0\0\0\1a\0", "packet id 0 in SUBSCRIBE"),
         (b"\x36\x07\0\1a\0\1\0x", "QoS 3"),
         (b"\x38\x04\0\1a\0", "DUP with QoS 0"),
         (b"\x60\x02\0\1", "PUBREL without its reserved bit"),
@@ -184,9 +184,9 @@ def test_malformed_packets_are_refused_as_malformed(data: bytes, what: str) -> N
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"\x30\x04\0\1+\0", ReasonCode.TOPIC_NAME_INVALID),
-        (b"\x30\x06\0\3a/#\0", ReasonCode.TOPIC_NAME_INVALID),
-        (b"\x30\x03\0\0\0", ReasonCode.TOPIC_NAME_INVALID),
+        (b"\x30\x04\0\1+\0", ReasonCode.MALFORMED_PACKET),
+        (b"\x30\x06\0\3a/#\0", ReasonCode.MALFORMED_PACKET),
+        (b"\x30\x03\0\0\0", ReasonCode.PROTOCOL_ERROR),
         (b"\x30\x08\0\1a\x04\x01\x01\x01\x01", ReasonCode.PROTOCOL_ERROR),  # a property twice
         (b"\x30\x06\0\1a\x02\x01\x02", ReasonCode.PROTOCOL_ERROR),  # payload format 2
         (b"\x30\x07\0\1a\x03\x23\0\0", ReasonCode.TOPIC_ALIAS_INVALID),
@@ -195,7 +195,7 @@ def test_malformed_packets_are_refused_as_malformed(data: bytes, what: str) -> N
         (b"\x82\x03\0\1\0", ReasonCode.PROTOCOL_ERROR),  # no filter
         (b"\x30\xfe\x03\0\1a\xf9\x03" + b"\x26\0\0\0\0" * 101, ReasonCode.QUOTA_EXCEEDED),
         (b"\xa2\x03\0\1\0", ReasonCode.PROTOCOL_ERROR),
-        (b"\x30\x08\0\1a\x04\x08\0\1+", ReasonCode.TOPIC_NAME_INVALID),  # response topic with a wildcard
+        (b"\x30\x08\0\1a\x04\x08\0\1+", ReasonCode.MALFORMED_PACKET),  # response topic with a wildcard
     ],
 )
 def test_what_the_specification_forbids_is_refused_with_its_reason_code(data: bytes, reason: ReasonCode) -> None:
@@ -220,7 +220,7 @@ def connect_bytes(*, name: bytes = b"MQTT", level: int = 4, flags: int = 2, rest
         connect_bytes(flags=0x40, rest=b"\0\1c\0\1p"),
         connect_bytes(flags=0x80),
         connect_bytes(rest=b"\0\1c\0"),
-        connect_bytes(rest=b"\0\1\0"),
+        connect_bytes(flags=0x82, rest=b"\0\1c\0\1\0"),
     ],
 )
 def test_a_wrong_connect_is_malformed(data: bytes) -> None:
@@ -231,7 +231,7 @@ def test_a_wrong_connect_is_malformed(data: bytes) -> None:
 def test_a_will_for_no_topic_is_refused() -> None:
     with pytest.raises(ProtocolViolationError) as caught:
         decode(connect_bytes(flags=0x06, rest=b"\0\1c\0\1#\0\0"), None)
-    assert caught.value.reason_code is ReasonCode.TOPIC_NAME_INVALID
+    assert caught.value.reason_code is ReasonCode.MALFORMED_PACKET
 
 
 @pytest.mark.parametrize(("name", "level"), [(b"MQIsdp", 2), (b"MQTT", 3), (b"MQTT", 6)])
@@ -322,7 +322,7 @@ def test_packets_that_are_alike_but_for_any_one_byte_are_taken_as_they_are_one_b
     [
         (b"\x32\x06\0\1a\0\0\0", "packet id 0 in PUBLISH"),
         (b"\x40\x02\0\0", "packet id 0 in PUBACK"),
-        (b"\x82\x07\0\0\0\0\1a\0", "packet id 0 in SUBSCRIBE"),
+        (b"\x00\x00", "packet type 0"),
         (b"\x40\x03\0\1\x7f", "an unknown reason code"),
     ],
 )

@@ -355,7 +355,7 @@ def test_a_refused_qos_2_delivery_is_over() -> None:
     subscriber.send(Pubrec(packet_id=1, reason_code=ReasonCode.QUOTA_EXCEEDED))
     assert subscriber.payloads() == [b"2"]
     subscriber.send(Pubrec(packet_id=77))
-    assert subscriber.read() == [Pubrel(packet_id=77, reason_code=ReasonCode.PACKET_IDENTIFIER_NOT_FOUND)]
+    assert subscriber.read() == [Pubrel(packet_id=77)]
 
 
 def test_unsubscribe_ends_delivery() -> None:

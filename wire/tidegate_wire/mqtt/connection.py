@@ -113,8 +113,8 @@ class ServerConnection:
     def receive(self, data: bytes, now_s: float) -> None:
         """Take bytes in from the socket."""
         state = self._machine.state
+        self._last_received_s = now_s
         if state is not _CLOSED:
-            self._last_received_s = now_s
             self._server.stats.bytes_received += len(data)
             may_come = state is _CONNECTED and not self._is_paused and self.output.writable
             if may_come and self._publisher.take_lone(data, now_s):
@@ -147,11 +147,12 @@ class ServerConnection:
         state = self.state
         if state is State.CONNECTED:
             self._watch(now_s)
+        elif state is State.CLOSED:
+            silent_at_s = self._last_received_s + self._server.limits.linger_timeout_ms / 1000
+            if now_s > min(silent_at_s, self._deadline_s) and not self.output.is_held:
+                self._link.abort()
         elif now_s <= self._deadline_s:
             return
-        elif state is State.CLOSED:
-            if not self.output.is_held:
-                self._link.abort()
         elif state is not State.REFUSING:
             self._server.stats.connect_timeouts += 1
             self._finish("no CONNECT", now_s)
@@ -348,7 +349,7 @@ class ServerConnection:
         session, present = server.broker.open_session(client, self.rules, now_s, clean_start=packet.clean_start)
         self._keep_alive_timeout_s = 1.5 * agreement.keep_alive_s
         output.send_window = agreement.send_window
-        session.attach(output, expiry_s)
+        session.attach(output, expiry_s, packet.properties.topic_alias_maximum or 0)
         server.broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
         self._session, self._publisher = session, Publisher(server, self, session, self._decoder)
         self._machine.enter(State.CONNECTED)
@@ -460,7 +461,7 @@ class ServerConnection:
         """Once nothing waits for the journal. `linger` reads on, and drops what comes, until the client closes too: a
         socket closed with unread bytes is reset, and the client would lose our last packet.
         """
-        self._deadline_s = now_s + self._server.limits.linger_timeout_ms / 1000
+        self._last_received_s, self._deadline_s = now_s, now_s + self._server.limits.linger_ms_max / 1000
         self.output.flush()
         if self.output.is_held:
             return

@@ -9,49 +9,30 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
 from tidegate_wire.mqtt.access import PermittedTopics
+from tidegate_wire.mqtt.bodies import DECODERS, decode_connect, decode_packet_id, decode_protocol_level
 from tidegate_wire.mqtt.errors import (
-    ConnectReturnCode,
     MalformedPacketError,
     MqttError,
     OverLimitError,
     PacketTooLargeError,
     ProtocolViolationError,
     ReasonCode,
-    UnsupportedVersionError,
 )
 from tidegate_wire.mqtt.messages import Burst, ReceivedMessage
 from tidegate_wire.mqtt.packets import (
-    Ack,
-    Auth,
-    Connack,
-    Connect,
-    Disconnect,
     Oversized,
     Packet,
-    Pingreq,
-    Pingresp,
     ProtocolVersion,
-    Puback,
-    Pubcomp,
     Publish,
-    Pubrec,
-    Pubrel,
-    Suback,
-    Subscribe,
-    Subscription,
-    Unsuback,
-    Unsubscribe,
-    Will,
 )
 from tidegate_wire.mqtt.primitives import VARINT_MAX, Reader
-from tidegate_wire.mqtt.properties import NO_PROPERTIES, WILL, PacketType, Properties, decode_properties
-from tidegate_wire.mqtt.topics import TopicNames, check_topic_filter, check_topic_name, is_the_brokers
+from tidegate_wire.mqtt.properties import NO_PROPERTIES, PacketType, decode_properties
+from tidegate_wire.mqtt.topics import TopicNames, check_topic_name, is_the_brokers
 
 _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType.UNSUBSCRIBE: 0x02}
 """What the lower four bits of the first byte must be, where it is not 0 (and not PUBLISH)."""
@@ -213,7 +194,7 @@ class Decoder:
             excess = OverLimitError("larger than message_bytes_max", ReasonCode.QUOTA_EXCEEDED)
         else:
             try:
-                return self._decode(first_byte, Reader(buffer, body, end))
+                return self._decode(first_byte, Reader(buffer, body, end, self._topics.text))
             except OverLimitError as error:
                 if not may_skip:
                     raise
@@ -346,8 +327,10 @@ class Decoder:
                 raise MalformedPacketError("a PUBLISH of QoS 3")
             if first_byte & 0x0E == 0x08:
                 raise MalformedPacketError("a PUBLISH of QoS 0 with DUP")
-        elif kind == 0 or (kind == PacketType.AUTH and self.version is ProtocolVersion.V311):
-            raise MalformedPacketError(f"0x{first_byte:02x} begins no packet")
+        elif kind == 0:
+            raise ProtocolViolationError(f"0x{first_byte:02x} begins no packet")
+        elif kind == PacketType.AUTH and self.version is ProtocolVersion.V311:
+            raise MalformedPacketError("MQTT 3.1.1 has no AUTH")
         elif self._is_v31 and kind in _FLAGS and first_byte & 0x07 == 0x02:
             return  # MQTT 3.1 sets DUP on these too
         elif kind == PacketType.CONNECT and first_byte & 0x06 != 0x06:
@@ -358,26 +341,26 @@ class Decoder:
     def _decode(self, first_byte: int, reader: Reader) -> Packet:
         kind = PacketType(first_byte >> 4)
         if kind is PacketType.CONNECT:
-            level = _protocol_level(reader)
+            level = decode_protocol_level(reader)
             if first_byte & 0x0F and level & 0x7F != 3:
                 raise MalformedPacketError(f"the reserved bits of CONNECT are wrong: 0x{first_byte:02x}")
             if level == _V5:
                 self.version = _V5  # known before the rest is: MQTT 5 clients may be told what is wrong with it
-            connect = _decode_connect(reader, level)
+            connect = decode_connect(reader, level)
             self.version, self._is_v31 = connect.version, connect.is_v31
             return connect
         assert self.version is not None
         v5 = self.version is _V5
         if kind is PacketType.PUBLISH:
             return self._decode_publish(first_byte, reader, v5)
-        packet = _DECODERS[kind](reader, v5)
+        packet = DECODERS[kind](reader, v5)
         reader.expect_end()
         return packet
 
     def _decode_publish(self, first_byte: int, reader: Reader, v5: bool) -> Publish:
         raw_topic = reader.binary()
         qos = first_byte >> 1 & 0x03
-        packet_id = _packet_id(reader) if qos else 0
+        packet_id = decode_packet_id(reader) if qos else 0
         properties = decode_properties(reader, PacketType.PUBLISH) if v5 else NO_PROPERTIES
         named_by_alias = not raw_topic and properties.topic_alias is not None
         topic = "" if named_by_alias else self._topics.decode(raw_topic)
@@ -396,7 +379,7 @@ class Decoder:
     def _decode_oversized(self, first_byte: int, reader: Reader, end: int, excess: OverLimitError) -> Oversized:
         raw_topic = reader.binary()
         qos = first_byte >> 1 & 0x03
-        packet_id = _packet_id(reader) if qos else 0
+        packet_id = decode_packet_id(reader) if qos else 0
         properties = NO_PROPERTIES
         if self.version is _V5:
             with suppress(MqttError):  # they may be what is too large
@@ -442,184 +425,3 @@ def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:
                 raise MalformedPacketError("the remaining length is longer than it need be")
             return offset, size
     raise MalformedPacketError("the remaining length has more than four bytes")
-
-
-def _packet_id(reader: Reader) -> int:
-    value = reader.u16()
-    if value == 0:
-        raise ProtocolViolationError("a packet id of 0")
-    return value
-
-
-def _reason(value: int) -> ReasonCode:
-    try:
-        return ReasonCode(value)
-    except ValueError as error:
-        raise ProtocolViolationError(f"0x{value:02x} is not a reason code") from error
-
-
-def _protocol_level(reader: Reader) -> int:
-    name = reader.binary()
-    level = reader.u8()
-    if name not in (b"MQTT", b"MQIsdp"):
-        raise MalformedPacketError(f"CONNECT names the protocol {name[:20]!r}, not MQTT")
-    if level not in ((4, 0x84, 5) if name == b"MQTT" else (3, 0x83)):
-        raise UnsupportedVersionError(
-            f"protocol {name.decode()} level {level}; MQTT 3.1, 3.1.1 and 5 are spoken", level
-        )
-    return level
-
-
-def _decode_connect(reader: Reader, level: int) -> Connect:
-    v5, v31 = level == _V5, level & 0x7F == 3
-    flags = reader.u8()
-    has_will = bool(flags & 0x04)
-    has_username, has_password = bool(flags & 0x80), bool(flags & 0x40)
-    if (flags & 0x01 and not v31) or flags & 0x18 == 0x18 or (not has_will and flags & 0x38):
-        raise MalformedPacketError(f"the flags of CONNECT are wrong: 0x{flags:02x}")
-    if has_password and not has_username and not v5:
-        raise MalformedPacketError("a password without a user name")
-    keep_alive_s = reader.u16()
-    properties = decode_properties(reader, PacketType.CONNECT) if v5 else NO_PROPERTIES
-    connect = Connect(
-        version=_V5 if v5 else ProtocolVersion.V311,
-        is_v31=v31,
-        is_bridge=level > 0x7F,
-        clean_start=bool(flags & 0x02),
-        keep_alive_s=keep_alive_s,
-        properties=properties,
-        client_id=reader.string(),
-        will=_decode_will(reader, flags, v5) if has_will else None,
-        # MQTT 3.1 lets a client announce these two and leave them out
-        username=reader.string() if has_username and (reader.remaining or not v31) else None,
-        password=reader.binary() if has_password and (reader.remaining or not v31) else None,
-    )
-    reader.expect_end()
-    return connect
-
-
-def _decode_will(reader: Reader, flags: int, v5: bool) -> Will:
-    properties = decode_properties(reader, WILL) if v5 else NO_PROPERTIES
-    topic = reader.string()
-    check_topic_name(topic)
-    if properties.response_topic is not None:
-        check_topic_name(properties.response_topic)
-    return Will(
-        topic=topic,
-        payload=reader.binary(),
-        qos=flags >> 3 & 0x03,
-        retain=bool(flags & 0x20),
-        properties=properties,
-    )
-
-
-def _decode_connack(reader: Reader, v5: bool) -> Connack:
-    flags = reader.u8()
-    if flags > 1:
-        raise MalformedPacketError(f"the flags of CONNACK are wrong: 0x{flags:02x}")
-    value = reader.u8()
-    if v5:
-        return Connack(
-            session_present=bool(flags),
-            reason_code=_reason(value),
-            properties=decode_properties(reader, PacketType.CONNACK),
-        )
-    try:
-        return Connack(session_present=bool(flags), reason_code=ConnectReturnCode(value))
-    except ValueError as error:
-        raise MalformedPacketError(f"0x{value:02x} is not a return code of CONNACK") from error
-
-
-def _reason_and_properties(reader: Reader, kind: PacketType, v5: bool) -> tuple[ReasonCode, Properties]:
-    """The end of an ack, DISCONNECT or AUTH: both may be left out, as MQTT 3.1.1 always does."""
-    if not v5 or not reader.remaining:
-        return ReasonCode.SUCCESS, NO_PROPERTIES
-    reason = _reason(reader.u8())
-    return reason, decode_properties(reader, kind) if reader.remaining else NO_PROPERTIES
-
-
-def _ack_decoder(make: Callable[..., Ack], kind: PacketType) -> Callable[[Reader, bool], Packet]:
-    def decode(reader: Reader, v5: bool) -> Packet:
-        packet_id = _packet_id(reader)
-        reason, properties = _reason_and_properties(reader, kind, v5)
-        return make(packet_id=packet_id, reason_code=reason, properties=properties)
-
-    return decode
-
-
-def _decode_subscribe(reader: Reader, v5: bool) -> Subscribe:
-    packet_id = _packet_id(reader)
-    properties = decode_properties(reader, PacketType.SUBSCRIBE) if v5 else NO_PROPERTIES
-    subscriptions: list[Subscription] = []
-    while reader.remaining:
-        topic_filter = reader.string()
-        check_topic_filter(topic_filter)
-        options = reader.u8()
-        if options & 0x03 == 0x03 or options & (0xC0 if v5 else 0xFC) or options & 0x30 == 0x30:
-            raise MalformedPacketError(f"the options of a subscription are wrong: 0x{options:02x}")
-        subscriptions.append(
-            Subscription(
-                topic_filter=topic_filter,
-                qos=options & 0x03,
-                no_local=bool(options & 0x04),
-                retain_as_published=bool(options & 0x08),
-                retain_handling=options >> 4,
-            )
-        )
-    if not subscriptions:
-        raise ProtocolViolationError("a SUBSCRIBE without a topic filter")
-    return Subscribe(packet_id=packet_id, subscriptions=tuple(subscriptions), properties=properties)
-
-
-def _decode_suback(reader: Reader, v5: bool) -> Suback:
-    packet_id = _packet_id(reader)
-    properties = decode_properties(reader, PacketType.SUBACK) if v5 else NO_PROPERTIES
-    reasons = tuple(map(_reason, reader.rest()))
-    return Suback(packet_id=packet_id, reason_codes=reasons, properties=properties)
-
-
-def _decode_unsubscribe(reader: Reader, v5: bool) -> Unsubscribe:
-    packet_id = _packet_id(reader)
-    properties = decode_properties(reader, PacketType.UNSUBSCRIBE) if v5 else NO_PROPERTIES
-    filters: list[str] = []
-    while reader.remaining:
-        filters.append(reader.string())
-        check_topic_filter(filters[-1])
-    if not filters:
-        raise ProtocolViolationError("an UNSUBSCRIBE without a topic filter")
-    return Unsubscribe(packet_id=packet_id, topic_filters=tuple(filters), properties=properties)
-
-
-def _decode_unsuback(reader: Reader, v5: bool) -> Unsuback:
-    packet_id = _packet_id(reader)
-    if not v5:
-        return Unsuback(packet_id=packet_id)
-    properties = decode_properties(reader, PacketType.UNSUBACK)
-    return Unsuback(packet_id=packet_id, reason_codes=tuple(map(_reason, reader.rest())), properties=properties)
-
-
-def _decode_disconnect(reader: Reader, v5: bool) -> Disconnect:
-    reason, properties = _reason_and_properties(reader, PacketType.DISCONNECT, v5)
-    return Disconnect(reason_code=reason, properties=properties)
-
-
-def _decode_auth(reader: Reader, v5: bool) -> Auth:
-    reason, properties = _reason_and_properties(reader, PacketType.AUTH, v5)
-    return Auth(reason_code=reason, properties=properties)
-
-
-_DECODERS: Final[dict[PacketType, Callable[[Reader, bool], Packet]]] = {
-    PacketType.CONNACK: _decode_connack,
-    PacketType.PUBACK: _ack_decoder(Puback, PacketType.PUBACK),
-    PacketType.PUBREC: _ack_decoder(Pubrec, PacketType.PUBREC),
-    PacketType.PUBREL: _ack_decoder(Pubrel, PacketType.PUBREL),
-    PacketType.PUBCOMP: _ack_decoder(Pubcomp, PacketType.PUBCOMP),
-    PacketType.SUBSCRIBE: _decode_subscribe,
-    PacketType.SUBACK: _decode_suback,
-    PacketType.UNSUBSCRIBE: _decode_unsubscribe,
-    PacketType.UNSUBACK: _decode_unsuback,
-    PacketType.PINGREQ: lambda _reader, _v5: Pingreq(),
-    PacketType.PINGRESP: lambda _reader, _v5: Pingresp(),
-    PacketType.DISCONNECT: _decode_disconnect,
-    PacketType.AUTH: _decode_auth,
-}

@@ -30,7 +30,7 @@ from tidegate_wire.mqtt.packets import (
     Unsubscribe,
 )
 from tidegate_wire.mqtt.packets import ProtocolVersion as Version
-from tidegate_wire.mqtt.primitives import encode_binary, encode_string, encode_varint
+from tidegate_wire.mqtt.primitives import Reader, encode_binary, encode_string, encode_varint
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, WILL, PacketType, Properties, encode_properties
 
 PINGREQ: Final = b"\xc0\x00"
@@ -92,6 +92,35 @@ def publish_head(topic: str, first_byte: int, tail_bytes: int) -> bytes:
     """A PUBLISH up to its packet id, if so many bytes of properties and payload follow that."""
     name = encode_string(topic)
     return bytes((first_byte,)) + encode_varint(len(name) + tail_bytes + (2 if first_byte & 0x06 else 0)) + name
+
+
+class TopicAliases:
+    """Those that one connection sets (MQTT 5, section 3.3.2.3.4): its first topics get one each, and keep it."""
+
+    __slots__ = ("_aliases_max", "_packet_bytes_max", "_properties")
+
+    def __init__(self, aliases_max: int, packet_bytes_max: int) -> None:
+        self._aliases_max = aliases_max
+        self._packet_bytes_max = packet_bytes_max
+        self._properties: dict[bytes, bytes] = {}
+        """The encoded Topic Alias, by topic."""
+
+    def apply(self, packet: bytes) -> bytes:
+        """What to send for a PUBLISH without an alias. It has to be sent, and before the next one."""
+        reader = Reader(packet, 1, len(packet))
+        reader.varint()
+        topic = reader.binary()
+        known = self._properties.get(topic)
+        if known is None and len(self._properties) >= self._aliases_max:
+            return packet
+        alias = known or b"\x23" + (len(self._properties) + 1).to_bytes(2)
+        packet_id = reader.u16().to_bytes(2) if packet[0] & 0x06 else b""
+        length = encode_varint(reader.varint() + len(alias))
+        aliased = _framed(packet[0], encode_binary(b"" if known else topic), packet_id, length, alias, reader.rest())
+        if len(aliased) > self._packet_bytes_max:
+            return packet
+        self._properties[topic] = alias
+        return aliased
 
 
 def _framed(first_byte: int, *body: bytes) -> bytes:

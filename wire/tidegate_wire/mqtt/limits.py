@@ -31,6 +31,8 @@ class EndpointLimits:
     """MQTT 3.1.1 asks servers for at least 23; device ids made of a UUID and a path fit into 256."""
     topic_bytes_max: int = 1_024
     """UTF-8 bytes of a topic name or filter. Real ones have less than 200; the specification allows 65,535."""
+    allow_control_characters: bool = True
+    """In topics and all other strings. A receiver may refuse them, and so may a subscriber (MQTT 5, section 5.4.9)."""
     reserved_topics: tuple[str, ...] = ()
     """Beginnings of topics on which a client hears only what the host hands it (`MqttEndpoint.hand`)."""
     topic_levels_max: int = 32
@@ -55,7 +57,7 @@ class EndpointLimits:
     3.1.1 has no Receive Maximum: a client may use all 65,535 packet ids at once, and paho-mqtt sends everything that it
     has queued before it answers the first PUBREC. Beyond it, the client that sends one more is closed."""
     topic_alias_maximum: int = 64
-    """Topic aliases a client may set on one connection; a device has few topics."""
+    """Topic aliases on one connection, in each direction; a device has few topics."""
     group_messages_max: int = 5_000
     """Messages of one call of `append`; more would not make a commit cheaper, only acknowledgements later."""
     group_bytes_max: int = 4_194_304
@@ -81,7 +83,9 @@ class EndpointLimits:
     not been told, and comes back with the same message."""
     linger_timeout_ms: int = 1_000
     """How long a connection that we close with a word is read on, so that the word is not lost to a reset: a client
-    that is still sending learns why."""
+    that is still sending learns why. It counts from the last bytes that came, up to `linger_ms_max`."""
+    linger_ms_max: int = 5_000
+    """Time for a slow client to answer all that stands before that word."""
     retain_available: bool = True
     """Without it MQTT 5 clients are told so; of others a retained message is taken as an ordinary one."""
     retained_queued_max: int = 1_000_000

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from typing import Final
 
 from tidegate_wire.mqtt.errors import MalformedPacketError
@@ -13,17 +15,44 @@ PACKET_BYTES_MAX: Final = VARINT_MAX + 5
 """The largest packet that MQTT can say."""
 
 _U16_MAX: Final = 65_535
+_PLANE_ENDS: Final = "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
+_CONTROLS: Final = re.compile(rf"[\x01-\x1f\x7f-\x9f\ufdd0-\ufdef{_PLANE_ENDS}]")
+
+
+def decode_utf8(raw: bytes) -> str:
+    """Decode a UTF-8 string (MQTT 5, section 1.5.4).
+
+    Raises:
+        MalformedPacketError: it is not UTF-8, or has a surrogate or U+0000.
+    """
+    try:
+        text = raw.decode()
+    except UnicodeDecodeError as error:
+        raise MalformedPacketError(f"a string is not UTF-8: {raw[:40]!r}") from error
+    if "\0" in text:
+        raise MalformedPacketError(f"a string has U+0000 in it: {raw[:40]!r}")
+    return text
+
+
+def decode_without_controls(raw: bytes) -> str:
+    """As `decode_utf8`; control characters and non-characters, which a receiver may refuse, are malformed too."""
+    text = decode_utf8(raw)
+    if found := _CONTROLS.search(text):
+        raise MalformedPacketError(f"a string has U+{ord(found[0]):04X} in it: {raw[:40]!r}")
+    return text
 
 
 class Reader:
     """Takes one data type after the other from `buffer[offset:end]`; MalformedPacketError where one does not fit."""
 
-    __slots__ = ("_buffer", "end", "offset")
+    __slots__ = ("_buffer", "end", "offset", "text")
 
-    def __init__(self, buffer: bytes, offset: int, end: int) -> None:
+    def __init__(self, buffer: bytes, offset: int, end: int, text: Callable[[bytes], str] = decode_utf8) -> None:
         self._buffer = buffer
         self.offset = offset
         self.end = end
+        self.text = text
+        """Makes a string of its bytes."""
 
     @property
     def remaining(self) -> int:
@@ -71,7 +100,7 @@ class Reader:
 
     def string(self) -> str:
         """A UTF-8 string behind its two-byte length."""
-        return decode_utf8(self.binary())
+        return self.text(self.binary())
 
     def rest(self) -> bytes:
         """All bytes not yet taken."""
@@ -83,21 +112,6 @@ class Reader:
         """Refuse bytes behind the packet's last field."""
         if self.offset != self.end:
             raise MalformedPacketError(f"{self.end - self.offset} bytes stand behind the packet's last field")
-
-
-def decode_utf8(raw: bytes) -> str:
-    """Decode a UTF-8 string (MQTT 5, section 1.5.4).
-
-    Raises:
-        MalformedPacketError: it is not UTF-8, or has a surrogate or U+0000.
-    """
-    try:
-        text = raw.decode()
-    except UnicodeDecodeError as error:
-        raise MalformedPacketError(f"a string is not UTF-8: {raw[:40]!r}") from error
-    if "\0" in text:
-        raise MalformedPacketError(f"a string has U+0000 in it: {raw[:40]!r}")
-    return text
 
 
 def encode_binary(value: bytes) -> bytes:

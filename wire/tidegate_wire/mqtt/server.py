@@ -71,7 +71,11 @@ class Server:
         self.repeats = Repeats(self.journal)
         self.intake = Intake(limits, stats)
         self.broker = Broker(Shared(limits, stats, self.journal, self.warnings), rules, self._take_will)
-        self.topics = TopicNames(bytes_max=limits.topic_bytes_max, levels_max=limits.topic_levels_max)
+        self.topics = TopicNames(
+            bytes_max=limits.topic_bytes_max,
+            levels_max=limits.topic_levels_max,
+            allow_control_characters=limits.allow_control_characters,
+        )
         self.connections: dict[str, ServerConnection] = {}
         """By client id, those that CONNECT was accepted from."""
         self.unflushed: list[Output] = []

@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from tidegate_wire.mqtt.access import Access, Client
-from tidegate_wire.mqtt.encode import encode, publish_parts
+from tidegate_wire.mqtt.encode import TopicAliases, encode, publish_parts
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.journal import Journal, Row
 from tidegate_wire.mqtt.limits import EndpointLimits
@@ -121,6 +121,8 @@ class Session:
         self.will: Will | None = None
         self.output: Output | None = None
         self._limits, self._stats, self._journal, self._warnings = shared
+        self._aliases: TopicAliases | None = None
+        """Of this connection, if its client takes any."""
         self._qos2: dict[int, Qos2] = {}
         self._qos2_crcs: dict[int, int] = {}
         """Of their topics and payloads."""
@@ -155,9 +157,11 @@ class Session:
 
     # Coming and going
 
-    def attach(self, output: Output, expiry_interval_s: int) -> None:
+    def attach(self, output: Output, expiry_interval_s: int, aliases_max: int = 0) -> None:
         """A connection begins; `send_queued` first sends what was not acknowledged, in its order and with DUP."""
         self.output = output
+        aliases_max = min(aliases_max, self._limits.topic_alias_maximum)
+        self._aliases = TopicAliases(aliases_max, output.packet_bytes_max) if aliases_max else None
         self.expiry_interval_s = expiry_interval_s
         self._to_resend = dict.fromkeys(self._inflight)
         self.is_kept |= self._journal.is_durable and expiry_interval_s > 0
@@ -165,7 +169,7 @@ class Session:
 
     def detach(self, ends_at_s: float) -> None:
         """The connection is gone, and the session stays."""
-        self.output = None
+        self.output = self._aliases = None
         if self._receipts:
             self._withdraw_handed()
         self._write(ends_at_s, max((number for number, _ in self._inflight.values()), default=-1))
@@ -266,7 +270,7 @@ class Session:
             return
         if output.packet_bytes_max < PACKET_BYTES_MAX:
             packets = [packet for packet in packets if len(packet) <= output.packet_bytes_max]
-        output.send(b"".join(packets))
+        output.send(b"".join(packets if self._aliases is None else map(self._aliases.apply, packets)))
         self._stats.messages_delivered += len(packets)
 
     def pass_on(self, message: ReceivedMessage, packet: bytes, version: ProtocolVersion) -> bool:
@@ -294,7 +298,7 @@ class Session:
             stats.queued_now += 1
             id_end = len(packet) - len(message.payload) - (version is _V5)
             packet = packet[: id_end - 2] + packet_id.to_bytes(2) + packet[id_end:]
-        output.send(packet)
+        output.send(packet if self._aliases is None else self._aliases.apply(packet))
         stats.messages_delivered += 1
         return True
 
@@ -369,9 +373,7 @@ class Session:
         if reason.is_error:
             self.complete(packet_id, now_s)
             return
-        is_unknown = packet_id not in self._inflight and output.version is _V5
-        code = ReasonCode.PACKET_IDENTIFIER_NOT_FOUND if is_unknown else ReasonCode.SUCCESS
-        output.send(encode(Pubrel(packet_id=packet_id, reason_code=code), output.version))
+        output.send(encode(Pubrel(packet_id=packet_id), output.version))
 
     def complete(self, packet_id: int, now_s: float) -> None:
         """The client's PUBCOMP: a QoS 2 message is delivered, and the window has room."""
@@ -406,7 +408,8 @@ class Session:
                 if delivery.qos == 2 and self.is_kept:  # after a crash it would go out again under another id
                     output.wait_for_journal(delivery.page)
                 inflight[packet_id] = entry
-                parts += (head, packet_id.to_bytes(2), tail)
+                pieces = (head, packet_id.to_bytes(2), tail)
+                parts += pieces if self._aliases is None else (self._aliases.apply(b"".join(pieces)),)
                 room -= 1
         if parts:
             self._stats.messages_delivered += len(inflight) - before

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError, ReasonCode
-from tidegate_wire.mqtt.primitives import decode_utf8
+from tidegate_wire.mqtt.primitives import decode_utf8, decode_without_controls
 
 SHARE_PREFIX: Final = "$share/"
 _BRIDGE_STATE: Final = ("$SYS", "broker", "connection", "+", "state")
@@ -27,13 +27,19 @@ class SharedFilter(NamedTuple):
 class TopicNames:
     """Checks topic names, and remembers the ones that passed: devices send the same few again and again."""
 
-    __slots__ = ("_bytes_max", "_levels_max", "known")
+    __slots__ = ("_bytes_max", "_levels_max", "known", "text")
 
     def __init__(
-        self, *, bytes_max: int = _SPECIFICATION_BYTES_MAX, levels_max: int = _SPECIFICATION_BYTES_MAX
+        self,
+        *,
+        bytes_max: int = _SPECIFICATION_BYTES_MAX,
+        levels_max: int = _SPECIFICATION_BYTES_MAX,
+        allow_control_characters: bool = True,
     ) -> None:
         self._bytes_max = bytes_max
         self._levels_max = levels_max
+        self.text = decode_utf8 if allow_control_characters else decode_without_controls
+        """Makes a string of its bytes; a decoder holds all other strings to the same rule."""
         self.known: dict[bytes, str] = {}
         """Names by their UTF-8 bytes; a hot path looks here first and calls `decode` for the others."""
 
@@ -49,7 +55,7 @@ class TopicNames:
             return name
         if len(raw) > self._bytes_max:
             raise OverLimitError(f"a topic name of more than {self._bytes_max} bytes", ReasonCode.TOPIC_NAME_INVALID)
-        name = decode_utf8(raw)
+        name = self.text(raw)
         check_topic_name(name)
         if name.count("/") >= self._levels_max:
             raise OverLimitError(f"a topic name of more than {self._levels_max} levels", ReasonCode.TOPIC_NAME_INVALID)
@@ -73,9 +79,8 @@ def check_topic_name(name: str) -> None:
         ProtocolViolationError: it is empty, or has a wildcard.
     """
     if not name or "+" in name or "#" in name:
-        raise ProtocolViolationError(
-            f"{name[:40]!r} is not a topic name: it is empty or has a wildcard", ReasonCode.TOPIC_NAME_INVALID
-        )
+        reason = ReasonCode.MALFORMED_PACKET if name else ReasonCode.PROTOCOL_ERROR  # section 3.3.2.1
+        raise ProtocolViolationError(f"{name[:40]!r} is not a topic name: it is empty or has a wildcard", reason)
 
 
 def check_topic_filter(text: str) -> None:
