@@ -1,9 +1,10 @@
-"""Coroutines that run side by side, and end together."""
+"""How tasks end: together, and in time."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any
 
 
@@ -18,3 +19,20 @@ async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
     for task in done:
         task.result()
+
+
+@asynccontextmanager
+async def closing_timeout(delay_s: float) -> AsyncIterator[None]:
+    """`asyncio.timeout` for what a task does after it was cancelled.
+
+    There Python before 3.11.3 raises CancelledError when the time is up, and the rest of the closing is left out.
+    Debian 12 and its Raspberry Pi OS have 3.11.2.
+    """
+    timeout = asyncio.timeout(delay_s)
+    try:
+        async with timeout:
+            yield
+    except asyncio.CancelledError as error:
+        if timeout.expired():
+            raise TimeoutError from error
+        raise
