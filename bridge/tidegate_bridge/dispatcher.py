@@ -12,8 +12,7 @@ from tidegate_bridge.backoff import Chance
 from tidegate_bridge.batch_checks import CheckedBatch
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable
 from tidegate_bridge.journeys import Journeys
-from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.connection import ProducerConnection
+from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
 from tidegate_bridge.kafka.produce import ProduceResult
 from tidegate_bridge.lane import (
     Answer,

@@ -29,11 +29,10 @@ from tidegate_bridge.compacted import CompactedWriter
 from tidegate_bridge.dispatcher import Dispatcher
 from tidegate_bridge.downlink import REQUEST_TIMEOUT_MS, Downlink
 from tidegate_bridge.hellos import Hellos
-from tidegate_bridge.journeys import Journeys
+from tidegate_bridge.journeys import REPORT_INTERVAL_S, SOFTWARE, BridgeReport, Journeys, quantile_ms
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.presences import Presences
 from tidegate_bridge.producers import Producers
-from tidegate_bridge.report import INTERVAL_S, SOFTWARE, BridgeReport, quantile_ms
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.window import InFlightWindow
 from tidegate_wire.address import Address
@@ -362,7 +361,7 @@ class UplinkService:
     async def _report(self) -> None:
         before = self.produce_seconds
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(REPORT_INTERVAL_S)
             now = self.produce_seconds
             self._reports.put(self._name, self._own_report(online=True, before=before, now=now).encode())
             self._has_reported = True
@@ -385,7 +384,7 @@ class UplinkService:
             time_ms=time.time_ns() // 1_000_000,
             started_ms=self._started_ms,
             software=SOFTWARE,
-            interval_ms=round(INTERVAL_S * 1000),
+            interval_ms=round(REPORT_INTERVAL_S * 1000),
             edges_online=self.roster.online,
             batches=stats.stored,
             events=stats.stored_events,

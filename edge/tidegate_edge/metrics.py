@@ -11,7 +11,7 @@ from typing import Final
 from tidegate_edge.agent import Agent
 from tidegate_edge.event_log import metrics as log_metrics
 from tidegate_edge.settings import EdgeSettings
-from tidegate_edge.uplink import metrics as uplink_metrics
+from tidegate_edge.uplink import Uplink
 from tidegate_wire.address import MqttUrl
 from tidegate_wire.mqtt import EndpointStats
 from tidegate_wire.observability.metric import Readiness, Reading, counter, gauge
@@ -71,6 +71,33 @@ NOT_RETAINED: Final = counter(
 )
 COMMANDS_WAITING: Final = gauge("tidegate_edge_waiting_commands", "Commands on the edge's disk that have not ended.")
 COMMAND_OUTCOMES: Final = counter("tidegate_edge_command_outcomes_total", "Steps and ends of commands.", "status")
+UPLINK_UP: Final = gauge("tidegate_edge_uplink_up", "1 while the uplink is connected and a bridge answers on it.")
+UPLINK_CONNECTS: Final = counter("tidegate_edge_uplink_connects_total", "Connections that the uplink made.")
+IN_FLIGHT_BATCHES: Final = gauge(
+    "tidegate_edge_uplink_in_flight_batches", "Batches that were cut and have no final answer yet."
+)
+IN_FLIGHT_BYTES: Final = gauge("tidegate_edge_uplink_in_flight_bytes", "Bytes of those batches.")
+RTT: Final = gauge(
+    "tidegate_edge_uplink_rtt_seconds",
+    "From a batch's PUBACK to the core's acknowledgement, smoothed; absent before.",
+)
+NO_BRIDGE: Final = gauge(
+    "tidegate_edge_uplink_hears_no_bridge", "1 while the uplink is connected, and hellos or batches get no answer."
+)
+UPLINK_SENT: Final = counter(
+    "tidegate_edge_uplink_sent_bytes_total", "Bytes that the uplink sent, TLS and TCP/IP included."
+)
+UPLINK_RECEIVED: Final = counter(
+    "tidegate_edge_uplink_received_bytes_total", "Bytes that the uplink received, likewise."
+)
+SENT_PER_DAY: Final = gauge("tidegate_edge_uplink_sent_bytes_per_day", "Bytes sent a day, by the last 24 hours.")
+RECEIVED_PER_DAY: Final = gauge(
+    "tidegate_edge_uplink_received_bytes_per_day", "Bytes received a day, by the last 24 hours."
+)
+HAS_TWIN: Final = gauge("tidegate_edge_has_twin", "1 while another edge has this id.")
+CLOCK_OFFSET: Final = gauge(
+    "tidegate_edge_clock_offset_seconds", "How far this clock is ahead of the bridge's; absent before a welcome."
+)
 
 METRICS: Final = (
     RECEIVED,
@@ -98,7 +125,18 @@ METRICS: Final = (
     COMMANDS_WAITING,
     COMMAND_OUTCOMES,
     *log_metrics.METRICS,
-    *uplink_metrics.METRICS,
+    UPLINK_UP,
+    UPLINK_CONNECTS,
+    IN_FLIGHT_BATCHES,
+    IN_FLIGHT_BYTES,
+    RTT,
+    NO_BRIDGE,
+    UPLINK_SENT,
+    UPLINK_RECEIVED,
+    SENT_PER_DAY,
+    RECEIVED_PER_DAY,
+    HAS_TWIN,
+    CLOCK_OFFSET,
 )
 """All of them."""
 
@@ -123,7 +161,7 @@ class EdgeMetrics:
             *_of_endpoint(running.endpoint.stats),
             COMMANDS_WAITING.of(mailbox.waiting),
             COMMAND_OUTCOMES.by({one.value: mailbox.counts[one] for one in Status if one is not Status.SENT}),
-            *uplink_metrics.read(running.uplink),
+            *_of_uplink(running.uplink),
         ]
 
     async def readiness(self) -> Readiness:
@@ -135,7 +173,7 @@ class EdgeMetrics:
         details = {
             "edge": self._settings.id,
             "uplink": str(MqttUrl.parse(self._settings.uplink)),
-            **uplink_metrics.details(running.uplink),
+            **uplink_details(running.uplink),
             "backlog_events": log.stats.events,
             "backlog_bytes": log.stats.used_bytes,
             "lost_events": log.stats.lost_events,
@@ -176,3 +214,39 @@ def _of_endpoint(stats: EndpointStats) -> list[Reading]:
         RETAINED.of(stats.retained_now),
         NOT_RETAINED.of(stats.retained_dropped),
     ]
+
+
+def _of_uplink(uplink: Uplink) -> list[Reading]:
+    batches, size_bytes = uplink.in_flight
+    rtt_ms = uplink.round_trip_ms
+    condition = uplink.condition
+    sent, received = condition.bytes_per_day
+    offset_ms = condition.clock_offset_ms
+    return [
+        UPLINK_UP.of(uplink.is_up),
+        UPLINK_CONNECTS.of(condition.connects),
+        IN_FLIGHT_BATCHES.of(batches),
+        IN_FLIGHT_BYTES.of(size_bytes),
+        RTT.each([] if rtt_ms is None else [((), rtt_ms / 1000)]),
+        NO_BRIDGE.of(uplink.hears_no_bridge),
+        UPLINK_SENT.of(condition.sent.total_bytes),
+        UPLINK_RECEIVED.of(condition.received.total_bytes),
+        SENT_PER_DAY.of(sent),
+        RECEIVED_PER_DAY.of(received),
+        HAS_TWIN.of(bool(condition.twin_address)),
+        CLOCK_OFFSET.each([] if offset_ms is None else [((), offset_ms / 1000)]),
+    ]
+
+
+def uplink_details(uplink: Uplink) -> dict[str, object]:
+    """For `/readyz`."""
+    condition = uplink.condition
+    sent, received = condition.bytes_per_day
+    return {
+        "link_sent_bytes_day": sent,
+        "link_received_bytes_day": received,
+        "clock_offset_ms": condition.clock_offset_ms,
+        "twin_address": condition.twin_address,
+        "uplink_trouble": condition.trouble,
+        "uplink_up": uplink.is_up,
+    }

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from importlib.metadata import version
 from typing import Final
 
@@ -48,31 +49,18 @@ class EdgeStatus:
         disk, certificate_ends_ms = await asyncio.to_thread(
             lambda: (shutil.disk_usage(self._settings.data_dir), self._certificate_ends_ms())
         )
-        stats, wear = self._log.stats, self._log.wear
-        return Presence(
-            edge=self._settings.id,
+        wear = self._log.wear
+        return replace(
+            self.offline(session),
             online=True,
-            session=session,
-            time_ms=_now_ms(),
-            backlog_events=stats.events,
-            backlog_bytes=stats.used_bytes,
             oldest_event_time_ms=oldest_ms,
-            lost_events=stats.lost_events,
-            started_ms=self._started_ms,
-            software=SOFTWARE,
-            received_events=self._endpoint.stats.messages_received,
-            repeats=self._endpoint.stats.duplicates_answered,
-            backlog_bytes_max=self._settings.backlog_bytes_max,
             disk_free_bytes=disk.free,
             disk_total_bytes=disk.total,
             disk_written_bytes_day=round(wear.bytes_per_day),
             disk_write_budget_bytes_day=round(wear.budget_bytes_per_day) or None,
             certificate_ends_ms=certificate_ends_ms,
-            settings_version=self._wanted()[0],
             settings_trouble=self._wanted()[1][:TROUBLE_LENGTH_MAX],
             devices_connected=len(self._endpoint.connected),
-            devices_known=len(self._devices),
-            streams=self._streams(),
             devices=self._devices.latest(DEVICES_MAX, self._endpoint.connected),
         )
 

@@ -137,7 +137,7 @@ async def test_a_stream_that_was_made_anew_gets_all_of_a_backup(site, tmp_path, 
 async def test_a_stream_that_is_refused_at_first_doubles_nothing(site, tmp_path, monkeypatch, refused_to):
     closed = {}
     monkeypatch.setattr(StreamPolicy, "refusal", lambda _, stream: closed.get(stream))
-    monkeypatch.setattr("tidegate_edge.uplink.limits.RECHECK_MS", 100)
+    monkeypatch.setattr("tidegate_edge.uplink.window.RECHECK_MS", 100)
     async with site.edge() as edge:
         await site.publish(edge, 10)
     shutil.copytree(tmp_path / "card", tmp_path / "copy")

@@ -15,10 +15,9 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
 from tidegate_bridge import service as bridge_service
 from tidegate_bridge.errors import BridgeConfigError
-from tidegate_bridge.journeys import JOURNEYS_MAX, Journeys
+from tidegate_bridge.journeys import JOURNEYS_MAX, Journeys, quantile_ms
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.report import quantile_ms
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.observability.metric import Histogram

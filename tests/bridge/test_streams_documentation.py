@@ -15,8 +15,7 @@ from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
 from tidegate_bridge import batch_checks as streams
 from tidegate_bridge import compacted, downlink, journeys, presences, producers
-from tidegate_bridge.journeys import Journey
-from tidegate_bridge.report import BridgeReport
+from tidegate_bridge.journeys import BridgeReport, Journey
 from tidegate_edge.event_log import EventLog, LogLimits, Rows
 from tidegate_edge.event_log.event import Event
 from tidegate_wire.uplink.event import (

@@ -28,8 +28,9 @@ from tidegate_bridge.endpoint_transport import EndpointTransport
 from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_edge.agent import Agent
+from tidegate_edge.metrics import uplink_details
 from tidegate_edge.settings import EdgeSettings
-from tidegate_edge.uplink import condition, limits, link, metrics, reports, uplink
+from tidegate_edge.uplink import condition, connector, link, reports, uplink, window
 from tidegate_wire.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.mqtt.packets import ProtocolVersion
@@ -198,8 +199,8 @@ async def test_a_bridges_limit_is_lowered_under_a_batch_on_its_way(site, is_stor
 async def test_through_a_broker_with_small_packets_only_an_event_that_is_larger_is_lost(
     site, monkeypatch, setting, version
 ):
-    connect = uplink.Uplink._connect
-    monkeypatch.setattr(uplink.Uplink, "_connect", lambda self, _: connect(self, version))
+    connect = connector.Connector._connect
+    monkeypatch.setattr(connector.Connector, "_connect", lambda self, _, will: connect(self, version, will))
     with mosquitto(site, f"{setting} 10000") as broker:
         await site.bridge(broker)
         async with site.edge(broker) as edge:
@@ -226,7 +227,7 @@ async def test_through_a_broker_without_mqtt_5(site, monkeypatch):
 
 @pytest.mark.peer("mosquitto")
 async def test_an_idle_edge_says_when_the_bridge_behind_its_broker_is_gone_and_back(site, monkeypatch):
-    monkeypatch.setattr(limits, "UNANSWERED_MS", 500)
+    monkeypatch.setattr(window, "UNANSWERED_MS", 500)
     monkeypatch.setattr(uplink, "ROLL_CALL_SPREAD_MS", 10)
     with mosquitto(site) as broker, Relay(broker) as relay:
         await site.bridge(relay.port)
@@ -235,7 +236,7 @@ async def test_an_idle_edge_says_when_the_bridge_behind_its_broker_is_gone_and_b
             await site.all_arrive(edge)
             relay.cut()
             await until(lambda: edge.uplink.hears_no_bridge)
-            assert "no bridge answers" in metrics.details(edge.uplink)["uplink_trouble"]
+            assert "no bridge answers" in uplink_details(edge.uplink)["uplink_trouble"]
             assert site.said("uplink.no_bridge")
             relay.mend()
             await until(lambda: edge.uplink.is_up)

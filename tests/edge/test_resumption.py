@@ -14,7 +14,7 @@ from tidegate_bridge.batch_checks import CheckedBatch
 from tidegate_bridge.progress import ProducerRecord, Progress
 from tidegate_edge.event_log import CutRows, Event, EventLog, LogLimits, SettleCut, epochs
 from tidegate_edge.event_log.cuts import CutPlan
-from tidegate_edge.uplink.resumption import Resumption
+from tidegate_edge.uplink.backlog import Resumption
 from tidegate_wire.records import BatchHeader, read_records
 from tidegate_wire.uplink.messages import Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.resumption import Behind, Delivered, Reach, compare

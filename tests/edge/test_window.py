@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from tidegate_edge.event_log import CutBatch
-from tidegate_edge.uplink.greeting import HELLO_TIMEOUT_MS, HELLO_TRIES_MAX
-from tidegate_edge.uplink.limits import OUT_OF_ORDER_MS, RECHECK_MS, RETRY_MS, UNANSWERED_MS
+from tidegate_edge.uplink.flights import OUT_OF_ORDER_MS
 from tidegate_edge.uplink.link import MAX_MS, MIN_MS, START_MS, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import (
     CutWanted,
@@ -23,7 +22,8 @@ from tidegate_edge.uplink.outputs import (
     Settle,
     TakeProducer,
 )
-from tidegate_edge.uplink.window import Window
+from tidegate_edge.uplink.sender import RETRY_MS
+from tidegate_edge.uplink.window import HELLO_TIMEOUT_MS, HELLO_TRIES_MAX, RECHECK_MS, UNANSWERED_MS, Window
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Ack, AckError, StreamInfo, Welcome

@@ -1,17 +1,28 @@
-"""What an operator should know of an uplink: kept for metrics, `/readyz` and presence, and logged when it changes."""
+"""What an operator should know of an uplink: kept for metrics and `/readyz`, logged, and reported to the core."""
 
 from __future__ import annotations
 
+import asyncio
 import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
-from tidegate_edge.uplink.link import Meter
+from tidegate_edge.uplink.broker_client import BrokerClient, in_words
+from tidegate_edge.uplink.connector import UplinkOptions
+from tidegate_edge.uplink.link import FlowLimit, Meter
+from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_wire.address import Address
+from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.event import CLOCK_UNSET
 from tidegate_wire.uplink.messages import TWIN_MS, Welcome
+from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Presence
+from tidegate_wire.uplink.topics import UplinkKind, topic
+from tidegate_wire.uplink.watch import Call
 
 CLOCK_OFFSET_MS_MAX: Final = 10_000
 """Beyond it no time service is at work."""
@@ -87,6 +98,11 @@ class Condition:
             self._logged.add((event, reason))
             log.warning(event, address=self._uplink, reason=reason)
 
+    def published(self, name: str, code: ReasonCode) -> None:
+        """The broker's PUBACK for a message on that topic."""
+        if code.is_error:
+            self.warn("uplink.publish_refused", f"the broker refuses {name}: {in_words(code)}")
+
     def works(self) -> None:
         """A bridge answers."""
         if self.trouble in (NO_BRIDGE, STALLED):
@@ -138,3 +154,104 @@ class Condition:
             )
         elif was_off and not self._is_clock_off:
             log.info("uplink.clock_right", offset_ms=offset_ms)
+
+
+class PresenceSource(Protocol):
+    """Who knows what the edge says of itself."""
+
+    async def online(self, session: str) -> Presence:
+        """How it does now, but for what the uplink knows.
+
+        Raises:
+            EventLogFailed: the log can't be read.
+        """
+
+    def offline(self, session: str) -> Presence:
+        """The last word of an edge that stops."""
+
+    def will(self, session: str) -> Presence:
+        """What the broker says for an edge that is gone without a word."""
+
+
+class Reporter:
+    """Sends the edge's presence as its `schedule` says. `has_batches()`: whether any are on their way."""
+
+    def __init__(
+        self,
+        status: PresenceSource,
+        options: UplinkOptions,
+        condition: Condition,
+        flow: FlowLimit,
+        has_batches: Callable[[], bool],
+    ) -> None:
+        self.schedule = ReportSchedule(options.presence_interval_s, metered=options.metered)
+        self._status = status
+        self._options = options
+        self._condition = condition
+        self._flow = flow
+        self._has_batches = has_batches
+        self._topic = topic(options.edge, UplinkKind.PRESENCE)
+        self._report_now = asyncio.Event()
+
+    def begin(self) -> None:
+        """A bridge has answered on a new connection."""
+        self.schedule.begin()
+        self._report_now.set()
+
+    def called(self, call: Call) -> None:
+        """A bridge asks for reports."""
+        if self.schedule.called(time.monotonic(), call.watched_for_ms / 1000):
+            self._condition.has_twin(call.twin_address)
+            self._report_now.set()
+
+    async def run(self, client: BrokerClient, session: str, broker_bytes_max: int | None) -> None:
+        """Look at the figures again and again, and send those that are due."""
+        self._report_now.clear()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.schedule.look_interval_s):
+                    await self._report_now.wait()
+            self._report_now.clear()
+            self._condition.check_clock()
+            presence = self._with_uplink(await self._status.online(session))
+            slow_bytes_per_s = self._flow.slow_bytes_per_s if self._has_batches() else None
+            if self.schedule.is_due(time.monotonic(), presence, self._condition.sent.total_bytes, slow_bytes_per_s):
+                await self._say(client, presence, slow_bytes_per_s, broker_bytes_max)
+
+    def _with_uplink(self, presence: Presence) -> Presence:
+        options, condition = self._options, self._condition
+        watched = self.schedule.watched(time.monotonic())
+        sent, received = condition.bytes_per_day
+        return replace(
+            presence,
+            connects=condition.connects,
+            watched=watched,
+            metered=options.metered,
+            linger_ms=options.gather_ms,
+            hears_bridge=condition.trouble != NO_BRIDGE,
+            link_sent_bytes_day=sent,
+            link_received_bytes_day=received,
+            clock_offset_ms=condition.clock_offset_ms,
+            address=condition.address,
+            twin_address=condition.twin_address,
+            devices=() if options.metered and watched is False else presence.devices,
+        )
+
+    async def _say(
+        self, client: BrokerClient, presence: Presence, slow_bytes_per_s: float | None, broker_bytes_max: int | None
+    ) -> None:
+        """Returns when the broker has it: reports must not queue up before a slow link."""
+        now_s = time.monotonic()
+        bytes_max = min(
+            PRESENCE_BYTES_MAX if broker_bytes_max is None else broker_bytes_max,
+            PRESENCE_BYTES_MAX if slow_bytes_per_s is None else int(2 * slow_bytes_per_s),
+            self._flow.ceiling_bytes(1000 * now_s),
+            PRESENCE_BYTES_MAX,
+        )
+        size_bytes = len(presence.encode(bytes_max))
+        interval_ms = round(1000 * self.schedule.interval_s(now_s, size_bytes, slow_bytes_per_s))
+        self.schedule.sent(now_s, presence, size_bytes, self._condition.sent.total_bytes)
+        answers: asyncio.Queue[ReasonCode] = asyncio.Queue()
+        payload = replace(presence, interval_ms=interval_ms).encode(bytes_max)
+        client.publish(self._topic, payload, answers.put_nowait, retain=True)
+        self._condition.published(self._topic, await answers.get())

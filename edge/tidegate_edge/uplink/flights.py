@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from tidegate_edge.event_log.cuts import CutBatch
-from tidegate_edge.uplink.limits import GATHERED_BYTES, OUT_OF_ORDER_MS
 from tidegate_edge.uplink.outputs import Settle
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 
@@ -30,6 +29,13 @@ Fate = Literal["stored", "returned", "refused"]
 
 TRIES_UNKNOWN: Final = 2
 """Of a batch that an earlier process left behind: nobody knows how often it was sent, and whether that was taken."""
+
+OUT_OF_ORDER_MS: Final = 2_500.0
+"""`out_of_order_sequence_number` for a chain's first batch is believed when a later transmission gets it too, so much
+later: by then it is no answer from the time when a batch before it was missing, nor a deposed leader's."""
+
+GATHERED_BYTES: Final = 128 * 1024
+"""Of records: more would not travel cheaper together, and do not wait for `uplink_linger_ms`."""
 
 COMPRESSION_MAX: Final = 10.0
 """How far a cut trusts that its records compress as the last one's did: should they not, the batch is ten times what

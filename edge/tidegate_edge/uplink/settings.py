@@ -8,7 +8,7 @@ from typing import Any, Final, Self
 
 from pydantic import AliasChoices, BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
 
-from tidegate_edge.uplink.uplink import UplinkOptions
+from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_wire.address import MqttUrl
 from tidegate_wire.tls import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink.topics import is_edge_id

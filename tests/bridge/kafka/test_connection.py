@@ -20,8 +20,7 @@ from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
 from tidegate_bridge.errors import CoreRefused, CoreTooOld, CoreUnreachable
 from tidegate_bridge.kafka import api
-from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.connection import ProducerConnection
+from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
 from tidegate_wire.address import Address
 from tidegate_wire.kafka.connection import ClientOptions
 from tidegate_wire.kafka.conversation import RESPONSE_BYTES_MAX

@@ -1,0 +1,217 @@
+"""The event log as the uplink works on it: catching up with the core, and cutting, encoding and settling batches."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+import structlog
+
+from tidegate_edge.errors import CutConflict
+from tidegate_edge.event_log import (
+    CutBatch,
+    CutRows,
+    EventLog,
+    Refusal,
+    RefuseEvent,
+    SettleCut,
+)
+from tidegate_edge.event_log import TakeProducer as RememberProducer
+from tidegate_edge.event_log.epochs import DropDelivered, Renumber
+from tidegate_edge.uplink.encoder import BatchEncoder, EncodedCut, TooLarge
+from tidegate_edge.uplink.outputs import (
+    CutWanted,
+    Settle,
+    TakeProducer,
+)
+from tidegate_edge.uplink.sender import SizeLimit
+from tidegate_wire.identifiers import EventSequence
+from tidegate_wire.uplink.messages import Welcome
+from tidegate_wire.uplink.resumption import EPOCHS_MAX, Behind, StreamLog
+
+ROWS_PER_CUT_MAX: Final = 20_000
+"""Rows read for one cut, whatever their size: smaller ones than 50 bytes would make batches of more."""
+
+ROWS_PER_PARTITION_SHARE: Final = 4
+"""A cut by device reads up to so many batches' worth of rows, since they go to several partitions."""
+
+
+log = structlog.get_logger()
+
+
+class Backlog:
+    """Carries out what the window asks of the log; each method raises `EventLogFailed` if that can't be used."""
+
+    def __init__(self, event_log: EventLog, edge: str) -> None:
+        self.batches = {batch.number: batch for batch in event_log.batches}
+        """Those that are cut and not settled."""
+        self._log = event_log
+        self._encoder = BatchEncoder(edge)
+        self._encoded: dict[int, bytes] = {}
+
+    async def cut(self, wanted: CutWanted, limit: SizeLimit) -> tuple[tuple[CutBatch, ...], int] | None:
+        """The batches, written down, and their bytes before compression; None if there is nothing to send of it."""
+        share = ROWS_PER_PARTITION_SHARE if wanted.by_device and wanted.partitions > 1 else 1
+        async with self._log.cutting(wanted.stream):
+            state = self._log.stats.streams[wanted.stream]
+            encoded = await self._log.read(
+                wanted.stream,
+                state.first_uncut,
+                2**62,
+                partial(self._encoder.cut, wanted),
+                rows_max=min(wanted.rows_max, ROWS_PER_CUT_MAX) * share,
+                bytes_max=wanted.target_bytes * share,
+            )
+        try:
+            if isinstance(encoded, EncodedCut):
+                return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
+            if isinstance(encoded, TooLarge):
+                await self._refuse_event(wanted, state.first_uncut, encoded, limit)
+        except CutConflict as conflict:
+            log.info("uplink.cut_again", reason=str(conflict))
+        return None
+
+    async def record_batch(self, batch: CutBatch) -> bytes:
+        """The same bytes every time."""
+        if batch.number not in self._encoded:
+            self._encoded[batch.number] = await self._encode_again(batch)
+        return self._encoded[batch.number]
+
+    async def probe(self, batch: CutBatch) -> bytes:
+        """Its first record alone."""
+        return await self._encode_again(batch, 1)
+
+    async def refusals(self, settle: Settle) -> dict[int, Refusal]:
+        """What is kept of refused batches."""
+        return {
+            number: Refusal(reason=reason, record_batch=await self.record_batch(self.batches[number]))
+            for number, reason in settle.refused.items()
+        }
+
+    async def settle(self, settle: Settle, refused: Mapping[int, Refusal]) -> None:
+        """Free a cut's rows, or have them cut again."""
+        numbers = [number for number, batch in self.batches.items() if batch.cut == settle.cut]
+        await self._log.change(
+            SettleCut(cut=settle.cut, returned=settle.returned, refused=refused, stored_records=settle.stored_records)
+        )
+        for number in numbers:
+            del self.batches[number]
+            self._encoded.pop(number, None)
+
+    async def take_producer(self, take: TakeProducer) -> None:
+        """Write a producer id down."""
+        await self._log.change(
+            RememberProducer(producer_id=take.producer_id, producer_epoch=take.producer_epoch, cluster=take.cluster)
+        )
+        log.info("uplink.producer_taken", producer_id=take.producer_id, producer_epoch=take.producer_epoch)
+
+    async def _encode_again(self, batch: CutBatch, records_max: int | None = None) -> bytes:
+        record_batch = await self._log.read(
+            batch.stream,
+            batch.first_sequence,
+            batch.last_sequence,
+            partial(self._encoder.again, batch, records_max=records_max),
+            rows_max=batch.last_sequence - batch.first_sequence + 1,
+            bytes_max=2**62,
+        )
+        assert record_batch is not None, batch
+        return record_batch
+
+    async def _write_cut(
+        self, wanted: CutWanted, read_from: EventSequence, encoded: EncodedCut
+    ) -> tuple[CutBatch, ...]:
+        batches = await self._log.change(
+            CutRows(
+                stream=wanted.stream,
+                read_from=read_from,
+                first_sequence=encoded.first_sequence,
+                last_sequence=encoded.last_sequence,
+                device_partitions=wanted.partitions if wanted.by_device else 0,
+                producer_id=wanted.producer_id,
+                producer_epoch=wanted.producer_epoch,
+                batches=encoded.batches,
+                target_bytes=wanted.target_bytes,
+            )
+        )
+        for batch, made in zip(batches, encoded.batches, strict=True):
+            self.batches[batch.number] = batch
+            self._encoded[batch.number] = made.record_batch
+        return batches
+
+    async def _refuse_event(
+        self, wanted: CutWanted, read_from: EventSequence, event: TooLarge, limit: SizeLimit
+    ) -> None:
+        reason = f"an event of {limit.exceeded_by(len(event.record_batch))}"
+        log.warning("uplink.event_too_large", stream=wanted.stream, sequence=event.sequence, reason=reason)
+        await self._log.change(
+            RefuseEvent(
+                stream=wanted.stream,
+                read_from=read_from,
+                sequence=event.sequence,
+                partition=event.partition,
+                refusal=Refusal(reason=f"too large: {reason}", record_batch=event.record_batch),
+            )
+        )
+
+
+class Resumption:
+    """Before a stream's first producer id an edge asks whether its log is an older copy, and catches up if it is."""
+
+    def __init__(self, event_log: EventLog, by_device: Mapping[str, bool]) -> None:
+        self.is_busy = False
+        """Sequences are changing, so that no hello may speak of them."""
+        self._log = event_log
+        self._by_device = by_device
+        self._first_unsent = {name: stream.first_uncut for name, stream in event_log.stats.streams.items()}
+
+    def logs(self) -> dict[str, StreamLog]:
+        """For a hello that wants a producer id, which can vouch for no event that has left the log before."""
+        stats = self._log.stats
+        return {
+            name: StreamLog(
+                0 if stats.streams[name].batches else self._first_unsent.get(name, 0),
+                self._by_device.get(name, False),
+                tuple(one._replace(first=max(one.first, stats.streams[name].first_kept)) for one in epochs),
+            )
+            for name, epochs in list(stats.epochs.items())[:EPOCHS_MAX]
+        }
+
+    def welcomed(self, welcome: Welcome) -> dict[str, Behind]:
+        """What is to be given to `catch_up` before the next hello; nearly always nothing."""
+        asked = {name for name in self._first_unsent if not self._log.stats.streams[name].batches}
+        if welcome.producer_id is not None:  # of a stream that it refuses, a bridge has looked at nothing
+            for name in asked & {info.name for info in welcome.streams}:
+                del self._first_unsent[name]
+            return {}
+        behind = {name: how_far for name, how_far in welcome.behind.items() if name in asked}
+        self.is_busy = bool(behind)
+        return behind
+
+    async def catch_up(self, streams: Mapping[str, Behind]) -> None:
+        """Take out what the core has, and number the rest behind it.
+
+        Raises:
+            EventLogFailed: the log can't be written.
+        """
+        for name, behind in streams.items():
+            dropped = renumbered = 0
+            first: int | None = 0
+            while first is not None:
+                count, first = await self._log.change(
+                    DropDelivered(stream=name, delivered=behind.delivered, first=first)
+                )
+                dropped += count
+            while count := await self._log.change(Renumber(stream=name, behind=behind)):
+                renumbered += count
+            del self._first_unsent[name]
+            if dropped or behind.shared < behind.reached:
+                log.warning(
+                    "uplink.resumed",
+                    stream=name,
+                    behind_sequence=behind.reached,
+                    already_delivered=dropped,
+                    renumbered=renumbered,
+                    reason="this id had got further than this log: a backup was put back, or the card is new or a copy",
+                )
+        self.is_busy = False

@@ -1,0 +1,127 @@
+"""Where an uplink goes, and how it gets a connection there."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from tidegate_edge.uplink.broker_client import (
+    GREETING_TIMEOUT_S,
+    BrokerClient,
+    BrokerUnreachable,
+    NotUnderstood,
+    speaks_tls,
+)
+from tidegate_wire.address import Address
+from tidegate_wire.errors import ConfigError
+from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
+from tidegate_wire.tls import ClientTls, TlsIdentity
+from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
+
+PATIENCE_MAX: Final = 16
+"""Each connection that is given up before it settled a batch lets the next one wait twice as long, up to this."""
+
+WITHOUT_V5_S: Final = 3_600.0
+"""A broker that meets MQTT 5 with silence is not asked again for so long: the wait would delay every reconnect."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UplinkOptions:
+    """How an uplink behaves."""
+
+    edge: str
+    address: Address
+    by_device: Mapping[str, bool]
+    """Stream name to whether it is partitioned by device; streams that only the log knows are not."""
+    linger_ms: int
+    keepalive_s: int
+    reconnect_delay_max_s: float
+    presence_interval_s: float | None
+    software: str
+    gather_ms: int = 0
+    metered: bool = False
+    tls: ClientTls | None = None
+    """None: plain text."""
+    username: str | None = None
+    """To log in with at a broker."""
+    password: str | None = field(default=None, repr=False)
+
+
+class Connector:
+    """Opens one connection after the other; the callbacks are each `BrokerClient`'s."""
+
+    def __init__(
+        self,
+        options: UplinkOptions,
+        *,
+        on_message: Callable[[str, bytes], None],
+        on_lost: Callable[[str], None],
+        on_look: Callable[[int, int], None],
+    ) -> None:
+        self._options = options
+        self._make_client = partial(BrokerClient, on_message=on_message, on_lost=on_lost, on_look=on_look)
+        self._patience = 1
+        self._without_v5_until_s = 0.0
+
+    async def open(self, will: bytes) -> BrokerClient:
+        """A connection that has subscribed, and has this presence for its will.
+
+        Raises:
+            BrokerUnreachable: none came about.
+        """
+        try:
+            return await self._open(will)
+        except BrokerUnreachable as error:
+            raise BrokerUnreachable(str(error) + self._misnamed(error)) from error
+
+    def gave_up_batch(self) -> None:
+        """A connection was taken for dead while a batch was on its way."""
+        self._patience = min(PATIENCE_MAX, 2 * self._patience)
+
+    def settled_batch(self) -> None:
+        """A batch got through."""
+        self._patience = 1
+
+    async def _open(self, will: bytes) -> BrokerClient:
+        """MQTT 5 where it is understood: it names limits and reasons."""
+        options = self._options
+        began_s = time.monotonic()
+        if began_s >= self._without_v5_until_s:
+            with suppress(NotUnderstood):
+                return await self._connect(ProtocolVersion.V5, will)
+        was_ignored = time.monotonic() - began_s >= GREETING_TIMEOUT_S
+        try:
+            client = await self._connect(ProtocolVersion.V311, will)
+        except NotUnderstood as error:
+            if options.tls is None and await speaks_tls(options.address):
+                raise BrokerUnreachable(f"it speaks TLS: set uplink to mqtts://{options.address}") from error
+            raise
+        if was_ignored:
+            self._without_v5_until_s = began_s + WITHOUT_V5_S
+        return client
+
+    def _misnamed(self, error: BrokerUnreachable) -> str:
+        """A bridge lets an edge in only under the name in its certificate, and can't say so."""
+        tls, edge = self._options.tls, self._options.edge
+        with suppress(ConfigError):
+            if isinstance(tls, TlsIdentity) and "not authorized" in str(error).lower() and tls.name() != edge:
+                return f"; its certificate names {tls.name()}, and its id is {edge}"
+        return ""
+
+    async def _connect(self, version: ProtocolVersion, will: bytes) -> BrokerClient:
+        options = self._options
+        connect = Connect(
+            client_id=client_id(options.edge),
+            version=version,
+            keep_alive_s=options.keepalive_s,
+            will=Will(topic=topic(options.edge, UplinkKind.PRESENCE), payload=will, qos=1, retain=True),
+            username=options.username,
+            password=None if options.password is None else options.password.encode(),
+        )
+        client = self._make_client(connect, patience=self._patience)
+        await client.open(options.address, [topic(options.edge, kind) for kind in TO_EDGE], options.tls)
+        return client

@@ -1,0 +1,486 @@
+"""Batches from their cut to their final answer: what to send, to send again and to free. No I/O.
+
+A batch is written down before it is first sent, and stays here until every batch cut from the same rows has a
+final answer and the log has settled the cut:
+
+    stored      the core has it: the rows are freed
+    refused     it will never be taken: kept for the operator, a loss record for the consumers
+    returned    the core certainly does not have it, and can't take it under this producer id: its rows are cut again
+
+Batches of one producer in one partition are a chain, which the core takes in order only. A retriable error or a missing
+answer sends the chain again from there on, the same bytes (go-back-N). After a refusal or an answer that says that the
+producer id is gone, the rest of the chain is not given up unheard: each batch is sent until it is answered, because an
+earlier transmission may have been stored. Only then a fresh producer id is asked for (ADR 0003).
+
+A batch that is too large, for the core, the bridge or a broker, may be stored all the same: by an earlier transmission,
+when the limit was another. Once it is the first of its chain, its first record is sent alone under the same sequence, a
+probe (ADR 0020). If that is stored, the core did not have the batch and never can: the rest is returned. If it is out
+of order, the core is past this sequence, so it has the batch. That holds only where all before it is stored; therefore
+cuts that are not stored whole are settled newest first, and no start finds a batch behind a gap.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+from tidegate_edge.uplink.flights import (
+    COMPRESSION_MAX,
+    Chain,
+    ChainKey,
+    Cut,
+    Fate,
+    Flight,
+    StreamWindow,
+)
+from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
+from tidegate_edge.uplink.outputs import Notice, Output, Reconnect, SendBatch
+from tidegate_wire.identifiers import ProducerEpoch, ProducerId
+from tidegate_wire.uplink.messages import Ack, AckError, Feature, Welcome
+
+OUT_OF_ORDER: Final = "out_of_order_sequence_number"
+STREAM_NOT_ALLOWED: Final = "stream_not_allowed"
+TOO_LARGE: Final = "message_too_large"
+PRODUCER_GONE: Final = frozenset({"unknown_producer_id", "invalid_producer_epoch", "producer_fenced"})
+"""Answers that say nothing against the batch: the core has no state of its producer id, and has not stored it."""
+
+SILENT_ROUNDS_MAX: Final = 3
+"""Rounds of sending again without any ack, before another connection is tried."""
+
+RETRY_MS: Final = 200.0
+RETRY_MAX_MS: Final = 30_000.0
+"""Pause after a retriable error, doubled each time: a partition between two leaders needs seconds."""
+
+STRIKES_MAX: Final = 3
+"""Connections that may end over one batch before it is cut smaller, where that costs nothing but time."""
+
+STRIKES_COSTLY_MAX: Final = 8
+"""The same where events may be doubled by it (an older bridge), or one is given up."""
+
+STRIKE_BYTES_MIN: Final = 2_048
+"""A smaller batch is not to blame: presences are as large."""
+
+
+class SizeLimit(NamedTuple):
+    """The largest record batch that somebody on the way has said it takes."""
+
+    size_bytes: int
+    name: str
+    """Whose, and what to set."""
+
+    def exceeded_by(self, size_bytes: int) -> str:
+        """For logs and loss records."""
+        return f"{size_bytes} bytes, where {self.size_bytes} are taken; for more, raise {self.name}"
+
+
+class Sender:
+    """The part of a window that has the chains. It appends to the window's `outputs`."""
+
+    def __init__(self, streams: Mapping[str, StreamWindow], outputs: list[Output]) -> None:
+        self.timeout = RetransmissionTimeout()
+        self.flow = FlowLimit()
+        self.welcome: Welcome | None = None
+        """The last on this connection."""
+        self.producer: tuple[ProducerId, ProducerEpoch] | None = None
+        """For new cuts; None once a chain of it has a gap."""
+        self._streams = streams
+        self._outputs = outputs
+        self._chains: OrderedDict[ChainKey, Chain] = OrderedDict()
+        self._by_number: dict[int, Flight] = {}
+        self._returning: set[str] = set()
+        """Streams with returned or refused batches that wait until no other answer is open."""
+        self._sent_count = 0
+        self._sent_bytes = 0
+        self._last_ack_ms = 0.0
+
+    # Inputs, as the window's -----------------------------------------------------------------------------------------
+
+    def connected(self, now_ms: float) -> None:
+        """No pause of the last connection holds."""
+        self._last_ack_ms = now_ms
+        for chain in self._chains.values():
+            chain.retries = 0
+            chain.not_before_ms = 0.0
+
+    def disconnected(self, now_ms: float, *, may_be_size: bool = False) -> None:
+        """The connection is gone, perhaps over a packet's size; what was on its way may have arrived or not."""
+        if unconfirmed := self._unconfirmed():
+            self._strike(now_ms, max(unconfirmed, key=lambda flight: flight.link_bytes), may_be_size=may_be_size)
+        self.welcome = None
+        self.flow.disconnected()
+        for flight in self._by_number.values():
+            flight.first_sent_ms = None
+        for chain in self._chains.values():
+            self._send_again(chain.flights)
+
+    def add(self, flight: Flight) -> None:
+        """A batch is written down."""
+        batch = flight.batch
+        self._by_number[batch.number] = flight
+        key = ChainKey.of(batch)
+        chain = self._chains.get(key)
+        if chain is None:
+            chain = self._chains[key] = Chain(key)
+        chain.flights.append(flight)
+        cuts = self._streams[batch.stream].cuts
+        cut = cuts.get(batch.cut)
+        if cut is None:
+            stream = self._streams[batch.stream]
+            cut = cuts[batch.cut] = Cut(batch.cut, stream.cuts_made, batch.stream, batch.producer_id)
+            stream.cuts_made += 1
+        cut.flights.append(flight)
+
+    def confirmed(self, now_ms: float, number: int) -> bool:
+        """The broker has a batch; returns whether an answer is due from now on."""
+        flight = self._by_number.get(number)
+        if flight is None or not flight.is_sent or flight.confirmed_ms is not None:
+            return False
+        flight.confirmed_ms = now_ms
+        planned_bytes = 0 if flight.is_probing else int(flight.encoded_bytes / COMPRESSION_MAX)
+        self.flow.confirmed(flight.link_bytes, flight.queued_bytes, now_ms - flight.sent_ms, planned_bytes)
+        return True
+
+    def too_large(self, sent: SendBatch, reason: str) -> None:
+        """A transmission did not get past the broker for its size."""
+        flight = self._by_number.get(sent.number)
+        if flight is not None and flight.fate is None and flight.is_probing == sent.is_probe:
+            self._refused_for_size(flight, reason)
+
+    def ack(self, now_ms: float, ack: Ack) -> None:
+        """A bridge's answer to a batch; one for a batch that has its final answer is passed over."""
+        self._last_ack_ms = now_ms
+        key = ChainKey(ProducerId(ack.producer_id), ProducerEpoch(ack.producer_epoch), ack.stream, ack.partition)
+        chain = self._chains.get(key)
+        if chain is not None:
+            flight = next((item for item in chain.flights if item.batch.base_sequence == ack.base_sequence), None)
+            if flight is not None and ack.error is None:
+                self._stored(now_ms, chain, flight, ack.records)
+            elif flight is not None and ack.error is not None and flight.is_meant_by(ack.records):
+                self._failed(now_ms, chain, flight, ack.error)
+
+    def settled(self, cut: int) -> None:
+        """The log has settled a cut."""
+        for stream in self._streams.values():
+            if (done := stream.cuts.pop(cut, None)) is not None:
+                for flight in done.flights:
+                    del self._by_number[flight.batch.number]
+
+    def tick(self, now_ms: float) -> None:
+        """Send again what has no answer in time."""
+        for chain in list(self._chains.values()):
+            self._check_answer_time(now_ms, chain)
+
+    def return_all(self) -> None:
+        """The core is another one: it has none of the batches, nor the producer id."""
+        self.producer = None
+        for chain in list(self._chains.values()):
+            for flight in list(chain.flights):
+                self._resolve(chain, flight, "returned")
+
+    # What comes next -------------------------------------------------------------------------------------------------
+
+    def sort_out(self, now_ms: float, limit: SizeLimit | None, cutting: str | None) -> None:
+        """Hold back what is too large, and return what was cut in vain, but to the stream that is being cut."""
+        if self.welcome is not None and limit is not None:
+            for chain in list(self._chains.values()):
+                self._fit(now_ms, chain, limit)
+        self._return_unsent()
+        self._settle_returned(cutting)
+
+    def send(self, now_ms: float, welcome: Welcome) -> None:
+        """Send what waits, a batch of each chain in turn, as far as window and flow allow."""
+        waiting = [
+            chain
+            for chain in self._chains.values()
+            if now_ms >= chain.not_before_ms and not self._streams[chain.key.stream].is_held
+        ]
+        while waiting:
+            for chain in list(waiting):
+                flight = chain.next_to_send()
+                if flight is None:
+                    waiting.remove(chain)
+                    continue
+                if not self.has_room(welcome, flight.link_bytes):
+                    return
+                self._chains.move_to_end(chain.key)
+                self._transmit(now_ms, flight)
+
+    def has_room(self, welcome: Welcome, size_bytes: int) -> bool:
+        """Whether one more batch may be on its way."""
+        if self._sent_count == 0:
+            return True
+        return self._sent_count < welcome.window_batches_max and self._sent_bytes + size_bytes <= self.flow.bytes_max
+
+    def deadlines_ms(self, now_ms: float) -> list[float]:
+        """When an answer is overdue, or a pause ends."""
+        times = []
+        for chain in self._chains.values():
+            first = chain.first_sent()
+            if first is not None and first.confirmed_ms is not None:  # until then it is the connection's affair
+                times.append(first.confirmed_ms + self.timeout.timeout_ms(chain.retries))
+            if chain.not_before_ms > now_ms:
+                times.append(chain.not_before_ms)
+        return times
+
+    def reconnect(self, reason: str) -> None:
+        """Ask for another connection, once."""
+        if not any(isinstance(output, Reconnect) for output in self._outputs):
+            self._outputs.append(Reconnect(reason=reason))
+
+    def notice(self, event: str, **facts: object) -> None:
+        """Ask for a line in the log."""
+        self._outputs.append(Notice(event=event, facts=facts))
+
+    def _transmit(self, now_ms: float, flight: Flight) -> None:
+        flight.is_sent = True
+        flight.tries += 1
+        flight.sent_ms = now_ms
+        flight.confirmed_ms = None
+        if flight.first_sent_ms is None:
+            flight.first_sent_ms = now_ms
+        self._sent_count += 1
+        self._sent_bytes += flight.link_bytes
+        flight.queued_bytes = sum(other.link_bytes for other in self._unconfirmed())
+        self._outputs.append(SendBatch(number=flight.batch.number, is_probe=flight.is_probing))
+
+    def _return_unsent(self) -> None:
+        """What was cut for a producer id that is left by now, and never sent, needs no answer."""
+        current = None if self.producer is None else self.producer[0]
+        for chain in [chain for chain in self._chains.values() if chain.key.producer_id != current]:
+            for flight in [flight for flight in chain.flights if flight.tries == 0]:
+                self._resolve(chain, flight, "returned")
+
+    # Answers ---------------------------------------------------------------------------------------------------------
+
+    def _stored(self, now_ms: float, chain: Chain, flight: Flight, records: int | None) -> None:
+        if records is None and flight.is_probing:
+            return  # of an older bridge beside a newer one: nobody knows what it is about
+        if records == 1 and flight.batch.record_count > 1:
+            flight.stored_records = 1
+            self._return_from(chain, flight)
+            return
+        if flight.tries == 1 and flight.is_sent:  # Karn: otherwise nobody knows which transmission was answered
+            self.timeout.measured(now_ms - (flight.confirmed_ms or flight.sent_ms))
+        chain.retries = 0
+        chain.not_before_ms = 0.0
+        self._resolve(chain, flight, "stored")
+
+    def _failed(self, now_ms: float, chain: Chain, flight: Flight, error: AckError) -> None:
+        if error.code in PRODUCER_GONE:
+            self.notice("uplink.producer_gone", producer_id=chain.key.producer_id, code=error.code)
+            self._break(chain)
+            self._resolve(chain, flight, "returned")
+        elif error.code == OUT_OF_ORDER:
+            self._out_of_order(now_ms, chain, flight)
+        elif error.code == STREAM_NOT_ALLOWED:
+            stream = self._streams[chain.key.stream]
+            if not stream.is_held:
+                self.notice("uplink.stream_not_allowed", stream=stream.name, reason=error.reason)
+            stream.is_held = True
+            self._send_again(chain.flights)
+        elif error.retriable:
+            self._retry_from(now_ms, chain, flight)
+        elif error.code == TOO_LARGE:
+            hint = "the bridge's batch_bytes_max, or the topic's max.message.bytes"
+            self._refused_for_size(flight, f"{error.reason} ({hint})")
+        else:
+            self._refuse(chain, flight, error.code, error.reason)
+
+    def _refuse(self, chain: Chain, flight: Flight, code: str, reason: str) -> None:
+        batch = flight.batch
+        self.notice(
+            "uplink.batch_refused",
+            stream=batch.stream,
+            first_sequence=batch.first_sequence,
+            last_sequence=batch.last_sequence,
+            records=batch.record_count,
+            code=code,
+            reason=reason,
+        )
+        flight.reason = f"{code}: {reason}"
+        self._break(chain)
+        self._resolve(chain, flight, "refused")
+
+    def _out_of_order(self, now_ms: float, chain: Chain, flight: Flight) -> None:
+        if self.welcome is None:
+            return  # what follows from it depends on what the bridge can do; the batch is sent again anyway
+        if flight.is_probing and flight.is_absent:
+            self._return_from(chain, flight)
+        elif not chain.stays_out_of_order(now_ms, flight):
+            self._retry_from(now_ms, chain, flight)
+        elif flight.is_probing:  # behind a gap that tells nothing: rather twice than never
+            chain.retries = 0
+            self._resolve(chain, flight, "returned" if chain.is_broken else "stored")
+        elif flight.is_inherited and flight.batch.record_count > 1 and self._can_probe:
+            flight.is_absent = True
+            self._probe(chain)  # an earlier process may have left its probe in this place
+        else:
+            if not chain.is_broken:
+                reason = "the core lacks batches that it had acknowledged: was it put back to an older state?"
+                key = chain.key
+                self.notice("uplink.sequence_lost", stream=key.stream, producer_id=key.producer_id, reason=reason)
+            self._return_from(chain, flight)
+
+    def _return_from(self, chain: Chain, flight: Flight) -> None:
+        """The core does not have the batch, so it can't have any behind it: their rows are cut again, under another
+        producer id. What is before it in the chain waits for its answers as ever.
+        """
+        self._leave_producer(chain.key.producer_id)
+        for behind in list(chain.flights)[chain.flights.index(flight) :]:
+            self._resolve(chain, behind, "returned")
+
+    def _break(self, chain: Chain) -> None:
+        """The core will not take what follows in this chain under this producer id; hear it out, then leave the id."""
+        chain.is_broken = True
+        self._leave_producer(chain.key.producer_id)
+        for flight in chain.flights:
+            flight.out_of_order = None
+        self._send_again(chain.flights)
+
+    def _leave_producer(self, producer_id: ProducerId) -> None:
+        if self.producer is not None and self.producer[0] == producer_id:
+            self.producer = None
+
+    def _resolve(self, chain: Chain, flight: Flight, fate: Fate) -> None:
+        self._unsend(flight)
+        flight.fate = fate
+        chain.flights.remove(flight)
+        if not chain.flights:
+            del self._chains[chain.key]
+        stream = self._streams[chain.key.stream]
+        cut = stream.cuts[flight.batch.cut]
+        if cut.is_stored():
+            self._settle(cut)
+        if fate != "stored":
+            self._returning.add(stream.name)
+        if fate == "returned":
+            stream.due_rows += flight.batch.record_count - flight.stored_records
+
+    def _settle_returned(self, cutting: str | None) -> None:
+        """Rows go back in descending order, once no answer is open, so that uncut rows stay above all cut ones."""
+        for name in sorted(self._returning):
+            cuts = self._streams[name].cuts
+            if cutting != name and all(cut.is_resolved() for cut in cuts.values()):
+                self._returning.discard(name)
+                for number in sorted(cuts, reverse=True):
+                    if not cuts[number].is_settling:
+                        self._settle(cuts[number])
+
+    def _settle(self, cut: Cut) -> None:
+        cut.is_settling = True
+        self._outputs.append(cut.outcome())
+
+    # Batches that are too large --------------------------------------------------------------------------------------
+
+    @property
+    def _can_probe(self) -> bool:
+        return self.welcome is not None and Feature.PROBE in self.welcome.features
+
+    def _refused_for_size(self, flight: Flight, reason: str) -> None:
+        chain = self._chains[ChainKey.of(flight.batch)]
+        if flight.is_probing:
+            self._return_unprobed(chain, flight)
+        elif not flight.too_large:
+            flight.was_refused_at_once = flight.tries == 1
+            if flight.batch.record_count > 1:
+                self._streams[chain.key.stream].too_large(flight.encoded_bytes or flight.batch.size_bytes)
+            self._hold(chain, flight, reason)
+
+    def _strike(self, now_ms: float, flight: Flight, *, may_be_size: bool) -> None:
+        """A connection ends over a batch. MQTT 3.1.1 has no other way to say that it is too large; and on a link that
+        breaks before a batch is through, smaller ones help as well.
+        """
+        size_bytes = flight.batch.size_bytes
+        if size_bytes < STRIKE_BYTES_MIN:
+            return
+        flight.strikes += 1
+        flight.size_strikes = flight.size_strikes + 1 if may_be_size else 0
+        if flight.batch.record_count > 1 and not flight.is_probing:
+            if flight.strikes >= (STRIKES_MAX if self._can_probe else STRIKES_COSTLY_MAX):
+                self.flow.does_not_pass(now_ms, size_bytes)
+        elif flight.size_strikes >= STRIKES_COSTLY_MAX and size_bytes > self.flow.passed_bytes_max:
+            self._refused_for_size(flight, f"the broker hangs up at {size_bytes} bytes: raise its maximum packet size")
+
+    def _fit(self, now_ms: float, chain: Chain, limit: SizeLimit) -> None:
+        """Hold back what is known not to pass, and decide on the chain's first batch if it is held."""
+        for flight in chain.flights:
+            size_bytes = flight.batch.size_bytes
+            if flight.is_sent or flight.too_large or flight.is_probing:
+                continue
+            if size_bytes > limit.size_bytes:
+                self._hold(chain, flight, limit.exceeded_by(size_bytes))
+            elif size_bytes > self.flow.ceiling_bytes(now_ms) and flight.batch.record_count > 1:
+                self._hold(chain, flight, f"batches of {size_bytes} bytes do not get through broker or link")
+        while chain.flights:
+            first = chain.flights[0]
+            if not (first.too_large or first.is_probing) or (first.is_probing and self._can_probe):
+                return
+            if first.batch.record_count == 1:
+                self._refuse(chain, first, TOO_LARGE, first.too_large)
+            elif first.tries > 0 and self._can_probe:
+                self._probe(chain)
+            else:
+                self._return_unprobed(chain, first)
+
+    def _hold(self, chain: Chain, flight: Flight, reason: str) -> None:
+        flight.too_large = reason
+        self._send_again(list(chain.flights)[chain.flights.index(flight) :])
+        if (records := flight.batch.record_count) > 1:
+            self.notice("uplink.batches_smaller", stream=chain.key.stream, records=records, reason=reason)
+
+    def _probe(self, chain: Chain) -> None:
+        self._send_again(chain.flights)
+        first = chain.flights[0]
+        first.is_probing, first.out_of_order = True, None
+        chain.retries = 0
+
+    def _return_unprobed(self, chain: Chain, flight: Flight) -> None:
+        """The core can't be asked: the bridge is an older one, or the first record alone is too large."""
+        if flight.is_absent or flight.tries == 0 or flight.was_refused_at_once:
+            self._return_from(chain, flight)
+            return
+        first, last = flight.batch.first_sequence, flight.batch.last_sequence
+        self.notice("uplink.may_store_twice", stream=chain.key.stream, first_sequence=first, last_sequence=last)
+        self._break(chain)
+        self._resolve(chain, flight, "returned")
+
+    # Sending again ---------------------------------------------------------------------------------------------------
+
+    def _retry_from(self, now_ms: float, chain: Chain, flight: Flight) -> None:
+        if not flight.is_sent:
+            return  # an answer to an earlier transmission: it waits to be sent again already
+        pause_ms = min(RETRY_MAX_MS, RETRY_MS * 2 ** min(chain.retries, 16))
+        chain.retries += 1
+        chain.not_before_ms = now_ms + pause_ms
+        position = chain.flights.index(flight)
+        self._send_again(list(chain.flights)[position:])
+
+    def _send_again(self, flights: Iterable[Flight]) -> None:
+        for flight in flights:
+            self._unsend(flight)
+
+    def _unsend(self, flight: Flight) -> None:
+        if flight.is_sent:
+            flight.is_sent = False
+            flight.confirmed_ms = None
+            self._sent_count -= 1
+            self._sent_bytes -= flight.link_bytes
+
+    def _unconfirmed(self) -> list[Flight]:
+        return [flight for flight in self._by_number.values() if flight.is_sent and flight.confirmed_ms is None]
+
+    def _check_answer_time(self, now_ms: float, chain: Chain) -> None:
+        first = chain.first_sent()
+        if first is None or first.confirmed_ms is None:
+            return
+        if now_ms < first.confirmed_ms + self.timeout.timeout_ms(chain.retries):
+            return
+        assert first.first_sent_ms is not None
+        if chain.retries + 1 >= SILENT_ROUNDS_MAX and self._last_ack_ms <= first.first_sent_ms:
+            self._strike(now_ms, first, may_be_size=False)  # some brokers confirm what they drop
+            self.reconnect(f"the broker takes batches, but no bridge acknowledged one for {SILENT_ROUNDS_MAX} rounds")
+            first.confirmed_ms = now_ms
+            return
+        chain.retries += 1
+        self._send_again(chain.flights)
