@@ -23,7 +23,7 @@ PACKAGES = (
 )
 
 SANS_IO = (
-    "bridge/tidegate_bridge/backoff.py",
+    "bridge/tidegate_bridge/errors.py",
     "bridge/tidegate_bridge/batch_checks.py",
     "bridge/tidegate_bridge/command_ledger.py",
     "bridge/tidegate_bridge/kafka/api.py",

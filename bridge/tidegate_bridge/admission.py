@@ -14,9 +14,8 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.backoff import Backoff, Chance
 from tidegate_bridge.batch_checks import CheckedBatch, StreamPolicy, check_partition, check_stream, refuse
-from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.errors import Backoff, Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.lane import Settled
 from tidegate_bridge.producers import Producers

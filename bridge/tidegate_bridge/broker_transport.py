@@ -29,8 +29,8 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from tidegate_bridge.backoff import Backoff, Chance
 from tidegate_bridge.edge_roster import EDGES_MAX
+from tidegate_bridge.errors import Backoff, Chance
 from tidegate_bridge.uplink_service import BridgeStopping, UplinkService
 from tidegate_wire.address import Address, MqttUrl
 from tidegate_wire.errors import ConfigError, UnreachableError

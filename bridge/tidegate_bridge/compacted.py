@@ -9,8 +9,7 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.backoff import Backoff, Chance
-from tidegate_bridge.errors import CoreRefused, CoreUnreachable
+from tidegate_bridge.errors import Backoff, Chance, CoreRefused, CoreUnreachable
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_wire.errors import TidegateError

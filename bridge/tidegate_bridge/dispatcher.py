@@ -8,9 +8,8 @@ from typing import Any
 
 import structlog
 
-from tidegate_bridge.backoff import Chance
 from tidegate_bridge.batch_checks import CheckedBatch
-from tidegate_bridge.errors import CoreRefused, CoreUnreachable
+from tidegate_bridge.errors import Chance, CoreRefused, CoreUnreachable
 from tidegate_bridge.journeys import Journeys
 from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
 from tidegate_bridge.kafka.produce import ProduceResult

@@ -8,8 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, TypeVar
 
 from tidegate_wire.uplink.messages import TWIN_MS
-from tidegate_wire.uplink.presence import Presence
-from tidegate_wire.uplink.watch import Watch
+from tidegate_wire.uplink.presence import Presence, Watch
 
 EDGES_MAX: Final = 10_000
 """Edges that are remembered, as many as presences that wait to be written; the one that joined first goes first."""

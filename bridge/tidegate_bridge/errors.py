@@ -1,4 +1,4 @@
-"""What can go wrong between a bridge and its core.
+"""What can go wrong between a bridge and its core, and how long it then waits.
 
 TidegateError
 +-- CoreUnreachable (UnreachableError)   no connection, or no answer in time; try again later
@@ -9,13 +9,15 @@ TidegateError
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.kafka.connection import CoreUnreachable
 from tidegate_wire.kafka.messages import ErrorCode
 
-__all__ = ["BridgeConfigError", "CoreRefused", "CoreTooOld", "CoreUnreachable", "refused"]
+__all__ = ["Backoff", "BridgeConfigError", "Chance", "CoreRefused", "CoreTooOld", "CoreUnreachable", "refused"]
 
 _ACLS: Final = "; a bridge needs ACLs for Write and Create on its topics, and for Read on those named tidegate.*"
 _MISSING_ACLS: Final = {ErrorCode.topic_authorization_failed: _ACLS, ErrorCode.cluster_authorization_failed: _ACLS}
@@ -40,3 +42,23 @@ class CoreTooOld(RefusedError):  # noqa: N818  # says what happened
 
 class BridgeConfigError(ConfigError):
     """Settings that contradict each other."""
+
+
+Chance = Callable[[], float]
+"""A random number from 0 to less than 1, as `random.random` gives."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backoff:
+    """The wait before try n + 1 is anything from 0 to `first_ms * 2**(n - 1)`, at most `longest_ms`.
+
+    So all who fail at once return apart.
+    """
+
+    first_ms: int
+    longest_ms: int
+
+    def delay_ms(self, failures: int, chance: Chance) -> int:
+        """The wait after `failures` failures in a row; at least 1 ms."""
+        ceiling_ms = min(self.longest_ms, self.first_ms << min(max(failures - 1, 0), 30))
+        return 1 + int(chance() * ceiling_ms)

@@ -12,9 +12,8 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.backoff import Backoff, Chance
 from tidegate_bridge.batch_checks import StreamPolicy
-from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.errors import Backoff, Chance, CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.producers import Producers

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from tidegate_bridge.backoff import Backoff, Chance
 from tidegate_bridge.batch_checks import CheckedBatch
+from tidegate_bridge.errors import Backoff, Chance
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import AckError

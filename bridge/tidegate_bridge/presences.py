@@ -17,18 +17,24 @@ from typing import Final
 import structlog
 
 from tidegate_bridge import compacted
-from tidegate_bridge.backoff import Chance
 from tidegate_bridge.compacted import CompactedWriter, StreamReader
 from tidegate_bridge.edge_roster import EDGES_MAX, EdgeRoster
-from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.errors import Chance, CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import EDGES_STREAM
-from tidegate_wire.uplink.presence import Presence, UplinkMessageError
+from tidegate_wire.uplink.presence import (
+    WATCH_MS,
+    WATCH_RENEWAL_MS,
+    WATCHES_STREAM,
+    Call,
+    Presence,
+    UplinkMessageError,
+    Watch,
+)
 from tidegate_wire.uplink.topics import is_edge_id
-from tidegate_wire.uplink.watch import WATCH_MS, WATCH_RENEWAL_MS, WATCHES_STREAM, Call, Watch
 
 WATCHES_TOPIC: Final = TopicSpec(partitions=1, configs={"retention.ms": "3600000"})
 

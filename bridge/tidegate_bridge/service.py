@@ -10,10 +10,9 @@ from random import SystemRandom
 
 import structlog
 
-from tidegate_bridge.backoff import Chance
 from tidegate_bridge.broker_transport import BrokerTransport
 from tidegate_bridge.endpoint_transport import EndpointTransport
-from tidegate_bridge.errors import BridgeConfigError
+from tidegate_bridge.errors import BridgeConfigError, Chance
 from tidegate_bridge.metrics import BridgeMetrics
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink_service import UplinkService

@@ -23,11 +23,11 @@ from typing import Final, Self
 import structlog
 
 from tidegate_bridge.admission import Admission
-from tidegate_bridge.backoff import Chance
 from tidegate_bridge.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
 from tidegate_bridge.compacted import CompactedWriter
 from tidegate_bridge.dispatcher import Dispatcher
 from tidegate_bridge.downlink import REQUEST_TIMEOUT_MS, Downlink
+from tidegate_bridge.errors import Chance
 from tidegate_bridge.hellos import Hellos
 from tidegate_bridge.journeys import REPORT_INTERVAL_S, SOFTWARE, BridgeReport, Journeys, quantile_ms
 from tidegate_bridge.kafka.client import KafkaClient
@@ -41,9 +41,8 @@ from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.observability.metric import Distribution
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
-from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Presence
+from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Call, Presence
 from tidegate_wire.uplink.topics import UplinkKind, topic
-from tidegate_wire.uplink.watch import Call
 
 HELLO_BYTES_MAX: Final = 256 * 1024
 """A thousand streams with the longest names Kafka allows."""

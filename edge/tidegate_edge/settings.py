@@ -19,7 +19,7 @@ from tidegate_wire.mqtt.topics import check_topic_filter
 from tidegate_wire.tls import ServerTls, TlsCertificate, TlsIdentity
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
-from tidegate_wire.uplink.watch import WATCHES_STREAM
+from tidegate_wire.uplink.presence import WATCHES_STREAM
 
 PartitionBy = Literal["edge", "device"]
 

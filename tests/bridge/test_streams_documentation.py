@@ -25,8 +25,7 @@ from tidegate_wire.uplink.event import (
     LOSS_STREAM,
     PRODUCERS_STREAM,
 )
-from tidegate_wire.uplink.presence import DevicePresence, Presence, StreamPresence
-from tidegate_wire.uplink.watch import WATCHES_STREAM, Watch
+from tidegate_wire.uplink.presence import WATCHES_STREAM, DevicePresence, Presence, StreamPresence, Watch
 
 TEXT = (Path(__file__).parents[2] / "docs" / "streams.md").read_text(encoding="utf-8")
 

@@ -38,8 +38,7 @@ from tidegate_wire.mqtt.password_file import PasswordHash
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.messages import Welcome
-from tidegate_wire.uplink.presence import Presence
-from tidegate_wire.uplink.watch import WATCHES_STREAM, Watch
+from tidegate_wire.uplink.presence import WATCHES_STREAM, Presence, Watch
 
 TIMEOUT_S = 90
 EDGE = "plant-7"

@@ -12,8 +12,7 @@ from typing import Any, Final, Self, TypeVar
 
 import structlog
 
-from tidegate_bridge.backoff import Backoff, Chance
-from tidegate_bridge.errors import CoreRefused, CoreTooOld, CoreUnreachable, refused
+from tidegate_bridge.errors import Backoff, Chance, CoreRefused, CoreTooOld, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.api import ClusterView
 from tidegate_bridge.kafka.limits import ClusterLimits, node_setting

@@ -20,9 +20,8 @@ from tidegate_wire.address import Address
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.event import CLOCK_UNSET
 from tidegate_wire.uplink.messages import TWIN_MS, Welcome
-from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Presence
+from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Call, Presence
 from tidegate_wire.uplink.topics import UplinkKind, topic
-from tidegate_wire.uplink.watch import Call
 
 CLOCK_OFFSET_MS_MAX: Final = 10_000
 """Beyond it no time service is at work."""

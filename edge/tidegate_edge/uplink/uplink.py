@@ -41,8 +41,8 @@ from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.presence import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
-from tidegate_wire.uplink.watch import Call
 
 INBOX_MAX: Final = 1_024
 """Messages from the broker that wait to be handled; an ack beyond it is lost, and comes again when its batch does."""

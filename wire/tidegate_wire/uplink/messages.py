@@ -31,7 +31,7 @@ class Feature(StrEnum):
     PROBE = "probe"
     """An ack says how many records it is about, so that a batch and its first record alone can be told apart."""
     WATCH = "watch"
-    """The bridge tells the edge when somebody looks (`watch.Call`)."""
+    """The bridge tells the edge when somebody looks (`presence.Call`)."""
     ROLL_CALL = "roll-call"
     """A bridge behind a broker says on `topics.ROLL_CALL` when it comes or goes."""
     COMMANDS = "commands"
