@@ -54,7 +54,6 @@ SANS_IO = (
     "edge/tidegate_edge/uplink/sender.py",
     "edge/tidegate_edge/uplink/window.py",
     "firmware-sim/tidegate_sim/device.py",
-    "sdk/tidegate/kafka_admin/assignments.py",
     "sdk/tidegate/kafka_admin/requests.py",
     "sdk/tidegate/kafka_admin/values.py",
     "tui/tidegate_tui/events/*.py",

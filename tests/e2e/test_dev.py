@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
-from tidegate_cli.dev.edge_log import EdgeLog
+from tidegate_cli.dev.data_dir import EdgeLog
 
 pytestmark = pytest.mark.slow
 

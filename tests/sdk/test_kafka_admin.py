@@ -25,8 +25,8 @@ from tidegate.kafka_admin import (
     move_leader,
     reset_offsets,
 )
-from tidegate.kafka_admin.assignments import decode_assignment
 from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate.kafka_admin.requests import decode_assignment
 
 STREAM = "telemetry"
 PARTITIONS = 4

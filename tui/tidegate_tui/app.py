@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
@@ -13,18 +15,20 @@ from textual.app import App, SystemCommand
 from textual.binding import Binding, BindingType
 from textual.events import Event, InputEvent
 from textual.filter import LineFilter
+from textual.pilot import Pilot
 from textual.screen import ModalScreen, Screen
 from textual.widget import AwaitMount
 
 from tidegate_tui import garbage, signs
 from tidegate_tui.dialogs import ExportDialog, HelpDialog
 from tidegate_tui.export import Export
-from tidegate_tui.model import Feed, Picture
+from tidegate_tui.model import Feed, LinkState, Picture
 from tidegate_tui.screens import PLACES, MonitorContext
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.text import safe_text
 from tidegate_tui.themes import DEFAULT_THEME, THEMES, AsciiFilter
 from tidegate_tui.units import number_of
+from tidegate_wire.errors import UnreachableError
 
 # What Ctrl+P offers: the screens, what can be done here, the themes.
 
@@ -237,3 +241,35 @@ class MonitorApp(App[None]):
     def _exported(self, done: str | None) -> None:
         if done is not None:
             self.notify(done, title="Exported", timeout=10, markup=False)
+
+
+SIZE: Final = (120, 34)
+"""Columns and lines."""
+_FONT_FACES = re.compile(r"\s*@font-face\s*\{[^}]*\}", re.DOTALL)
+
+
+async def write_screenshot(app: MonitorApp, file: Path, *, seconds: float, size: tuple[int, int] = SIZE) -> None:
+    """Run the monitor without a terminal for some seconds and write what it shows then as SVG.
+
+    Raises:
+        UnreachableError: the core was not heard by then.
+        OSError: the file can't be written.
+    """
+    pictures: list[str] = []
+
+    async def watch(pilot: Pilot[object]) -> None:
+        await asyncio.sleep(seconds)
+        await pilot.pause()
+        # Fonts from elsewhere would be fetched by whoever looks at the picture; each has a monospaced one.
+        pictures.append(_FONT_FACES.sub("", app.export_screenshot()))
+        app.exit()
+
+    await app.run_async(headless=True, size=size, auto_pilot=watch)
+    link = app.feed.picture.link
+    if link.state is not LinkState.CONNECTED:
+        raise UnreachableError(
+            f"{link.core} was not reached in {seconds:g} s{f': {link.reason}' if link.reason else ''}",
+            hint="is the core running, and is --core one of its addresses?",
+        )
+    assert pictures
+    await asyncio.to_thread(file.write_text, pictures[0], encoding="utf-8")

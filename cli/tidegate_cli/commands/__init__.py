@@ -34,7 +34,7 @@ COMMANDS: Final = {
     "command": ("command.make_app", "Send commands to devices."),
     "tui": ("tui.tui", "Watch events on their way."),
     "verify": ("verify.verify", "Compare what was acknowledged with what the core has."),
-    "demo": ("demo.demo", "Run the whole path with an outage, and prove it."),
+    "demo": ("dev.demo", "Run the whole path with an outage, and prove it."),
     "passwd": ("passwd.passwd", "Set the password of a device's account."),
     "doctor": ("doctor.doctor", "Look for what would go wrong here."),
     "version": ("version.version", "See who runs which version."),

@@ -1,4 +1,4 @@
-"""`tidegate dev`: a whole Tidegate on a developer's machine, and what can be done to it from another terminal."""
+"""`tidegate dev` and `demo`: a whole Tidegate on this machine, and what can be done to it from another terminal."""
 
 from __future__ import annotations
 
@@ -163,8 +163,8 @@ def kill_leader(
     """Kill the node that leads, and watch."""
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("dev", "all"):
-            from tidegate_cli.dev import kill_leader as show  # noqa: PLC0415 # as above
-        _end(run_until_stopped(show.run(_data_dir(context, data_dir), stream)))
+            from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
+        _end(run_until_stopped(faults.kill_leader(_data_dir(context, data_dir), stream)))
 
 
 def cut_uplink(
@@ -177,8 +177,8 @@ def cut_uplink(
     """Cut the edge off, and watch."""
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("dev", "all"):
-            from tidegate_cli.dev import cut_uplink as show  # noqa: PLC0415 # as above
-        _end(run_until_stopped(show.run(_data_dir(context, data_dir), seconds)))
+            from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
+        _end(run_until_stopped(faults.cut_uplink(_data_dir(context, data_dir), seconds)))
 
 
 def status(
@@ -230,3 +230,32 @@ def _confirm_reset(data_dir: Path) -> None:
 
 def _end(exit_code: int | None) -> None:
     raise typer.Exit(EXIT_INTERRUPTED if exit_code is None else exit_code)
+
+
+DEMO_HELP = """\b
+Examples:
+  tidegate demo
+  tidegate demo --seconds 60 --devices 500 --outage 20
+  tidegate demo --json
+
+Run devices, an edge, a bridge and a core on this machine, cut the uplink for a while, and prove that every
+acknowledged event is read exactly once and in order. Exit code 5 if it is not so.
+"""
+
+
+def demo(
+    *,
+    seconds: Annotated[int, typer.Option(min=1, help="How long the devices publish.")] = 20,
+    devices: Annotated[int, typer.Option(min=1, help="How many devices publish.")] = 50,
+    outage: Annotated[int, typer.Option(min=0, help="For how many seconds the uplink is cut; 0 leaves it.")] = 6,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
+    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
+) -> None:
+    """Run the whole path with an outage, and prove it."""
+    with failures_reported(debug=debug, prints_data=True):
+        with extra_required("demo", "all"):
+            # Here, because `tidegate --help` must load neither every part nor a Kafka client.
+            from tidegate_cli import demo as demonstration  # noqa: PLC0415
+        options = demonstration.DemoOptions(seconds=seconds, devices=devices, outage_s=outage, json_output=as_json)
+        exit_code = run_until_stopped(demonstration.run(options))
+        raise typer.Exit(EXIT_INTERRUPTED if exit_code is None else exit_code)

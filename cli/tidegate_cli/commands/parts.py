@@ -71,9 +71,6 @@ PARTS: Final = (
 )
 
 
-PART_NAMES: Final = ", ".join(part.name for part in PARTS)
-
-
 class PartName(Enum):
     """A part, as people name it."""
 

@@ -185,7 +185,7 @@ def _check_picture(file: Path) -> None:
 
 
 async def _picture(app: MonitorApp, file: Path, seconds: float) -> None:
-    from tidegate_tui.screenshot import write_screenshot  # noqa: PLC0415 # as above
+    from tidegate_tui.app import write_screenshot  # noqa: PLC0415 # as above
 
     await write_screenshot(app, file, seconds=seconds)
     say(f"{file} written")

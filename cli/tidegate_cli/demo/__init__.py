@@ -9,8 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from tidegate_cli.demo.counts import INTEGRITY_EXIT_CODE
-from tidegate_cli.demo.display import Display
+from tidegate_cli.demo.counts import INTEGRITY_EXIT_CODE, Display
 from tidegate_cli.demo.story import DemoOptions, Story
 from tidegate_cli.local.processes import Processes
 from tidegate_cli.local.relay import Relay

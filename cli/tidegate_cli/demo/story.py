@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tidegate_cli.demo.counts import Counts, FleetCounts, GroupCounts, Proof, acknowledged_events, prove
-from tidegate_cli.demo.display import Display
+from tidegate_cli.demo.counts import Counts, Display, FleetCounts, GroupCounts, Proof, acknowledged_events, prove
 from tidegate_cli.local import topology
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_leader
 from tidegate_cli.local.processes import Part, PartFailedError, Process, Processes, free_ports

@@ -11,8 +11,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from tidegate_cli.local.process_identity import ProcessIdentity, identify
-from tidegate_cli.local.processes import Part, PartFailedError, Process
+from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity, identify
 from tidegate_wire.address import Address
 
 FIRST_S: Final = 0.5

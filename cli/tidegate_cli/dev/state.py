@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tidegate_cli.dev.errors import NotADevDirectoryError
-from tidegate_cli.local.process_identity import ProcessIdentity
+from tidegate_cli.local.processes import ProcessIdentity
 
 FORMAT: Final = 1
 

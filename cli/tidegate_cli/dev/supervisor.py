@@ -9,9 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from tidegate_cli.dev import control, control_socket
-from tidegate_cli.dev.data_dir import EDGE, DataDir
-from tidegate_cli.dev.edge_log import EdgeLog, Stored
+from tidegate_cli.dev import control, remote
+from tidegate_cli.dev.data_dir import EDGE, DataDir, EdgeLog, Stored
 from tidegate_cli.dev.errors import CommandRefusedError
 from tidegate_cli.dev.keeper import Keeper, Tell, bound_log
 from tidegate_cli.dev.options import DevOptions
@@ -19,8 +18,7 @@ from tidegate_cli.dev.state import DevState, Ports
 from tidegate_cli.dev.welcome import endpoints
 from tidegate_cli.local import topology
 from tidegate_cli.local.core_view import CoreView
-from tidegate_cli.local.process_identity import ProcessIdentity
-from tidegate_cli.local.processes import Part, PartFailedError, Process
+from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity
 from tidegate_cli.local.relay import Relay
 from tidegate_cli.local.topology import STREAM
 from tidegate_wire.address import Address
@@ -147,7 +145,7 @@ class Supervisor:
         """
         self._save()
         try:
-            async with self._relay, control_socket.serve(self._data_dir.socket, self._handle):
+            async with self._relay, remote.serve(self._data_dir.socket, self._handle):
                 await self._relay.start(self.ports.uplink)
                 try:
                     await self._start()

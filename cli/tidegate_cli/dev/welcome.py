@@ -3,17 +3,60 @@
 from __future__ import annotations
 
 import json
+import shlex
+import shutil
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from rich.text import Text
 
-from tidegate_cli.dev import recipes
 from tidegate_cli.dev.data_dir import EDGE
+from tidegate_cli.dev.options import default_data_dir
 from tidegate_cli.dev.state import Ports
 from tidegate_cli.local.narrator import WATER
 from tidegate_cli.local.topology import STREAM
+
+
+def kcat_line(ports: Ports) -> str:
+    """Reads the newest event and those that come, with any Kafka client's means."""
+    return f"kcat -b 127.0.0.1:{ports.kafka[0]} -t {STREAM} -C -u -q -o -1 -f '%k  %s\\n'"
+
+
+def mosquitto_line(ports: Ports) -> str:
+    """Publishes an event as a device would."""
+    return f"mosquitto_pub -p {ports.mqtt} -q 1 -i boiler -t sensors/boiler -m '{{\"celsius\": 71.3}}'"
+
+
+def python_program(ports: Ports) -> str:
+    """Five lines; the empty one is for the prompt of an interactive Python."""
+    return f"""\
+import asyncio; from tidegate import Consumer
+async def main():
+    async with Consumer("{STREAM}", core="127.0.0.1:{ports.kafka[0]}", start="latest") as it:
+        async for event in it: print(event.device, event.topic, event.payload)
+
+asyncio.run(main())"""
+
+
+def command(words: str) -> str:
+    """`tidegate WORDS` as it has to be typed in this folder."""
+    return f"tidegate {words}" if shutil.which("tidegate") else f"{Path(python_name()).parent / 'tidegate'} {words}"
+
+
+def dev_command(words: str, data_dir: Path) -> str:
+    """`tidegate dev WORDS` for this data directory."""
+    named = "" if data_dir == default_data_dir() else f" --data-dir {shlex.quote(str(data_dir))}"
+    return command(f"dev {words}{named}")
+
+
+def python_name() -> str:
+    """The Python that has the SDK, as it may be typed here."""
+    executable = Path(sys.executable)
+    here = Path.cwd()
+    return str(executable.relative_to(here)) if executable.is_relative_to(here) else str(executable)
+
 
 WIDTH: Final = 80
 """Columns of a terminal that nobody made wider."""
@@ -53,17 +96,17 @@ class Welcome:
     def tries(self) -> list[tuple[str, str]]:
         """What to do, and the lines to paste for it."""
         return [
-            ("read", recipes.kcat_line(self.ports)),
-            ("publish", recipes.mosquitto_line(self.ports)),
-            (f"read from Python ({recipes.python_name()})", recipes.python_program(self.ports)),
+            ("read", kcat_line(self.ports)),
+            ("publish", mosquitto_line(self.ports)),
+            (f"read from Python ({python_name()})", python_program(self.ports)),
         ]
 
     def faults(self) -> list[tuple[str, str]]:
         """Commands that break something, and what is seen then."""
         return [
-            (recipes.dev_command("kill-leader", self.data_dir), "kill -9 a leader: others take over"),
-            (recipes.dev_command("cut-uplink 10", self.data_dir), "the edge's disk fills, and drains"),
-            (recipes.command(f"tui --core 127.0.0.1:{self.ports.kafka[0]}"), "all of it on one screen"),
+            (dev_command("kill-leader", self.data_dir), "kill -9 a leader: others take over"),
+            (dev_command("cut-uplink 10", self.data_dir), "the edge's disk fills, and drains"),
+            (command(f"tui --core 127.0.0.1:{self.ports.kafka[0]}"), "all of it on one screen"),
         ]
 
     def text(self) -> Text:

@@ -11,8 +11,7 @@ from typing import Final
 
 from tidegate.consumer import Consumer
 from tidegate.verification import SequenceSet
-from tidegate_cli.dev.data_dir import EDGE
-from tidegate_cli.dev.edge_log import EdgeLog, Stored
+from tidegate_cli.dev.data_dir import EDGE, EdgeLog, Stored
 from tidegate_cli.local.topology import STREAM
 
 

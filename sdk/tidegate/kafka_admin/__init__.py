@@ -5,7 +5,6 @@ that a cluster does not have is an `ApiMissing` of its own, so that whoever asks
 
     values.py        what is read, as plain values
     requests.py      the requests, and their responses as values (sans-IO)
-    assignments.py   which partitions a member has, from the bytes that groups hand around (sans-IO)
     client.py        `KafkaAdmin`: asks the right node, or all of them
     changes.py       a group's offsets, a partition's leader
     access.py        users and ACLs

@@ -1,10 +1,13 @@
 """The requests of an operator, and what is wanted of their answers.
 
 One version of each message where one will do: one that Apache Kafka 2.4 and 4.x and this project's core have in common.
+
+The coordinator passes them on unread. Their versions only add fields at the end, so the first version's reader does.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
@@ -12,6 +15,7 @@ from typing import Final
 
 from kio.schema.alter_partition_reassignments.v0 import request as alter_reassignments
 from kio.schema.alter_partition_reassignments.v0.response import AlterPartitionReassignmentsResponse
+from kio.schema.consumer_protocol_assignment.v0.data import ConsumerProtocolAssignment
 from kio.schema.describe_configs.v2 import request as describe_configs
 from kio.schema.describe_configs.v2.response import DescribeConfigsResponse
 from kio.schema.describe_groups.v5 import request as describe_groups
@@ -45,7 +49,6 @@ from kio.schema.offset_fetch.v6.response import OffsetFetchResponse
 from kio.schema.types import BrokerId, GroupId, TopicName
 from kio.static.primitive import i8, i32, i32Timedelta, i64
 
-from tidegate.kafka_admin.assignments import decode_assignment
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.values import (
     Allowed,
@@ -61,7 +64,21 @@ from tidegate.kafka_admin.values import (
     TopicInfo,
 )
 from tidegate_wire.address import Address
-from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message
+
+_VERSION: Final = struct.Struct(">h")
+
+
+def decode_assignment(assignment: bytes | memoryview) -> tuple[Place, ...]:
+    """The partitions of a member, in order; none for bytes that are no consumer's (groups may agree on their own)."""
+    if len(assignment) < _VERSION.size:
+        return ()
+    try:
+        found = decode_message(ConsumerProtocolAssignment, assignment, _VERSION.size)
+    except MessageError:
+        return ()
+    return tuple(sorted(Place(topic.topic, index) for topic in found.assigned_partitions for index in topic.partitions))
+
 
 METADATA_TOPIC: Final = "__cluster_metadata"
 """Where a Kafka cluster without ZooKeeper keeps its metadata (KIP-595)."""

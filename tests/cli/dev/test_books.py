@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_cli.dev.edge_log import Stored
+from tidegate_cli.dev.data_dir import Stored
 from tidegate_cli.dev.environment import StatusLine
 from tidegate_cli.dev.keeper import FIRST_S, LONGEST_S, STEADY_S, Restarts
 from tidegate_cli.dev.witness import SequenceCheck

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tidegate_cli.dev import control
-from tidegate_cli.dev.control_socket import ask, serve
 from tidegate_cli.dev.errors import CommandRefusedError, NotRunningError
+from tidegate_cli.dev.remote import ask, serve
 
 
 async def handle(command: control.Command) -> dict[str, Any]:

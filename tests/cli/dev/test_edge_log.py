@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.edge.support import event, open_log
-from tidegate_cli.dev.data_dir import DataDir
-from tidegate_cli.dev.edge_log import EdgeLog, Stored
+from tidegate_cli.dev.data_dir import DataDir, EdgeLog, Stored
 from tidegate_edge.event_log import CutRows, EncodedBatch, EventLog, SettleCut
 from tidegate_edge.event_log.changes import Flush
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId

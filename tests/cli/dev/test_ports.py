@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate_cli.dev.errors import PortTakenError
-from tidegate_cli.dev.options import PortWishes
-from tidegate_cli.dev.ports import STEP, USUAL, choose_ports, is_free
+from tidegate_cli.dev.options import STEP, USUAL, PortWishes, choose_ports, is_free
 from tidegate_cli.dev.state import Ports
 
 

@@ -15,8 +15,17 @@ import pytest
 
 from tests.support.processes import wait_until
 from tidegate_cli.dev.keeper import LOG_BYTES_MAX, Keeper, PartState, bound_log
-from tidegate_cli.local.process_identity import end_all, identify, is_running, own_age_s, own_identity, wait_for_end
-from tidegate_cli.local.processes import Part, PartFailedError, Process
+from tidegate_cli.local.processes import (
+    Part,
+    PartFailedError,
+    Process,
+    end_all,
+    identify,
+    is_running,
+    own_age_s,
+    own_identity,
+    wait_for_end,
+)
 
 SLEEPS = "import time; time.sleep(600)"
 DEAF = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); {SLEEPS}"
@@ -54,7 +63,7 @@ def test_what_an_earlier_run_left_is_ended_even_if_it_is_deaf_to_sigterm() -> No
 
 
 def test_a_process_that_ignores_sigterm_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tidegate_cli.local.process_identity.TERMINATE_S", 0.2)
+    monkeypatch.setattr("tidegate_cli.local.processes.TERMINATE_S", 0.2)
     with process(DEAF) as child:
         assert child.stdout is not None
         assert child.stdout.readline() == "deaf\n"

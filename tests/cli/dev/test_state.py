@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from tidegate_cli.dev.data_dir import DataDir
 from tidegate_cli.dev.errors import AlreadyRunningError, NotADevDirectoryError
-from tidegate_cli.dev.ports import USUAL
+from tidegate_cli.dev.options import USUAL
 from tidegate_cli.dev.state import DevState, Ports
-from tidegate_cli.local.process_identity import ProcessIdentity
+from tidegate_cli.local.processes import ProcessIdentity
 
 PORT = st.integers(1, 65_535)
 PROCESS = st.builds(ProcessIdentity, pid=st.integers(1, 2**22), started=st.text())

@@ -9,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tidegate_cli.dev.edge_log import EdgeLog, Stored
-from tidegate_cli.dev.options import default_data_dir
-from tidegate_cli.dev.ports import USUAL
-from tidegate_cli.dev.scene import proof
+from tidegate_cli.dev.data_dir import EdgeLog, Stored
+from tidegate_cli.dev.faults import proof
+from tidegate_cli.dev.options import USUAL, default_data_dir
 from tidegate_cli.dev.welcome import WIDTH, Welcome
 from tidegate_cli.dev.witness import Witness
 

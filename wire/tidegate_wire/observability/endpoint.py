@@ -1,19 +1,131 @@
-"""`/metrics`, `/healthz` and `/readyz` of one part."""
+"""`/metrics`, `/healthz` and `/readyz` of one part.
+
+prometheus_client does the writing, and knows the process and the interpreter. It takes some ten microseconds a sample,
+so for a node with thousands of partitions this runs in a thread; what it is given does not change meanwhile.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from http import HTTPStatus
-from typing import Final
+from importlib.metadata import PackageNotFoundError, version
+from itertools import accumulate
+from typing import Final, NamedTuple
 
 import structlog
+from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
+from prometheus_client.metrics_core import Metric as Family
+from prometheus_client.openmetrics import exposition as openmetrics
+from prometheus_client.registry import Collector
+from prometheus_client.utils import floatToGoString
 
 from tidegate_wire.address import Address
-from tidegate_wire.observability.exposition import render
 from tidegate_wire.observability.http import HttpLimits, HttpServer, Request, Response
-from tidegate_wire.observability.metric import Observed
+from tidegate_wire.observability.metric import Distribution, Kind, Metric, Observed, Reading, gauge
+from tidegate_wire.tls import certificates_in_use
+
+BUILD_INFO: Final = gauge(
+    "tidegate_build_info", "Always 1; the labels say which part and version runs.", "part", "version"
+)
+RESTART_PENDING: Final = gauge(
+    "tidegate_restart_pending", "1 if another version is installed than the one that runs.", "installed"
+)
+CERTIFICATE_EXPIRY: Final = gauge(
+    "tidegate_certificate_expiry_timestamp_seconds",
+    "When a certificate that the part shows, or the last authority of a file, ends (Unix time).",
+    "file",
+    "name",
+)
+
+_RUNNING: Final = version("tidegate")
+"""This is imported as the part starts."""
+
+
+class Exposition(NamedTuple):
+    """A scrape's answer."""
+
+    content_type: str
+    body: bytes
+
+
+class _ReadingCollector(Collector):
+    """What a part read of itself, as prometheus_client asks for it."""
+
+    def __init__(self, readings: Iterable[Reading]) -> None:
+        self._readings = readings
+
+    def collect(self) -> Iterator[Family]:
+        """One family for each reading."""
+        for reading in self._readings:
+            yield _family(reading)
+
+
+def wants_openmetrics(accept: str) -> bool:
+    """Whether an Accept header names OpenMetrics; Prometheus names it first when it can read it."""
+    media_types = (choice.partition(";") for choice in accept.lower().split(","))
+    return any(
+        name.strip() == "application/openmetrics-text" and "q=0" not in parameters.replace(" ", "").split(";")
+        for name, _, parameters in media_types
+    )
+
+
+def render(part: str, readings: Sequence[Reading], accept: str) -> Exposition:
+    """The part's readings, its build, its process and its interpreter as text."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_ReadingCollector([*readings, *_of_process(part)]))
+    ProcessCollector(registry=registry)
+    PlatformCollector(registry=registry)
+    if wants_openmetrics(accept):
+        return Exposition(openmetrics.CONTENT_TYPE_LATEST, openmetrics.generate_latest(registry))  # type: ignore[no-untyped-call]
+    return Exposition(CONTENT_TYPE_PLAIN_0_0_4, generate_latest(registry))
+
+
+def _of_process(part: str) -> list[Reading]:
+    try:
+        installed = version("tidegate")
+    except PackageNotFoundError:  # pip is at work
+        installed = _RUNNING
+    ends = [((str(path), one.name or ""), one.ends.timestamp()) for path, one in certificates_in_use()]
+    return [
+        BUILD_INFO.each([((part, _RUNNING), 1.0)]),
+        RESTART_PENDING.by({installed: float(installed != _RUNNING)}),
+        CERTIFICATE_EXPIRY.each(ends),
+    ]
+
+
+def _family(reading: Reading) -> Family:
+    metric, samples = reading
+    if metric.kind is Kind.HISTOGRAM:
+        histograms = HistogramMetricFamily(metric.name, metric.help, labels=metric.labels)
+        for labels, value in samples:
+            assert isinstance(value, Distribution), metric.name
+            histograms.add_metric(labels, _buckets(value), value.total)
+        return histograms
+    return _number_family(metric, samples)
+
+
+def _number_family(metric: Metric, samples: Sequence[tuple[tuple[str, ...], float | Distribution]]) -> Family:
+    family: CounterMetricFamily | GaugeMetricFamily
+    if metric.kind is Kind.COUNTER:
+        family = CounterMetricFamily(metric.name, metric.help, labels=metric.labels)
+    else:
+        family = GaugeMetricFamily(metric.name, metric.help, labels=metric.labels)
+    for labels, value in samples:
+        assert not isinstance(value, Distribution), metric.name
+        family.add_metric(labels, value)
+    return family
+
+
+def _buckets(distribution: Distribution) -> list[tuple[str, float]]:
+    """Cumulative, as they are exposed."""
+    names = map(floatToGoString, (*distribution.bounds, math.inf))
+    return [*zip(names, map(float, accumulate(distribution.counts)), strict=True)]
+
 
 ANSWER_TIMEOUT_S: Final = 10.0
 """Prometheus' own default for a scrape: a later answer would reach nobody."""

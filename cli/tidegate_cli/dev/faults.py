@@ -1,0 +1,370 @@
+"""`tidegate dev kill-leader` and `cut-uplink`: break something from another terminal, and watch what comes of it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+from rich.box import ROUNDED
+from rich.panel import Panel
+from rich.text import Text
+
+from tidegate.errors import UnknownStreamError
+from tidegate_cli.dev import control, remote
+from tidegate_cli.dev.data_dir import DataDir
+from tidegate_cli.dev.errors import CommandRefusedError
+from tidegate_cli.dev.witness import Witness, watching
+from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, PartitionState, busiest_leader
+from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
+
+EXIT_OK: Final = 0
+EXIT_BROKEN: Final = 5
+
+PICTURE_WIDTH: Final = 80
+BAR_WIDTH: Final = 40
+
+ARRIVAL_TIMEOUT_S: Final = 60.0
+"""For everything that was acknowledged to be read; what is missing then is counted as lost."""
+
+_TICK_S: Final = 0.2
+_POLL_S: Final = 0.02
+
+
+@asynccontextmanager
+async def counting(witness: Witness, narrator: Narrator) -> AsyncIterator[None]:
+    """Inside, the picture (or a line a second) shows the counts as they are."""
+
+    async def count() -> None:
+        while True:
+            await witness.look()
+            narrator.moved(counts_line(witness))
+            await asyncio.sleep(_TICK_S)
+
+    task = asyncio.create_task(count(), name="counts")
+    try:
+        with narrator.running():
+            yield
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+async def until(condition: Callable[[], bool], timeout_s: float) -> float | None:
+    """Wait for something; returns when it was seen to hold (time.monotonic()), None if it was not in time."""
+    deadline_s = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline_s:
+            return None
+        await asyncio.sleep(_POLL_S)
+    return time.monotonic()
+
+
+async def until_all_is_read(witness: Witness) -> int:
+    """Wait until everything acknowledged by now is read, or for as long as it may take; returns the last sequence
+    for which that can be said.
+    """
+    await witness.look()
+    end = witness.stored.last_sequence
+    await until(lambda: witness.check.through >= end, ARRIVAL_TIMEOUT_S)
+    return max(end, witness.check.through)
+
+
+def counts_line(witness: Witness) -> str:
+    """The counts without a picture."""
+    return (
+        f"acknowledged {witness.acknowledged:>7,}   on the edge's disk {witness.stored.buffered:>6,}"
+        f"   read {witness.check.read:>7,}"
+    )
+
+
+def panel(title: Text, witness: Witness, narrator: Narrator, *, trouble: bool, full: float) -> Panel:
+    """A title line, the counts, and a bar for what waits on the edge's disk; `full` events fill it."""
+    waiting = witness.stored.buffered
+    filled = min(BAR_WIDTH, round(BAR_WIDTH * waiting / full)) if full >= BAR_WIDTH else 0
+    rows: tuple[tuple[str, int, Text], ...] = (
+        ("acknowledged", witness.acknowledged, Text("by the edge: on its disk", "dim")),
+        ("waiting", waiting, Text.assemble(("█" * filled, "yellow"), ("░" * (BAR_WIDTH - filled), "dim"))),
+        ("read", witness.check.read, Text("by a consumer, from the core", "dim")),
+    )
+    body = Text.assemble(title, "\n")
+    for what, count, remark in rows:
+        body.append(f"\n{what:<13}", "dim").append(f"{count:>9,}", "bold").append("   ").append_text(remark)
+    return Panel(
+        body,
+        box=ROUNDED,
+        border_style=TROUBLE if trouble else WATER,
+        subtitle=f"{narrator.seconds:.0f} s",
+        width=min(PICTURE_WIDTH, narrator.console.width),
+        padding=(0, 1),
+    )
+
+
+def proof(witness: Witness, end: int) -> tuple[bool, str]:
+    """Whether every event acknowledged up to `end` was read once and in order, and that in words."""
+    count = end - witness.check.begin + 1
+    if not count:
+        return True, "Nothing was published meanwhile, so it proves nothing about events."
+    faults = witness.check.faults(end)
+    if faults:
+        return False, f"Of {count:,} events acknowledged meanwhile: {', '.join(faults)}."
+    return True, f"All {count:,} events acknowledged meanwhile were read once and in order: none lost."
+
+
+DOWN_S: Final = 4.0
+"""For how long the node stays dead: an election takes one or two seconds, and then there is something to see."""
+
+ELECTION_TIMEOUT_S: Final = 20.0
+RETURN_TIMEOUT_S: Final = 60.0
+"""For the node to be back, and then for it to have everything again."""
+
+_METADATA_TIMEOUT_S: Final = 1.0
+_LEADER_POLL_S: Final = 0.02
+"""Between two looks at who leads: so exact is the time of an election."""
+
+
+async def kill_leader(data_dir: Path, stream: str) -> int:
+    """Kill, watch, and say what happened.
+
+    Returns:
+        0 if another node took over and nothing was lost, 5 if not.
+
+    Raises:
+        NotRunningError: no dev environment runs on this data.
+        UnknownStreamError: there is no such stream.
+        CommandRefusedError: another node is down already.
+    """
+    status = await remote.status(data_dir)
+    view = CoreView(status["kafka"])
+    try:
+        async with watching(status["kafka"], Path(status["edge_log"])) as witness:
+            return await _KillLeader(data_dir, stream, view, witness).run()
+    finally:
+        view.close()
+
+
+class _KillLeader:
+    def __init__(self, data_dir: Path, stream: str, view: CoreView, witness: Witness) -> None:
+        self._data_dir = data_dir
+        self._stream = stream
+        self._view = view
+        self._witness = witness
+        self._narrator = Narrator(picture=self._picture)
+        self._partitions: Sequence[PartitionState] = ()
+        self._asked_s = 0.0
+        """When the core was asked for `_partitions`."""
+        self._dead: int | None = None
+
+    async def run(self) -> int:
+        narrator, witness, stream = self._narrator, self._witness, self._stream
+        victim = await self._choose()
+        name, led = f"core-{victim}", [part.index for part in self._partitions if part.leader == victim]
+        narrator.headline(f"kill -9 of the node that leads {stream}")
+        async with counting(witness, narrator), self._watching_leaders():
+            narrator.say(f"{stream}: {self._leaders()}")
+            witness.start_clock()
+            killed_s = await self._kill(name)
+            self._dead = victim
+            narrator.say(f"{name} is killed with kill -9; nobody leads what it led", trouble=True)
+            elected_s = await until(lambda: self._led_without(victim, killed_s), ELECTION_TIMEOUT_S)
+            if elected_s is not None:
+                narrator.say(f"{elected_s - killed_s:.2f} s later {self._leaders()}")
+            back_s = await self._until_back(name, victim)
+            end = await until_all_is_read(witness)
+        holds, words = proof(witness, end)
+        if elected_s is None:
+            words = f"Nobody took {_partitions(led)} over in {ELECTION_TIMEOUT_S:.0f} s. {words}"
+        elif back_s is None:
+            words = f"{name} is not back in step after {RETURN_TIMEOUT_S:.0f} s. {words}"
+        else:
+            words = (
+                f"{name} died; others led {_partitions(led)} after {elected_s - killed_s:.2f} s, and a consumer waited"
+                f" {witness.longest_pause_s:.2f} s at most. {words}"
+            )
+        good = holds and elected_s is not None and back_s is not None
+        narrator.verdict(words, holds=good)
+        return EXIT_OK if good else EXIT_BROKEN
+
+    async def _choose(self) -> int:
+        """The node that leads most of the stream."""
+        stream = self._stream
+        self._partitions = await asyncio.to_thread(self._view.partitions, stream, timeout_s=PATIENT_TIMEOUT_S)
+        victim = busiest_leader(self._partitions)
+        if victim is not None:
+            return victim
+        streams = await asyncio.to_thread(self._view.streams)
+        if stream in streams:
+            raise CommandRefusedError(f"nobody leads {stream} now", hint="see `tidegate dev status`")
+        raise UnknownStreamError(f"the core has no stream {stream}", hint=f"it has: {', '.join(streams) or 'none yet'}")
+
+    async def _kill(self, name: str) -> float:
+        """When it was killed, by time.monotonic()."""
+        answer = await remote.ask(DataDir(self._data_dir).socket, control.Kill(part=name, down_s=DOWN_S))
+        return float(answer["at_s"])
+
+    async def _until_back(self, name: str, victim: int) -> float | None:
+        """Wait until the node runs and is in step; returns when, None if it is not in time."""
+        deadline_s = time.monotonic() + RETURN_TIMEOUT_S
+        while not await self._is_up(name):
+            if time.monotonic() > deadline_s:
+                return None
+            await asyncio.sleep(_LEADER_POLL_S * 10)
+        up_s = time.monotonic()
+        self._dead = None
+        self._narrator.say(f"{name} is started again on the same disk, and catches up")
+        back_s = await until(lambda: self._in_step(victim, up_s), RETURN_TIMEOUT_S)
+        if back_s is not None:
+            self._narrator.say(f"{name} has everything again, {back_s - up_s:.1f} s after it was up")
+            self._narrator.say(f"{self._stream}: {self._leaders()}")
+        return back_s
+
+    async def _is_up(self, name: str) -> bool:
+        parts = (await remote.status(self._data_dir))["parts"]
+        return any(part["name"] == name and part["state"] == "up" for part in parts)
+
+    @asynccontextmanager
+    async def _watching_leaders(self) -> AsyncIterator[None]:
+        """Inside, `_partitions` is what the core said last."""
+
+        async def watch() -> None:
+            while True:
+                asked_s = time.monotonic()
+                found = await asyncio.to_thread(self._view.partitions, self._stream, timeout_s=_METADATA_TIMEOUT_S)
+                if found:
+                    self._partitions, self._asked_s = found, asked_s
+                await asyncio.sleep(_LEADER_POLL_S)
+
+        task = asyncio.create_task(watch(), name="leaders")
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    def _led_without(self, victim: int, since_s: float) -> bool:
+        return self._asked_s > since_s and all(part.leader not in {None, victim} for part in self._partitions)
+
+    def _in_step(self, node: int, since_s: float) -> bool:
+        return self._asked_s > since_s and all(
+            node in part.in_step for part in self._partitions if node in part.replicas
+        )
+
+    def _leaders(self) -> str:
+        """Who leads what, in words."""
+        leaders = sorted({part.leader for part in self._partitions if part.leader is not None})
+        led = {node: [part.index for part in self._partitions if part.leader == node] for node in leaders}
+        return ", ".join(f"core-{node} leads {_partitions(indexes)}" for node, indexes in led.items()) or "nobody leads"
+
+    def _picture(self) -> Panel:
+        title = Text()
+        for node in sorted({node for part in self._partitions for node in part.replicas}):
+            numbers = [str(part.index) for part in self._partitions if part.leader == node]
+            if node == self._dead:
+                title.append(f"✗ core-{node} dead", f"bold {TROUBLE}")
+            else:
+                title.append(f"● core-{node} ", f"bold {WATER}")
+                title.append(f"leads {', '.join(numbers)}" if numbers else "follows")
+            title.append("    ")
+        return panel(
+            title, self._witness, self._narrator, trouble=self._dead is not None, full=self._witness.most_buffered
+        )
+
+
+def _partitions(numbers: Sequence[int]) -> str:
+    word = "partition" if len(numbers) == 1 else "partitions"
+    return f"{word} {', '.join(map(str, numbers))}"
+
+
+MEND_TIMEOUT_S: Final = 5.0
+"""After its time, for the cable to be mended; it is a timer in another process."""
+
+_MEND_POLL_S: Final = 0.05
+
+
+async def cut_uplink(data_dir: Path, seconds: float) -> int:
+    """Cut, watch, and say what happened.
+
+    Returns:
+        0 if nothing was lost, 5 if not.
+
+    Raises:
+        NotRunningError: no dev environment runs on this data, or it ended meanwhile.
+        CommandRefusedError: the uplink is cut already.
+    """
+    status = await remote.status(data_dir)
+    async with watching(status["kafka"], Path(status["edge_log"])) as witness:
+        return await _CutUplink(data_dir, seconds, witness).run()
+
+
+class _CutUplink:
+    def __init__(self, data_dir: Path, seconds: float, witness: Witness) -> None:
+        self._data_dir = data_dir
+        self._seconds = seconds
+        self._witness = witness
+        self._cut = False
+        self._cut_s = 0.0
+        self._narrator = Narrator(picture=self._picture)
+
+    async def run(self) -> int:
+        narrator, witness = self._narrator, self._witness
+        narrator.headline("the uplink is cut: what happens to events that nobody can take?")
+        async with counting(witness, narrator):
+            answer = await remote.ask(DataDir(self._data_dir).socket, control.CutUplink(seconds=self._seconds))
+            self._cut_s, self._cut = float(answer["at_s"]), True
+            narrator.say(
+                f"the uplink is cut for {self._seconds:g} s; the edge goes on, onto its own disk", trouble=True
+            )
+            try:
+                await self._until_mended()
+            except asyncio.CancelledError:  # nobody watches any more
+                await remote.ask(DataDir(self._data_dir).socket, control.MendUplink())
+                raise
+            self._cut = False
+            mended_s = time.monotonic()
+            await witness.look()
+            waiting = witness.stored.buffered
+            narrator.say(f"the uplink is back: {waiting:,} events wait, and run out, oldest first")
+            end = await until_all_is_read(witness)
+            drained_s = time.monotonic() - mended_s
+            if witness.check.through >= end:
+                narrator.say(f"all of them are read, {drained_s:.1f} s after the uplink came back")
+        holds, words = proof(witness, end)
+        cut = f"The uplink was cut for {mended_s - self._cut_s:.1f} s"
+        if waiting:
+            cut += f"; {waiting:,} events waited on the edge's disk, and took {drained_s:.1f} s to be read"
+        narrator.verdict(f"{cut}. {words}", holds=holds)
+        return EXIT_OK if holds else EXIT_BROKEN
+
+    async def _until_mended(self) -> None:
+        """Sleep through the outage, and then until the supervisor says that it is over."""
+        await asyncio.sleep(max(0.0, self._cut_s + self._seconds - time.monotonic()))
+        deadline_s = time.monotonic() + MEND_TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            if not (await remote.status(self._data_dir))["uplink_cut"]:
+                return
+            await asyncio.sleep(_MEND_POLL_S)
+
+    def _picture(self) -> Panel:
+        pipe = ("━━━━ ✂ ━━━━▶", f"bold {TROUBLE}") if self._cut else ("━━━━━━━━━━━▶", WATER)
+        title = Text.assemble(
+            ("devices", f"bold {WATER}"),
+            ("  ━━━━▶  ", WATER),
+            ("edge", f"bold {WATER}"),
+            "  ",
+            pipe,
+            "  ",
+            ("bridge", f"bold {WATER}"),
+            ("  ━━━━▶  ", WATER),
+            ("core", f"bold {WATER}"),
+        )
+        return panel(title, self._witness, self._narrator, trouble=self._cut, full=self._full())
+
+    def _full(self) -> float:
+        """How many events will wait at the end of the outage, by how many came so far; later, how many did."""
+        most = self._witness.most_buffered
+        if not self._cut:
+            return most
+        return max(most, BAR_WIDTH) * self._seconds / min(self._seconds, max(1.0, time.monotonic() - self._cut_s))
