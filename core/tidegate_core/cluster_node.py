@@ -152,7 +152,6 @@ class ClusterNode:
             stack.push_async_callback(groups.close)
             caretaker = Caretaker(replicas, network, target=membership.move_target, moved=membership.moved)
             stack.push_async_callback(caretaker.close)
-            metadata.on_change.append(lambda changes: groups.on_topics_deleted() if changes.deleted else None)
             passing_on = asyncio.create_task(_pass_on(replicas, membership, groups), name="changes of replicas")
             stack.callback(passing_on.cancel)
             scrubber = Scrubber(
@@ -278,7 +277,8 @@ async def _pass_on(replicas: ReplicaManager, membership: Membership, groups: Gro
             if change is Change.UNSETTLED:
                 groups.on_follower(partition)
             elif partition.key == METADATA_KEY:
-                membership.apply_committed()
+                if membership.apply_committed().deleted:
+                    groups.on_topics_deleted()
             elif replicas.is_settled(partition):
                 groups.on_leader(partition)
         except Exception:  # all other partitions go on

@@ -86,7 +86,6 @@ class Membership:
         self._is_in_line = asyncio.Event()
         self._deleted: set[UUID] = set()
         """Topics that were deleted since this node was in line."""
-        metadata.on_change.append(self._on_change)
         self._task = asyncio.create_task(self._follow_metadata(), name="membership")
 
     async def close(self) -> None:
@@ -105,11 +104,13 @@ class Membership:
 
     # --- following the metadata
 
-    def apply_committed(self) -> None:
-        """More of the metadata is known to be committed."""
-        self._metadata.on_high_watermark()
-        if self._is_complete():
+    def apply_committed(self) -> Changes:
+        """More of the metadata is known to be committed; returns what that changed."""
+        changes = self._metadata.on_high_watermark()
+        self._deleted.update(changes.deleted)
+        if changes.topics or changes.nodes or changes.deleted or self._is_complete():
             self._has_changed.set()
+        return changes
 
     def _is_complete(self) -> bool:
         """Whether everything is applied that was committed when this node heard of the leader."""
@@ -119,10 +120,6 @@ class Membership:
         replica = hosted.replica
         known = replica.high_watermark if replica.is_settled else replica.leader_high_watermark
         return 0 <= known <= self._metadata.applied_offset
-
-    def _on_change(self, changes: Changes) -> None:
-        self._deleted.update(changes.deleted)
-        self._has_changed.set()
 
     async def _follow_metadata(self) -> None:
         has_all = True

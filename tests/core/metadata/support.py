@@ -10,6 +10,7 @@ from random import Random
 from tests.core.log.support import hear
 from tidegate_core.cluster.metadata.assignments import METADATA_CONFIG, config_before_metadata
 from tidegate_core.cluster.metadata.controller import Controller, ControllerRules
+from tidegate_core.cluster.metadata.image import Changes
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
 from tidegate_core.log.identity import METADATA_TOPIC, METADATA_TOPIC_ID
 from tidegate_core.partition.data_dir import DataDir
@@ -29,6 +30,7 @@ class Majority:
         self.metadata = MetadataLog(logs, snapshot_interval_records=snapshot_interval_records)
         self.metadata.load()
         self.is_settled = False
+        self.changes: list[Changes] = []
         self.answers = True
         """Whether the other voters say anything."""
 
@@ -51,7 +53,8 @@ class Majority:
     def commit(self) -> None:
         """A majority has all that is on this disk."""
         self.partition.set_high_watermark(self.partition.synced_offset)
-        self.metadata.on_high_watermark()
+        if (changes := self.metadata.on_high_watermark()) != Changes():
+            self.changes.append(changes)
 
     def _synced(self, _partition: Partition) -> None:
         if self.answers and self.is_settled:

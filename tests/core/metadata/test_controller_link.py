@@ -12,7 +12,7 @@ import pytest
 from tests.core.metadata.support import ONE, TWO, Majority, metadata_of
 from tidegate_core.cluster.metadata import controller_link
 from tidegate_core.cluster.metadata.controller import NewTopic
-from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds, leaders_known
+from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
 from tidegate_core.cluster.replication.leaders import LeaderDirectory
 from tidegate_core.cluster.replication.messages import Forward, Leadership
 from tidegate_core.protocol.error_codes import KafkaError
@@ -181,17 +181,17 @@ async def test_leaders_are_waited_for_all_of_them(majority: Majority) -> None:
     def heard(key: ReplicaKey) -> None:
         leaders.heard(Leadership(key, LeaderEpoch(0), ONE, (ONE,), (ONE,)))
 
-    waiting = asyncio.create_task(leaders_known(leaders, keys, 10))
+    waiting = asyncio.create_task(leaders.known(keys, 10))
     for key in keys:
         await asyncio.sleep(0)
         assert not waiting.done()
         heard(key)
     assert await waiting
-    assert not leaders.on_change
-    assert await leaders_known(leaders, keys, 0)
+    assert not leaders._waits
+    assert await leaders.known(keys, 0)
     leaders.lost(keys[0], LeaderEpoch(0))
-    assert not await leaders_known(leaders, keys, 0.01)
-    assert not leaders.on_change
+    assert not await leaders.known(keys, 0.01)
+    assert not leaders._waits
 
 
 # Producer ids.

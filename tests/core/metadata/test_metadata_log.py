@@ -48,17 +48,15 @@ async def test_nothing_is_applied_before_a_majority_has_it(tmp_path: Path) -> No
         await majority.metadata.applied(end)
 
 
-async def test_listeners_are_told_what_changed(tmp_path: Path) -> None:
+async def test_it_says_once_what_changed(tmp_path: Path) -> None:
     async with metadata_of(tmp_path) as majority:
-        told: list[Changes] = []
-        majority.metadata.on_change.append(told.append)
+        told = majority.changes
         majority.elect(1)
         await write(majority, topic(1).to_record())
         await write(majority, topic(2).to_record(), topic_deleted("t1"))
         assert [list(changes.topics) for changes in told] == [["t1"], ["t2", "t1"]]
         assert told[1].deleted == {topic(1).topic_id: "t1"}
-        majority.metadata.on_high_watermark()
-        assert len(told) == 2
+        assert majority.metadata.on_high_watermark() == Changes()
 
 
 async def test_a_restarted_node_applies_its_log_again_as_it_learns_that_it_is_committed(tmp_path: Path) -> None:
@@ -105,8 +103,7 @@ async def test_a_follower_that_is_behind_the_log_begins_with_the_leaders_snapsho
         metadata_of(tmp_path / "leader", snapshot_interval_records=10) as leader,
         metadata_of(tmp_path / "follower") as follower,
     ):
-        told: list[Changes] = []
-        follower.metadata.on_change.append(told.append)
+        told = follower.changes
         follower.elect(1)
         await write(follower, topic(99).to_record())
         follower.depose(2)
@@ -114,7 +111,7 @@ async def test_a_follower_that_is_behind_the_log_begins_with_the_leaders_snapsho
         for number in range(12):
             await write(leader, topic(number).to_record())
         follower.partition.reset(PartitionSnapshot.decode(leader.partition.snapshot()))
-        follower.metadata.on_high_watermark()
+        told.append(follower.metadata.on_high_watermark())
         assert follower.metadata.applied_offset == 10
         follower.partition.append_as_follower(
             memoryview(b"".join(leader.partition.read_for_replica(Offset(10), 2**20)))

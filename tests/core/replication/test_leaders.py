@@ -41,14 +41,12 @@ def test_what_a_leader_says_of_who_is_in_step_is_not_replaced_by_what_its_follow
 
 def test_a_lost_leader_is_not_told_until_there_is_a_newer_one() -> None:
     leaders = LeaderDirectory()
-    heard: list[ReplicaKey] = []
-    leaders.on_change.append(heard.append)
     leaders.heard(_led(5, 2))
     leaders.lost(KEY, LeaderEpoch(5))
     assert leaders.get(KEY) is None
     leaders.heard(_led(6, 3))
     assert leaders.get(KEY) == _led(6, 3)
-    assert heard == [KEY] * 3
+    assert leaders.version == 3
 
 
 def test_a_leader_that_was_only_thought_lost_is_told_again() -> None:
@@ -90,14 +88,13 @@ def test_the_next_leader_is_waited_for_once() -> None:
 
 def test_a_deleted_partition_is_forgotten() -> None:
     leaders = LeaderDirectory()
-    changed: list[ReplicaKey] = []
     leaders.heard(_led(5, 2))
-    leaders.on_change.append(changed.append)
+    before = leaders.version
     leaders.forget_topics({UUID(int=99)})
     assert leaders.get(KEY) is not None
     leaders.forget_topics({KEY.topic_id})
     assert leaders.get(KEY) is None
-    assert changed == [KEY]
+    assert leaders.version == before + 1
     leaders.heard(_led(5, 2))
     leaders.lost(KEY, LeaderEpoch(5))
     leaders.forget_topics({KEY.topic_id})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
@@ -16,7 +16,6 @@ from tidegate_core.errors import PartitionError
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.versions import Api
-from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import NodeId, ProducerId
 from tidegate_wire.kafka.messages import ErrorCode
@@ -155,7 +154,7 @@ class ControllerLink:
         keys = [topic.key(index) for index in range(topic.partition_count)]
         while image.topic_by_id(topic.topic_id) is not None:
             left_s = deadline_s - loop.time()
-            if await leaders_known(self._leaders, keys, min(left_s, DELETED_POLL_S)):
+            if await self._leaders.known(keys, min(left_s, DELETED_POLL_S)):
                 return True
             if left_s <= DELETED_POLL_S:
                 break
@@ -165,30 +164,6 @@ class ControllerLink:
 def _check(code: ErrorCode, message: str | None) -> None:
     if code is not ErrorCode.none:
         raise KafkaError(code, message or f"the controller says {code.name}")
-
-
-async def leaders_known(leaders: LeaderDirectory, keys: Iterable[ReplicaKey], timeout_s: float) -> bool:
-    """Return when all these partitions have a leader, or after `timeout_s`; says which."""
-    missing = {key for key in keys if leaders.get(key) is None}
-    if not missing:
-        return True
-    done = asyncio.get_running_loop().create_future()
-
-    def changed(key: ReplicaKey) -> None:
-        if key in missing and leaders.get(key) is not None:
-            missing.discard(key)
-            if not missing and not done.done():
-                done.set_result(None)
-
-    leaders.on_change.append(changed)
-    try:
-        async with asyncio.timeout(timeout_s):
-            await done
-    except TimeoutError:
-        return False
-    finally:
-        leaders.on_change.remove(changed)
-    return True
 
 
 class ProducerIds:

@@ -79,8 +79,6 @@ class MetadataLog:
         self.image = MetadataImage(self.partition.identity.voters[0])
         self.applied_offset = Offset(0)
         """Records before this one are in the image."""
-        self.on_change: list[Callable[[Changes], None]] = []
-        """Called after records were applied, with what they changed."""
         self._snapshot_interval = snapshot_interval_records
         self._snapshot_offset = Offset(0)
         """Of the newest snapshot on the disk."""
@@ -133,8 +131,8 @@ class MetadataLog:
             _log.warning("nodes_not_read", offset=offset, error=str(error))
         return seen.nodes
 
-    def on_high_watermark(self) -> None:
-        """More is committed, or the log began anew from the leader's snapshot: apply it, and tell those who wait.
+    def on_high_watermark(self) -> Changes:
+        """More is committed, or the log began anew from the leader's snapshot: apply it, and say what changed.
 
         What can't be read is reported; the image stays where it is until it can be.
         """
@@ -145,15 +143,12 @@ class MetadataLog:
             self._apply(lambda offset: partition.read(offset, READ_BYTES).buffers, partition.high_watermark)
         except (PartitionError, BatchError, OSError) as error:
             _log.error("metadata_not_applied", offset=self.applied_offset, error=str(error))
-        changes = self.image.take_changes()
-        if changes.topics or changes.nodes or changes.deleted:
-            for listener in self.on_change:
-                listener(changes)
         while self._waits and self._waits[0][0] <= self.applied_offset:
             future = heappop(self._waits)[2]
             if not future.done():
                 future.set_result(None)
         self._keep_short()
+        return self.image.take_changes()
 
     async def applied(self, offset: Offset) -> None:
         """Return when all records before `offset` are in the image."""

@@ -41,12 +41,28 @@ class LeaderDirectory:
         """Partitions whose next leader was waited for long enough, by the epoch of the lost one."""
         self.version = 0
         """Grows with every change: what is derived from the directory may be kept while it stays."""
-        self.on_change: list[Callable[[ReplicaKey], None]] = []
+        self._waits: dict[asyncio.Event, set[ReplicaKey]] = {}
+        """Of each who waits in `known`, the partitions that have had no leader yet."""
 
     def get(self, key: ReplicaKey) -> Leadership | None:
         """Who leads; None if nobody is known to."""
         leadership = self._leaderships.get(key)
         return leadership if leadership and self._lost.get(key, -1) < leadership.epoch else None
+
+    async def known(self, keys: Iterable[ReplicaKey], timeout_s: float) -> bool:
+        """Return when all these partitions have a leader, or after `timeout_s`; says which."""
+        missing = {key for key in keys if self.get(key) is None}
+        if not missing:
+            return True
+        done = asyncio.Event()
+        self._waits[done] = missing
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await done.wait()
+        except TimeoutError:
+            return False
+        finally:
+            del self._waits[done]
 
     def heard(self, leadership: Leadership) -> bool:
         """Somebody says who leads; returns whether that was new."""
@@ -100,8 +116,11 @@ class LeaderDirectory:
 
     def _changed(self, key: ReplicaKey) -> None:
         self.version += 1
-        for listener in self.on_change:
-            listener(key)
+        if self.get(key) is not None:
+            for done, missing in self._waits.items():
+                missing.discard(key)
+                if not missing:
+                    done.set()
 
 
 class Announcer:

@@ -8,7 +8,6 @@ from uuid import UUID
 
 from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC
 from tidegate_core.cluster.metadata.controller import NewTopic
-from tidegate_core.cluster.metadata.controller_link import leaders_known
 from tidegate_core.cluster.metadata.image import Topic
 from tidegate_core.cluster.metadata.topic_settings import INTERNAL_TOPICS, check_topic_name
 from tidegate_core.cluster.replication.messages import METADATA_KEY
@@ -143,7 +142,7 @@ def _known_topic(node: Node, name: str) -> Topic:
 async def _await_elections(node: Node, topic: Topic) -> None:
     """Clients ask at once when a leader dies, and then more and more rarely: let the first answer be of use."""
     keys = [key for index in range(topic.partition_count) if node.leaders.is_being_elected(key := topic.key(index))]
-    if keys and not await leaders_known(node.leaders, keys, ELECTION_WAIT_S):
+    if keys and not await node.leaders.known(keys, ELECTION_WAIT_S):
         node.leaders.give_up(keys)
 
 
