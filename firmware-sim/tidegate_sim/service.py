@@ -20,8 +20,8 @@ from tidegate_sim.settings import SimSettings
 from tidegate_sim.signals import Trace, bundled_traces, read_trace
 from tidegate_wire.address import MqttUrl
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.files import allow_open_files
 from tidegate_wire.mqtt.packets import ProtocolVersion
-from tidegate_wire.open_files import allow_open_files
 from tidegate_wire.readiness import announce_ready
 
 CYCLE_S: Final = 0.005

@@ -1,9 +1,10 @@
-"""Files that people save, as their editors write them, and that change while a part reads them."""
+"""Files: as editors write them, as they change while a part reads them, and how many may be open."""
 
 from __future__ import annotations
 
 import codecs
 import os
+import resource
 import stat
 from contextlib import suppress
 from pathlib import Path
@@ -112,3 +113,13 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
         os.fsync(directory)
     finally:
         os.close(directory)
+
+
+def allow_open_files() -> int:
+    """Take as many as the system lets this process have, and say how many.
+
+    The limit that a process starts with, usually 1,024, protects programs that call select(), which none of ours does.
+    """
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    return most

@@ -28,7 +28,7 @@ from tidegate_cli.commands.parts import Part
 from tidegate_cli.configuration.loading import GatheredSettings, flag_for, gather_settings, load_settings, variable_for
 from tidegate_cli.configuration.shapes import SettingKind, former_names, shape_of
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.open_files import allow_open_files
+from tidegate_wire.files import allow_open_files
 from tidegate_wire.readiness import feed_watchdog
 from tidegate_wire.tls import watch_certificates
 

@@ -36,8 +36,8 @@ from tidegate_core.log.snapshots import RESET_NAME, load_app_state
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
 from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, RESTORED_NAME, read_meta
 from tidegate_wire.errors import ConfigError, IntegrityError
+from tidegate_wire.files import allow_open_files
 from tidegate_wire.identifiers import NodeId
-from tidegate_wire.open_files import allow_open_files
 from tidegate_wire.records import HEADER_BYTES, BatchHeader, iter_batches, read_records
 from tidegate_wire.uplink.event import PRODUCERS_STREAM
 
