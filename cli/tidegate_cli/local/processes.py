@@ -44,11 +44,21 @@ LOG_TAIL_BYTES: Final = 16_384
 
 _POLL_INTERVAL_S: Final = 0.02
 _PR_SET_PDEATHSIG: Final = 1
-_libc = ctypes.CDLL(None)
+_PIDFD_SEND_SIGNAL: Final = 424
+_PIDFD_OPEN: Final = 434
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class PartFailedError(UnreachableError):
     """A part did not come up, or ended before its time; the message shows the end of its log."""
+
+
+def _system_call(number: int, *arguments: int) -> int:
+    """By its number on x86, Arm and RISC-V: a Python that is built for old systems too, as conda's, knows no pidfd."""
+    result: int = _libc.syscall(*map(ctypes.c_long, (number, *arguments)))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def die_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
@@ -121,7 +131,7 @@ class Process:
         popen = self._popen
         if popen.poll() is None:
             try:
-                handle = os.pidfd_open(popen.pid)
+                handle = _system_call(_PIDFD_OPEN, popen.pid, 0)
             except ProcessLookupError:  # a thread in `wait_ready` has just seen it end
                 return popen.wait()
             loop, gone = asyncio.get_running_loop(), asyncio.Event()
@@ -314,7 +324,7 @@ def wait_for_end(process: ProcessIdentity, timeout_s: float) -> None:
 
 def _open(process: ProcessIdentity) -> int | None:
     try:
-        handle = os.pidfd_open(process.pid)
+        handle = _system_call(_PIDFD_OPEN, process.pid, 0)
     except ProcessLookupError:
         return None
     if is_running(process):
@@ -326,7 +336,7 @@ def _open(process: ProcessIdentity) -> int | None:
 def _signal(handles: Iterable[int], number: signal.Signals) -> None:
     for handle in handles:
         try:
-            signal.pidfd_send_signal(handle, number)
+            _system_call(_PIDFD_SEND_SIGNAL, handle, number, 0, 0)
         except ProcessLookupError:
             continue
 
