@@ -8,6 +8,8 @@ import shutil
 import sqlite3
 import statistics
 import subprocess
+import sys
+import sysconfig
 import time
 from pathlib import Path
 from typing import Any
@@ -24,7 +26,7 @@ def gather(directory: Path) -> dict[str, Any]:
         "cores": os.cpu_count(),
         "cpu": _cpu_model(),
         "kernel": platform.release(),
-        "python": platform.python_version(),
+        "python": f"{platform.python_version()} ({_python_build()})",
         "sqlite": sqlite3.sqlite_version,
         "librdkafka": confluent_kafka.libversion()[0],
         "mosquitto": _mosquitto_version(),
@@ -64,6 +66,15 @@ def fdatasync_p50_us(directory: Path) -> float:
         os.close(fd)
         path.unlink()
     return statistics.median(times_us)
+
+
+def _python_build() -> str:
+    """An optimised build takes a quarter less time. Debian's is one, though its recorded options do not say so."""
+    if "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""):
+        return "optimised build"
+    if sys.base_prefix == "/usr":
+        return f"the build of {platform.freedesktop_os_release()['NAME']}"
+    return "built without --enable-optimizations"
 
 
 def _cpu_model() -> str:

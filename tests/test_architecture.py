@@ -68,6 +68,7 @@ SANS_IO = (
     "wire/tidegate_wire/kafka/scram.py",
     "wire/tidegate_wire/mqtt/access.py",
     "wire/tidegate_wire/mqtt/agreement.py",
+    "wire/tidegate_wire/mqtt/bodies.py",
     "wire/tidegate_wire/mqtt/broker.py",
     "wire/tidegate_wire/mqtt/connection.py",
     "wire/tidegate_wire/mqtt/decode.py",

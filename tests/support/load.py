@@ -150,15 +150,6 @@ class Load:
             time.sleep(_TICK_S)
         return max(first[index] for index in wanted) - since_s
 
-    def wait_committed(self, partition: int, timeout_s: float) -> None:
-        """Return when the group has committed all that was sent to the partition before this call."""
-        sent = sum(event.partition == partition for event in self.history.sent)
-        wait_until(
-            lambda: any(one.partition == partition and one.offset >= sent for one in self.history.commits),
-            timeout_s,
-            f"the group commits {sent} events of partition {partition}",
-        )
-
     def produce_directly(self, address: Address, partition: int, timeout_s: float) -> bool:
         """Send one event, of a device of its own, to a node that may lead the partition; says if it is acknowledged."""
         event = Sent(f"direct-{len(self.history.sent)}", 0, partition, time.monotonic())
