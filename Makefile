@@ -5,8 +5,8 @@ BIN := .venv/bin
 # uv installs in a tenth of pip's time; pip does where there is no uv, or it does not reach the packages.
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 
-# Tests mostly wait, for processes, faults and timeouts: three workers keep two cores busy.
-WORKERS ?= 3
+# For two cores: three workers, and one for the tests that mostly wait (tests/conftest.py).
+WORKERS ?= 4
 
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE

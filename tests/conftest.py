@@ -4,11 +4,70 @@ from __future__ import annotations
 
 import gc
 
+import pytest
 from hypothesis import HealthCheck, settings
+from xdist.scheduler import LoadFileScheduling
 
 # A busy machine is no failure. All else stays as Hypothesis has it: in CI it tries the same examples each time.
 settings.register_profile("tidegate", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("tidegate")
+
+WAITING = {
+    "tests/bridge/test_commands.py",
+    "tests/bridge/test_uplink_over_broker.py",
+    "tests/bridge/test_uplink_over_endpoint.py",
+    "tests/bridge/test_with_edges.py",
+    "tests/core/server/test_cluster_admin.py",
+    "tests/core/server/test_voters.py",
+    "tests/edge/test_broker.py",
+    "tests/edge/test_event_log_limits.py",
+    "tests/edge/test_uplink.py",
+    "tests/faults/test_broker_between.py",
+    "tests/faults/test_cluster_backup.py",
+    "tests/faults/test_cluster_past.py",
+    "tests/faults/test_cluster_refusals.py",
+    "tests/faults/test_frozen_parts.py",
+    "tests/faults/test_history.py",
+    "tests/faults/test_refused_batches.py",
+    "tests/faults/test_restored_card.py",
+    "tests/interop/test_kafka_clients.py",
+    "tests/sdk/test_consumer.py",
+    "tests/sdk/test_consumer_groups.py",
+    "tests/sim/test_fleet_and_broker.py",
+    "tests/sim/test_fleet_and_endpoint.py",
+    "tests/tui/feed/test_audit.py",
+    "tests/tui/feed/test_cluster.py",
+    "tests/tui/feed/test_one_node.py",
+    "tests/tui/tail/test_stories.py",
+}
+"""They wait for elections, rebalances and timeouts, and compute for a fifth of their time."""
+
+
+class Scheduling(LoadFileScheduling):
+    """A file at a time, but one worker gets all of `WAITING`: it adds little to the load of the others."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        path = super()._split_scope(nodeid)
+        return "waiting" if path in WAITING else path
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config, log):
+    return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
+
+
+def pytest_make_parametrize_id(val):
+    """A megabyte of bad input is no name for a test."""
+    return f"{len(val)} long" if isinstance(val, str | bytes) and len(val) > 1000 else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    gc.disable()  # importing makes little garbage, and much to search through
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:
