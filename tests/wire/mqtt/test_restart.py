@@ -104,6 +104,28 @@ def test_after_a_restart_a_dead_device_is_said_to_be_dead_once(fate, stored, is_
     assert [packet.payload for packet in site.connect("dashboard").subscribe("#")] == stored
 
 
+def test_a_program_that_starts_with_a_new_client_id_is_not_called_dead_by_its_old_will():
+    site = Site()
+    site.connect("mqttjs_1", will=WILL)
+    site.restart()
+    site.connect("mqttjs_2", will=WILL).publish(WILL.topic, b"alive", retain=True)
+    site.commit()
+    assert site.stored == [b"dead", b"alive"]
+    assert [row[0] for row in site.disk.tables()["wills"]] == ["mqttjs_2"]
+
+
+def test_devices_that_share_the_topic_of_their_wills_are_each_awaited():
+    site = Site()
+    for name in "ab":
+        site.connect(name, will=WILL)
+    site.restart()
+    site.connect("stranger", will=replace(WILL, topic="other"))
+    for name in "abc":
+        site.connect(name, will=WILL)
+    site.commit()
+    assert site.stored == []
+
+
 def test_a_will_keeps_its_delay_over_a_restart():
     site = Site()
     site.connect("pump", will=replace(WILL, properties=Properties(will_delay_interval_s=100)), **AN_HOUR).drop()

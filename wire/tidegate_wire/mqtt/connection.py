@@ -349,6 +349,7 @@ class ServerConnection:
         session, present = server.broker.open_session(client, self.rules, now_s, clean_start=packet.clean_start)
         self._keep_alive_timeout_s = 1.5 * agreement.keep_alive_s
         output.send_window = agreement.send_window
+        server.broker.wills.make_way(session, packet.will, now_s)
         session.attach(output, expiry_s, packet.properties.topic_alias_maximum or 0)
         server.broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
         self._session, self._publisher = session, Publisher(server, self, session, self._decoder)

@@ -1,7 +1,8 @@
 """Wills: what is published for a client that goes without a goodbye (MQTT 5, section 3.1.2.5).
 
 A will is on disk from CONNECT on. After a restart its client has the time of its keep-alive to come back, so that a
-device that died meanwhile is said to be dead, and one that lives is not.
+device that died meanwhile is said to be dead, and one that lives is not. Some programs take a new client id at each
+start, and never come back under the old one: see `make_way`.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ class Wills:
         self._rules = rules
         self._publish = publish
         self._pending: dict[str, _Pending] = {}
+        self._awaited: dict[str, dict[str, _Pending]] = {}
+        """By topic and client id, those of the clients that were connected when the server went."""
 
     def restore(self, rows: Iterable[Row], now_s: float) -> None:
         """Begin with what was kept."""
@@ -54,6 +57,19 @@ class Wills:
                 now_s + wait_s if due_s is None else min(due_s, now_s + wait_s),  # the clock may have gone back
                 has_failed=due_s is not None,
             )
+            if due_s is None:
+                self._awaited.setdefault(message.topic, {})[client_id] = self._pending[client_id]
+
+    def make_way(self, session: Session, will: Will | None, now_s: float) -> None:
+        """A new client id with a will on the topic of an awaited client is taken for its successor. The old will is
+        published now: later its "offline" would stand over the successor's "online", for good.
+        """
+        if will is None or session.client_id in self._awaited.get(will.topic, ()):
+            return
+        if will.topic in self._awaited and session.may_publish(will.topic):
+            for client_id, pending in self._awaited.pop(will.topic).items():
+                if self._pending.get(client_id) is pending:
+                    self._execute(client_id, now_s)
 
     def deposit(self, session: Session, will: Will | None, keep_alive_timeout_s: float) -> None:
         """A client has connected."""
@@ -89,6 +105,8 @@ class Wills:
 
     def tick(self, now_s: float) -> None:
         """Publish those that are due."""
+        if not self._pending:
+            self._awaited.clear()
         for client_id in [client_id for client_id, pending in self._pending.items() if pending.due_s <= now_s]:
             self._execute(client_id, now_s)
 
