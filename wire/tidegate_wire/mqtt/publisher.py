@@ -224,8 +224,8 @@ class Publisher:
             self._window.released(packet_id)
         if session.is_kept:
             output.wait_for_journal()
-        reason = ReasonCode.PACKET_IDENTIFIER_NOT_FOUND if state is None and self._is_v5 else ReasonCode.SUCCESS
-        output.send(encode(Pubcomp(packet_id=packet_id, reason_code=reason), self._connection.version))
+        # An unknown id was released before a connection broke: an error code would say that the message failed.
+        output.send(encode(Pubcomp(packet_id=packet_id), self._connection.version))
 
     def on_pingreq(self) -> None:
         """The client is at ease: it has had its acknowledgements."""
