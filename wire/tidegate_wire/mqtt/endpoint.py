@@ -30,6 +30,7 @@ from tidegate_wire.mqtt.messages import Append, Host, MemoryHost, PublishRefused
 from tidegate_wire.mqtt.server import Server
 from tidegate_wire.mqtt.session import Delivery, Receipt, Session
 from tidegate_wire.mqtt.stats import EndpointStats
+from tidegate_wire.tasks import closing_timeout
 from tidegate_wire.tls import ServerTls, peer_name
 from tidegate_wire.tls_server import TlsAcceptor
 
@@ -210,7 +211,7 @@ class MqttEndpoint:
         self._start()
         await _finish(self._keeping, loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else 0.0))
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline_s):
+            async with closing_timeout(deadline_s - loop.time()):
                 await self._all_gone.wait()
         for protocol in list(self._protocols):
             protocol.abort()

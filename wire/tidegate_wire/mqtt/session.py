@@ -136,6 +136,8 @@ class Session:
         """Of what was handed to this connection, by number."""
         self._next_number = 0
         self._bytes = 0
+        self._assured_bytes = min(self._limits.queued_bytes_max, self._limits.outbound_bytes_max)
+        """What it may hold while it is connected, whatever the others do."""
         self._retained_queued = 0
 
     @property
@@ -287,7 +289,7 @@ class Session:
                 return False
             delivery = Delivery(message, 1, False, (), None)
             size = delivery.size_bytes
-            if self._limit_met(1, size):
+            if self._bytes + size > self._assured_bytes:
                 return False
             if self.is_kept:
                 self._keep(number, delivery)
@@ -297,7 +299,7 @@ class Session:
             stats.queued_bytes += size
             stats.queued_now += 1
             id_end = len(packet) - len(message.payload) - (version is _V5)
-            packet = packet[: id_end - 2] + packet_id.to_bytes(2) + packet[id_end:]
+            packet = packet_id.to_bytes(2).join((packet[: id_end - 2], packet[id_end:]))
         output.send(packet if self._aliases is None else self._aliases.apply(packet))
         stats.messages_delivered += 1
         return True
