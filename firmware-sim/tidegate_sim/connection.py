@@ -32,6 +32,7 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 from tidegate_wire.mqtt.states import ClientConnection
+from tidegate_wire.tasks import closing_timeout
 from tidegate_wire.tls import tls_failure
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -272,7 +273,7 @@ class _Connection(asyncio.Protocol):
         self._transport.close()
         self._end("the fleet ended")
         try:
-            async with asyncio.timeout(1.0):
+            async with closing_timeout(1.0):
                 await self._closed.wait()
         except TimeoutError:
             self._transport.abort()

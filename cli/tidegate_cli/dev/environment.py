@@ -25,7 +25,7 @@ from tidegate_cli.dev.welcome import Welcome
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 from tidegate_cli.local.processes import die_with, end_all, own_age_s, own_identity
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tasks import first_of
+from tidegate_wire.tasks import closing_timeout, first_of
 
 RATE_WINDOW_S: Final = 5.0
 """Over which rates are taken."""
@@ -108,7 +108,7 @@ async def run_monitor(core: str) -> None:
         except asyncio.CancelledError:
             process.terminate()
             try:
-                async with asyncio.timeout(STOP_TIMEOUT_S):
+                async with closing_timeout(STOP_TIMEOUT_S):
                     await process.wait()
             except TimeoutError:
                 process.kill()

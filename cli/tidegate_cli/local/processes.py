@@ -27,6 +27,7 @@ from typing import Any, Final, Self
 
 from tidegate_wire.address import Address
 from tidegate_wire.errors import UnreachableError
+from tidegate_wire.tasks import closing_timeout
 
 TIDEGATE: Final = (sys.executable, "-m", "tidegate")
 """The command, of this very installation."""
@@ -149,7 +150,7 @@ class Process:
             return
         self.send_signal(signal.SIGTERM)
         try:
-            async with asyncio.timeout(STOP_TIMEOUT_S):
+            async with closing_timeout(STOP_TIMEOUT_S):
                 await self.ended()
         except TimeoutError:
             self.kill()
