@@ -21,6 +21,7 @@ from tests.support.relay import Relay
 
 from bench.parts import EAGER, BenchGateway, StreamEnd, bench_gateway
 from bench.report import Measurement
+from tidegate_cli.local import topology
 from tidegate_wire.address import Address
 
 DAY_S = 86_400
@@ -42,8 +43,8 @@ def run(directory: Path) -> list[Measurement]:
 def _edge(gateway: BenchGateway, name: str, *options: str) -> Iterator[tuple[int, Relay]]:
     port = free_port()
     with Relay(Address.parse(gateway.bridge).port) as relay:
-        arguments = ["edge", "--id", name, "--default-stream", name, "--listen", f"127.0.0.1:{port}", *options]
-        arguments += ["--uplink", f"mqtt://127.0.0.1:{relay.port}", "--data-dir", str(gateway.directory / name)]
+        arguments = topology.edge(name, f"127.0.0.1:{port}", f"127.0.0.1:{relay.port}", gateway.directory / name)
+        arguments += ["--default-stream", name, *options]
         with TidegatePart(arguments, gateway.directory, name=name) as part:
             part.wait_ready()
             yield port, relay

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from tests.support.processes import Process
 
 from bench.parts import bench_gateway, resident_mib
 from bench.report import Measurement
+from tidegate_cli.local import topology
 
 DEVICES = 1_000
 SECONDS = 12.0
@@ -21,8 +21,7 @@ def run(directory: Path) -> list[Measurement]:
         for name in ("core", "bridge", "edge"):
             gateway.start(name)
         idle = gateway.resident_mib()
-        command = [sys.executable, "-m", "tidegate", "sim", "--target", f"mqtt://{gateway.edge}"]
-        command += ["--devices", str(DEVICES), "--rate", "1", "--seconds", str(SECONDS)]
+        command = topology.fleet([gateway.edge], devices=DEVICES, rate_hz=1, seconds=SECONDS)
         command += ["--ledger", str(directory / "ledger.jsonl")]
         highest: dict[str, float] = {}
         with Process(command, directory / "sim.log") as fleet:

@@ -10,20 +10,21 @@ from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 
 from bench.report import Measurement
+from tidegate_cli.local import topology
 
 STARTS = 7
 
 
 def run(directory: Path) -> list[Measurement]:
-    nobody = f"127.0.0.1:{free_port()}"
-    options = {
-        "edge": ["--id", "plant-7", "--uplink", f"mqtt://{nobody}", "--data-dir", str(directory / "edge")],
-        "bridge": ["--core", nobody],
-        "core": ["--data-dir", str(directory / "core")],
+    anywhere, nobody = "127.0.0.1:0", f"127.0.0.1:{free_port()}"
+    arguments = {
+        "edge": topology.edge("plant-7", anywhere, nobody, directory / "edge"),
+        "bridge": topology.bridge(anywhere, nobody),
+        "core": topology.core_node(1, anywhere, directory / "core"),
     }
     rows = []
-    for name, own in options.items():
-        cpu_ms = median(_cpu_ms([name, "--listen", "127.0.0.1:0", *own], directory) for _ in range(STARTS))
+    for name, words in arguments.items():
+        cpu_ms = median(_cpu_ms(words, directory) for _ in range(STARTS))
         rows.append(Measurement(subject=f"{name}, start", value=cpu_ms, unit="ms of CPU", note=f"median of {STARTS}"))
     return rows
 

@@ -8,12 +8,13 @@ import pytest
 
 from tests.sdk.streams import Core
 from tests.support.processes import TidegatePart
+from tidegate_cli.local import topology
 
 
 @pytest.fixture(scope="module")
 def core(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Core]:
     directory = tmp_path_factory.mktemp("core")
-    arguments = ["core", "--node-id", "1", "--listen", "127.0.0.1:0", "--data-dir", str(directory / "data")]
+    arguments = topology.core_node(1, "127.0.0.1:0", directory / "data")
     arguments += ["--group-initial-delay-ms", "0", "--group-session-timeout-min-ms", "1000"]
     with TidegatePart([*arguments, "--log-level", "warning"], directory) as part:
         yield Core(part.wait_ready()["listen"])

@@ -9,6 +9,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
+from tidegate_cli.local import topology
 from tidegate_wire.address import Address
 
 DEADLINE_S = 60
@@ -21,9 +22,9 @@ class Site(ExitStack):
         super().__init__()
         self.directory = directory
         (directory / "edge.toml").write_text(config)
-        self._arguments = ["edge", "--id", "site", "--config", str(directory / "edge.toml")]
-        self._arguments += ["--listen", f"127.0.0.1:{free_port()}", "--uplink", f"mqtt://127.0.0.1:{free_port()}"]
-        self._arguments += ["--data-dir", str(directory / "edge")]
+        listen, nobody = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+        config_option = ("--config", str(directory / "edge.toml"))
+        self._arguments = topology.edge("site", listen, nobody, directory / "edge", *config_option)
 
     def start(self, *options):
         arguments = [*self._arguments, "--disk-free-bytes-min", "0", *options]
