@@ -118,7 +118,7 @@ def test_every_module_says_what_it_is() -> None:
 
 
 def test_every_file_that_a_page_names_is_there() -> None:
-    text = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/*.md")))
+    text = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/**/*.md")))
     named = set(
         re.findall(r"`((?:wire|core|edge|bridge|sdk|cli|tui|firmware-sim|tests|docs|bench)/[\w./-]*[./]\w*)`", text)
     )

@@ -69,6 +69,14 @@ elsewhere; colours only where a terminal shows them and `NO_COLOR` is not set. `
 | 130 | interrupted |
 """
 
+_SHORTER = (
+    (r" of at least (\S+) and of at most ", r" \1 to "),
+    (" of at least ", " ≥"),
+    (" of at most ", " ≤"),
+    (r"^(an?|one of) |, each text$", ""),
+)
+"""From the words of an error message to those of a table."""
+
 
 def configuration_page() -> str:
     """docs/configuration.md."""
@@ -94,7 +102,9 @@ def _table_head() -> list[str]:
 
 def _row(fact: SettingFacts) -> str:
     default = "**required**" if fact.missing else "unset" if fact.default is None else f"`{json.dumps(fact.default)}`"
-    allowed = fact.allowed + (f", in {fact.unit}" if fact.unit else "")
+    allowed = fact.allowed
+    for words, shorter in _SHORTER:
+        allowed = re.sub(words, shorter, allowed)
     only = " Only in a file." if fact.only_in_file else ""
     cells = (f"`{fact.name}`", default, allowed, fact.description + only)
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
