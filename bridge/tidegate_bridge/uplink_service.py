@@ -39,6 +39,7 @@ from tidegate_wire.address import Address
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.observability.metric import Distribution
+from tidegate_wire.tasks import closing_timeout
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, Call, Presence
@@ -184,7 +185,7 @@ class UplinkService:
         """Take nothing more, and wait for what is with the core, but not for long."""
         self._draining = True
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SHUTDOWN_MS / 1000):
+            async with closing_timeout(SHUTDOWN_MS / 1000):
                 await self._window.empty()
 
     async def __aexit__(self, *_: object) -> None:
@@ -372,7 +373,7 @@ class UplinkService:
         if self._has_reported:
             self._reports.put(self._name, self._own_report(online=False, before=now, now=now).encode())
         with contextlib.suppress(TidegateError, TimeoutError):
-            async with asyncio.timeout(GOODBYE_S):
+            async with closing_timeout(GOODBYE_S):
                 await asyncio.gather(self._presences.writer.flush(), self._reports.flush(), self._producers.flush())
 
     def _own_report(self, *, online: bool, before: Distribution, now: Distribution) -> BridgeReport:

@@ -6,6 +6,7 @@ thousands, and their names are their owners'.
 
 from __future__ import annotations
 
+import time
 from typing import Final
 
 from tidegate_edge.agent import Agent
@@ -155,6 +156,7 @@ class EdgeMetrics:
         running = self._agent.running
         if running is None:
             return await log_metrics.read(None, self._settings)
+        running.uplink.attention.asked(time.monotonic())
         mailbox = running.downlink.mailbox
         return [
             *await log_metrics.read(running.log, self._settings),
@@ -169,6 +171,7 @@ class EdgeMetrics:
         running = self._agent.running
         if running is None:
             return Readiness(missing=("the edge is starting: its event log is being opened",))
+        running.uplink.attention.asked(time.monotonic())
         log = running.log
         details = {
             "edge": self._settings.id,

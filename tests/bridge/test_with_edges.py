@@ -30,7 +30,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_edge.agent import Agent
 from tidegate_edge.metrics import uplink_details
 from tidegate_edge.settings import EdgeSettings
-from tidegate_edge.uplink import condition, connector, link, reports, uplink, window
+from tidegate_edge.uplink import broker_client, condition, connector, link, reports, uplink, window
 from tidegate_wire.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.mqtt.packets import ProtocolVersion
@@ -286,6 +286,28 @@ def test_a_clock_that_is_off_is_said_once_and_a_slow_answer_is_not_taken_for_one
         state.check_clock()
     assert state.clock_offset_ms == pytest.approx(offset_ms, rel=0.02)
     assert [line["event"] for line in logs] == ["uplink.clock_off"] * bool(offset_ms)
+
+
+@pytest.mark.parametrize("sign", ["somebody waits", "the route is gone"])
+async def test_an_idle_edge_finds_a_cut_before_its_keep_alive(site, monkeypatch, sign):
+    def shows():
+        if sign == "somebody waits":
+            edge.uplink.attention.asked(time.monotonic())
+        return edge.uplink.condition.trouble == condition.STALLED
+
+    monkeypatch.setattr(link, "STALL_S", 0.1)
+    monkeypatch.setattr(broker_client, "QUICK_PING_S", 0.1)
+    monkeypatch.setattr(broker_client, "LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(reports.ReportSchedule, "is_due", lambda *_: False)
+    await site.bridge()
+    with Relay(site.port) as relay:
+        async with site.edge(relay.port, keepalive_s=240) as edge:
+            await until(lambda: edge.uplink.is_up)
+            relay.swallow(up=True, down=True)
+            if sign == "the route is gone":
+                monkeypatch.setattr(broker_client, "_source_address", lambda _: "")
+            await until(shows)
+            relay.cut()
 
 
 async def test_each_new_reason_why_the_uplink_is_down_is_said(site, monkeypatch):

@@ -5,7 +5,15 @@ from dataclasses import replace
 import pytest
 
 from tidegate_edge.settings import EdgeSettings
-from tidegate_edge.uplink.link import FLIGHT_BYTES_MAX, FlowLimit, Liveness, Meter, TcpState
+from tidegate_edge.uplink.link import (
+    FLIGHT_BYTES_MAX,
+    QUICK_PINGS_DAY_MAX,
+    Attention,
+    FlowLimit,
+    Liveness,
+    Meter,
+    TcpState,
+)
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_wire.uplink.presence import DevicePresence, Presence
 from tidegate_wire.uplink.topics import client_id
@@ -42,7 +50,9 @@ def test_an_idle_day_with_200_devices_takes_less_than_half_a_megabyte_in_tls():
     ping_bytes = 3 * 52 + 2 * (2 + 22)  # three segments, two of them with a TLS record
     count = len(reports(ReportSchedule(None, metered=False), DAY_S))
     assert count == 4
-    assert count * 1.1 * len(IDLE.encode()) + DAY_S / settings().keepalive_s * ping_bytes < 500_000
+    assert (
+        count * 1.1 * len(IDLE.encode()) + (DAY_S / settings().keepalive_s + QUICK_PINGS_DAY_MAX) * ping_bytes < 500_000
+    )
 
 
 def test_reports_are_frequent_while_somebody_looks_and_say_when_that_is_over():
@@ -125,6 +135,17 @@ def test_silence_shows_after_five_seconds_and_ends_the_connection_later(tcp, dea
     for now_s in range(1, 200):
         liveness.look(now_s, tcp, 50_000)
         assert (liveness.is_stalled, liveness.is_dead) == (now_s > 5, now_s >= dead_s)
+
+
+@pytest.mark.parametrize(("every_s", "at_first", "a_day"), [(2, 120, 120), (15, 0, 0)], ids=["a person", "a scraper"])
+def test_whoever_waits_for_news_gets_quick_pings_within_the_days_budget(every_s, at_first, a_day):
+    attention, pings_s = Attention(), []
+    for now_s in range(2 * DAY_S):
+        if now_s % every_s == 0:
+            attention.asked(now_s)
+        if now_s % 4 == 0 and attention.take_ping(now_s):
+            pings_s.append(now_s)
+    assert (sum(at_s <= 480 for at_s in pings_s), sum(at_s >= DAY_S for at_s in pings_s)) == (at_first, a_day)
 
 
 def test_bytes_a_day_forget_what_is_older():

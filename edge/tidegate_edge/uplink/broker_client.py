@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, cast
 
-from tidegate_edge.uplink.link import Liveness, TcpState
+from tidegate_edge.uplink.link import QUICK_PING_S, Attention, Liveness, TcpState
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.encode import encode
@@ -37,6 +37,7 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.states import ClientConnection, State
+from tidegate_wire.tasks import closing_timeout
 from tidegate_wire.tls import ClientTls, tls_failure
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -80,6 +81,7 @@ class BrokerClient(asyncio.Protocol):
         on_message: Callable[[str, bytes], None],
         on_lost: Callable[[str], None],
         on_look: Callable[[int, int], None],
+        attention: Attention,
         patience: int = 1,
     ) -> None:
         self.mqtt = ClientConnection(connect, packet_bytes_max=INBOUND_BYTES_MAX)
@@ -92,6 +94,9 @@ class BrokerClient(asyncio.Protocol):
         self._on_message = on_message
         self._on_lost = on_lost
         self._on_look = on_look
+        self._attention = attention
+        self._source = ""
+        """The address that this machine last had on its route to the other side; empty: it had no route."""
         self._transport: asyncio.Transport | None = None
         self._socket: socket.socket | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -117,6 +122,7 @@ class BrokerClient(asyncio.Protocol):
             context = None if tls is None else tls.client_context()
             self._socket = await _dial(address)
             self.local_address = str(Address(*self._socket.getsockname()[:2]))
+            self._source = _source_address(self._socket)
             await self._loop.create_connection(
                 lambda: self,
                 sock=self._socket,
@@ -154,7 +160,7 @@ class BrokerClient(asyncio.Protocol):
                 self._is_open = False
                 self._write(encode(Disconnect(), self._connect.version))
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(timeout_s):
+                    async with closing_timeout(timeout_s):
                         await self._gone.wait()
         finally:
             self.abort()
@@ -283,9 +289,19 @@ class BrokerClient(asyncio.Protocol):
         self.liveness.look(now_s, self._read_tcp(), oldest_bytes)
         if self.liveness.is_dead:
             self._fail("the link is cut: nothing that was sent is answered")
-        elif self.liveness.wants_ping(now_s + LOOK_INTERVAL_S):
+        elif self._wants_ping(now_s + LOOK_INTERVAL_S):
             self._held.append((_PING, encode(Pingreq(), self._connect.version), None))
             self._send_held()
+
+    def _wants_ping(self, by_s: float) -> bool:
+        """At the keep-alive; sooner for somebody who waits, or if the route is another: TCP does not tell of that."""
+        if self.liveness.wants_ping(by_s):
+            return True
+        if not self.liveness.is_quiet(by_s, QUICK_PING_S):
+            return False
+        assert self._socket is not None
+        before, self._source = self._source, _source_address(self._socket)
+        return before != self._source or self._attention.take_ping(by_s)
 
     def _read_tcp(self) -> TcpState:
         """Ask the kernel, which also sees TLS and empty segments."""
@@ -352,6 +368,16 @@ async def _dial(address: Address) -> socket.socket:
         except OSError as error:
             failure = error
     raise failure
+
+
+def _source_address(connected: socket.socket) -> str:
+    """What a new connection to the same peer would come from. Connecting a datagram socket sends nothing."""
+    try:
+        with socket.socket(connected.family, socket.SOCK_DGRAM) as asking:
+            asking.connect(connected.getpeername())
+            return str(asking.getsockname()[0])
+    except OSError:
+        return ""
 
 
 def _reason(packet: Connack | Disconnect) -> str:

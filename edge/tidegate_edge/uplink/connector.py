@@ -16,6 +16,7 @@ from tidegate_edge.uplink.broker_client import (
     NotUnderstood,
     speaks_tls,
 )
+from tidegate_edge.uplink.link import Attention
 from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
@@ -57,13 +58,16 @@ class Connector:
     def __init__(
         self,
         options: UplinkOptions,
+        attention: Attention,
         *,
         on_message: Callable[[str, bytes], None],
         on_lost: Callable[[str], None],
         on_look: Callable[[int, int], None],
     ) -> None:
         self._options = options
-        self._make_client = partial(BrokerClient, on_message=on_message, on_lost=on_lost, on_look=on_look)
+        self._make_client = partial(
+            BrokerClient, on_message=on_message, on_lost=on_lost, on_look=on_look, attention=attention
+        )
         self._patience = 1
         self._without_v5_until_s = 0.0
 

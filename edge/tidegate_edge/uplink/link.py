@@ -30,6 +30,14 @@ UNSEEN_KEEPALIVES_MAX: Final = 4
 """A proxy on the way (satellite modems have one) takes bytes at once and passes them on unseen: a packet gets the time
 that the slowest link needs for it, up to so many keep-alives."""
 
+QUICK_PING_S: Final = 4.0
+"""With `STALL_S`, a cut shows within 10 s. For a whole day that would take some 5 MB."""
+QUICK_PINGS_DAY_MAX: Final = 120
+"""Eight minutes of them, 24 kB: what keep-alives and reports leave of 0.5 MB."""
+ATTENTION_GAP_S: Final = 5.0
+ATTENTION_S: Final = 15.0
+"""Whoever asks twice within the gap waits for news, and is no scraper; pings are quick for so long after."""
+
 _HOUR_S: Final = 3_600
 _DAY_S: Final = 24 * _HOUR_S
 
@@ -157,9 +165,13 @@ class Liveness:
         self._still_since_s = now_s if is_waiting else None
         self.is_stalled = False
 
+    def is_quiet(self, now_s: float, for_s: float) -> bool:
+        """Whether nothing was asked for so long, and no answer is awaited."""
+        return self._still_since_s is None and now_s - self._asked_s >= for_s
+
     def wants_ping(self, now_s: float) -> bool:
         """Whether nothing else shows that the connection lives."""
-        return self._still_since_s is None and now_s - self._asked_s >= self.keepalive_s
+        return self.is_quiet(now_s, self.keepalive_s)
 
     def look(self, now_s: float, tcp: TcpState, oldest_bytes: int) -> None:
         """Judge anew; the oldest packet without an answer has `oldest_bytes`."""
@@ -173,6 +185,28 @@ class Liveness:
         give_up_s = min(GIVE_UP_S, self.keepalive_s) + (0 if tcp.is_retransmitting else unseen_s * self._patience)
         self.is_stalled = still_s > max(STALL_S, 2 * self._usual_wait_s)
         self.is_dead = still_s > max(give_up_s, 2 * self._usual_wait_s)
+
+
+class Attention:
+    """Whether somebody at the site waits to see how the uplink does, and the pings that are left for that."""
+
+    def __init__(self) -> None:
+        self._asked_s = self._until_s = self._counted_s = -math.inf
+        self._pings = 0.0
+
+    def asked(self, now_s: float) -> None:
+        """Somebody has read the edge's metrics or its readiness."""
+        if now_s - self._asked_s <= ATTENTION_GAP_S:
+            self._until_s = now_s + ATTENTION_S
+        self._asked_s = now_s
+
+    def take_ping(self, now_s: float) -> bool:
+        """Whether to ping a connection that has been quiet for `QUICK_PING_S`."""
+        earned = (now_s - self._counted_s) * QUICK_PINGS_DAY_MAX / _DAY_S
+        self._pings, self._counted_s = min(QUICK_PINGS_DAY_MAX, self._pings + earned), now_s
+        is_granted = now_s < self._until_s and self._pings >= 1
+        self._pings -= is_granted
+        return is_granted
 
 
 class Meter:

@@ -26,7 +26,7 @@ from tidegate_edge.uplink.broker_client import (
 )
 from tidegate_edge.uplink.condition import NO_BRIDGE, STALLED, Condition, PresenceSource, Reporter
 from tidegate_edge.uplink.connector import Connector, UplinkOptions
-from tidegate_edge.uplink.link import MIN_MS
+from tidegate_edge.uplink.link import MIN_MS, Attention
 from tidegate_edge.uplink.outputs import (
     CutWanted,
     Notice,
@@ -94,7 +94,10 @@ class Uplink:
         self.condition = Condition(options.address)
         event_log.clock = self.condition.clock_header
         self._resumption = Resumption(event_log, options.by_device)
-        self._connector = Connector(options, on_message=self._received, on_lost=self._lost, on_look=self._looked)
+        self.attention = Attention()
+        self._connector = Connector(
+            options, self.attention, on_message=self._received, on_lost=self._lost, on_look=self._looked
+        )
         self._instance = secrets.token_hex(8)
         self._topics = {kind: topic(options.edge, kind) for kind in UplinkKind}
         self._backlog = Backlog(event_log, options.edge)

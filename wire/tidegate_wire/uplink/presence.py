@@ -2,6 +2,7 @@
 
 A retained message of the uplink; the bridge writes it as it is into `tidegate.edges`, for monitors to read. The edge's
 last will is one too, with nothing but `online: false`: whoever reads it keeps the last full one beside it.
+It comes often only while somebody looks:
 
     monitor --Watch, a record of tidegate.watches--> every bridge --Call--> edge --Presence, every few seconds--> ...
 
