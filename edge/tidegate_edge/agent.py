@@ -36,6 +36,7 @@ class Running:
     endpoint: MqttEndpoint
     uplink: Uplink
     downlink: Downlink
+    store: BrokerStore
     addresses: Mapping[str, Address]
     """Where devices connect, by the setting that names it."""
 
@@ -53,7 +54,7 @@ class Agent:
         self.running: Running | None = None
         """None until `start` has returned."""
         self._settings = settings
-        self._handlers = handlers or {}
+        self.handlers = dict(handlers or {})
         self._devices = DeviceTable()
         self._log: EventLog | None = None
         self._endpoint: MqttEndpoint | None = None
@@ -85,16 +86,19 @@ class Agent:
             ) from error
         stats = self._log.stats
         log.info("edge.log_opened", events=stats.events, batches=len(self._log.batches), lost=stats.lost_events)
-        downlink = Downlink(settings, self._log, self._handlers)
+        downlink = Downlink(settings, self._log, self.handlers)
         await downlink.load()
-        endpoint, addresses = await self._serve_devices(self._log, rules, downlink)
+        store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
+        endpoint, addresses = await self._serve_devices(store, rules, downlink)
         self._chores.append(asyncio.create_task(downlink.run(endpoint), name="downlink"))
         status = EdgeStatus(
             settings, self._log, endpoint, self._devices, lambda: (self.settings_version, self.settings_trouble)
         )
         uplink = Uplink(self._log, status, self._uplink_options(), downlink)
         self._uplink = asyncio.create_task(uplink.run(), name="uplink")
-        self.running = Running(log=self._log, endpoint=endpoint, uplink=uplink, downlink=downlink, addresses=addresses)
+        self.running = Running(
+            log=self._log, endpoint=endpoint, uplink=uplink, downlink=downlink, store=store, addresses=addresses
+        )
         return addresses["listen"]
 
     async def wait(self) -> None:
@@ -133,10 +137,9 @@ class Agent:
             await self._log.close()
 
     async def _serve_devices(
-        self, event_log: EventLog, rules: Mapping[str, DeviceAccess | None], downlink: Downlink
+        self, store: BrokerStore, rules: Mapping[str, DeviceAccess | None], downlink: Downlink
     ) -> tuple[MqttEndpoint, dict[str, Address]]:
         settings = self._settings
-        store = BrokerStore(settings, event_log, self._devices, self._uplink_bytes_max, downlink)
         kept = await store.load()
         self._endpoint = endpoint = MqttEndpoint(
             store,

@@ -32,11 +32,18 @@ from tidegate_wire.mqtt import ReceivedMessage, journal
 from tidegate_wire.mqtt.journal import Changes, Kept, Loss, Page, Row
 from tidegate_wire.mqtt.messages import Arrival
 from tidegate_wire.mqtt.repeats import merge_rows
+from tidegate_wire.mqtt.stats import Warnings
 from tidegate_wire.mqtt.topics import filter_matches
 from tidegate_wire.uplink.commands import ANSWER_TOPICS
 from tidegate_wire.uplink.event import batch_bytes
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+from tidegate_wire.uplink.wanted import APPLIED_TOPICS, Applied
 
-TABLES: Final = {**journal.TABLES, "devices": ("device", "last_event_time_ms")}
+TABLES: Final = {
+    **journal.TABLES,
+    "devices": ("device", "last_event_time_ms"),
+    "applied_settings": ("device", "version, error"),
+}
 _SHAPES: Final = {
     table: ((key.count(",") + 2, columns.count(",") + 1), (key.count(",") + 2, 0))
     for table, (key, columns) in TABLES.items()
@@ -49,6 +56,8 @@ NOTES_BYTES_MAX: Final = 2 * 1024 * 1024
 _NOTES_SHARE_OF_BACKLOG: Final = 32
 _ROWS_PER_STATEMENT: Final = 256
 """sqlite3 waits for the interpreter lock after each statement."""
+APPLIED_MAX: Final = 10_000
+"""Devices whose word on their settings is kept: more than a document can name."""
 _TOPICS_REMEMBERED: Final = 8_192
 _LOOK_INTERVAL_S: Final = 0.05
 """How often a start that waits for its fold looks whether the disk has room for it at all."""
@@ -66,7 +75,7 @@ class BrokerStore:
     """See `Host`. `uplink_bytes_max()` is the largest record batch that the uplink takes, once that is known."""
 
     is_durable = True
-    own_topics: tuple[str, ...] = (ANSWER_TOPICS,)
+    own_topics: tuple[str, ...] = (ANSWER_TOPICS, APPLIED_TOPICS)
 
     def __init__(
         self,
@@ -76,6 +85,10 @@ class BrokerStore:
         uplink_bytes_max: Callable[[], int | None],
         downlink: Downlink,
     ) -> None:
+        self.applied: dict[str, Applied] = {}
+        """What each device last said of its wanted settings."""
+        self._unkept: Changes = {}
+        self._warnings = Warnings()
         self._downlink = downlink
         self._pages_in_order = asyncio.Lock()
         self._settings = settings
@@ -107,7 +120,9 @@ class BrokerStore:
             is_folded = folding.done() and folding.result()
         finally:
             folding.cancel()
-        return await self._log.query(read_tables if is_folded else _fold_in_memory)
+        kept = await self._log.query(read_tables if is_folded else _fold_in_memory)
+        self.applied.update((device, Applied(*said)) for device, *said in kept["applied_settings"])
+        return kept
 
     @property
     def has_room(self) -> bool:
@@ -134,7 +149,10 @@ class BrokerStore:
 
     def take_own(self, message: ReceivedMessage, /) -> None:
         """See `Host`."""
-        self._downlink.take_answer(message)
+        if message.topic == APPLIED_TOPICS + message.client_id:
+            self._take_applied(message.client_id, message.payload)
+        else:
+            self._downlink.take_answer(message)
 
     def gather_s(self) -> float:
         """See `Host`."""
@@ -152,11 +170,26 @@ class BrokerStore:
 
     async def keep(self, page: Page) -> None:
         """See `Host`."""
-        note = self._note(list(page.changes.items()))
+        note, self._unkept = self._note([*page.changes.items(), *self._unkept.items()]), {}
         others: list[Change[object]] = [self._loss_record(loss) for loss in page.losses]
         await self._log.change(_KeepPage(note, [*others, _Fold(self._log)] if self._is_fold_due() else others))
         async with self._pages_in_order:
             await self._downlink.flush_urgent()  # answers are acknowledged with the page
+
+    def _take_applied(self, device: str, payload: bytes) -> None:
+        try:
+            said = Applied.decode(payload)
+        except UplinkMessageError as error:
+            self._warnings.add("settings.device_not_understood", device, time.monotonic(), reason=str(error))
+            return
+        if self.applied.pop(device, None) != said:
+            self._unkept["applied_settings", device] = tuple(said)
+            if said.error:
+                self._warnings.add("settings.device_refused", device, time.monotonic(), reason=said.error)
+        self.applied[device] = said
+        if len(self.applied) > APPLIED_MAX:
+            del self.applied[oldest := next(iter(self.applied))]
+            self._unkept["applied_settings", oldest] = None
 
     def _judge_topic(self, topic: str) -> bool:
         levels = topic.split("/")

@@ -19,6 +19,7 @@ import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, get_args
 
@@ -32,7 +33,7 @@ from tidegate_wire.errors import RefusedError
 from tidegate_wire.files import replace_file
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
-from tidegate_wire.uplink.wanted import SETTINGS_TOPICS, Document, as_text
+from tidegate_wire.uplink.wanted import DEVICES_HANDLER, SETTINGS_TOPICS, DeviceStandings, Document, as_text
 
 if TYPE_CHECKING:
     from tidegate_edge.agent import Agent, Running
@@ -199,12 +200,13 @@ class WantedSettings:
         return self._kept_settings if self.on_trial is None else overlaid(self._own, self.on_trial.settings)
 
     def introduce(self, agent: Agent) -> None:
-        """Before an agent starts: the log and its presence say what it runs with."""
+        """Before an agent starts: the log and its presence say what it runs with, and it can tell of its devices."""
         kept = self.stored.kept
         if self.unusable:
             log.error("settings.unusable", reason=self.unusable, hint="tidegate config apply sends them again")
         elif kept.version and self.on_trial is None:
             log.info("settings.wanted", version=kept.version, names=sorted(kept.settings), file=str(self.path))
+        agent.handlers[DEVICES_HANDLER] = partial(self._tell_of_devices, agent)
         self._report(agent)
 
     async def handle(self, command: Command) -> bytes:
@@ -249,6 +251,11 @@ class WantedSettings:
         assert self.on_trial is not None
         version, self.on_trial = self.on_trial.version, None
         await self._refuse(self.stored.command, f"went back from version {version}: {reason}")
+
+    async def _tell_of_devices(self, agent: Agent, _command: Command) -> bytes:
+        assert agent.running is not None
+        versions = {device: self.stored.device_versions[device] for device in self.stored.kept.devices}
+        return DeviceStandings.of(versions, agent.running.store.applied).encode()
 
     async def _take(self, command: Command, running: Running) -> None:
         stored = self.stored

@@ -44,10 +44,10 @@ def config(gateway, verb, text, *options):
     return result.returncode, result.stdout.splitlines()
 
 
-def send(gateway, document, meanwhile=lambda: None):
+def send(gateway, document, meanwhile=lambda: None, topic="settings"):
     async def outcome():
         async with Commander(gateway.address("core")) as commander:
-            sent = await commander.send("edge-1", None, document, topic="settings")
+            sent = await commander.send("edge-1", None, document, topic=topic)
             await asyncio.to_thread(meanwhile)
             return [one async for one in sent.outcomes(TIMEOUT_S)]
 
@@ -65,6 +65,12 @@ def publish(gateway, *topics):
             device.publish_acknowledged([topic.encode()], topic=topic)
 
 
+def says(gateway, client_id, *payloads):
+    with Device(gateway.ports["edge"], client_id) as device:
+        device.connect()
+        device.publish_acknowledged(payloads, topic="tidegate/applied/valve")
+
+
 def arrived(gateway):
     gateway.wait_drained(TIMEOUT_S)
     return [event.topic for event in gateway.read("events")]
@@ -74,7 +80,14 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
     text = "[groups.g]\nsites = ['edge-*']\nlocal = ['private/#']\n[sites.edge-1.devices.valve]\nsetpoint = 21"
     changes = ["  + devices.valve.setpoint = 21", '  + local = ["private/#"]']
     assert config(gateway, "apply", text, "--group", "g") == (0, ["edge-1 (version 1): applied", *changes])
-    assert config(gateway, "diff", text) == (0, ["edge-1 (version 1): in step"])
+    assert config(gateway, "diff", text) == (0, ["edge-1 (version 1): in step", "  no word from valve"])
+    says(gateway, "valve", b'{"version": 1, "error": "too warm"}', b"no JSON", b'{"version": 1e99}')
+    says(gateway, "meter", b'{"version": 1}')
+    gateway.kill("edge")
+    reports(gateway, online=False)
+    gateway.start("edge")
+    reports(gateway, online=True)
+    assert config(gateway, "diff", text)[1][1:] == ["  refused by valve: too warm"]
     publish(gateway, "private/1", "public/1")
     reports(gateway, settings_version=1)
     gateway.kill("edge")
@@ -102,6 +115,9 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
         valve.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter="tidegate/settings/valve"),)))
         valve.receive(Suback)
         assert json.loads(bytes(valve.receive(Publish).payload)) == {"version": 2, "settings": {"setpoint": 21.5}}
+    assert send(gateway, b"", topic="device-settings").json() == {"applied": [], "silent": ["valve"], "refused": {}}
+    says(gateway, "valve", b'{"version": 2}')
+    assert send(gateway, b"", topic="device-settings").json() == {"applied": ["valve"], "silent": [], "refused": {}}
     assert gateway.part("edge").output().count("settings.on_trial") == 1
     assert arrived(gateway) == ["public/1", "public/2"]
     assert "is not above 2" in send(gateway, {"version": 1}).reason

@@ -73,7 +73,7 @@ def diff(  # its options
     async def compare() -> Counter[str]:
         chosen = _chosen(site, group, everyone=everyone or not (site or group))
         async with _rollout(file, chosen, core, login, channel) as (rollout, _):
-            standings = rollout.diff()
+            standings = await rollout.diff()
         for standing in standings:
             _print(standing, as_json=as_json)
         return Counter(standing.state for standing in standings)
@@ -164,3 +164,8 @@ def _print(standing: Standing, *, as_json: bool) -> None:
     typer.echo(styled(printable(head), sys.stdout, bold=True))
     for line in standing.changes:
         typer.echo(styled(f"  {printable(line)}", sys.stdout, color="green" if line[0] == "+" else "red"))
+    if (devices := standing.devices) is not None:
+        groups = {"applied by": devices.applied, "no word from": devices.silent}
+        lines = [f"{what} {', '.join(names)}" for what, names in groups.items() if names]
+        for line in (*lines, *(f"refused by {name}: {reason}" for name, reason in devices.refused.items())):
+            typer.echo(f"  {printable(line)}")

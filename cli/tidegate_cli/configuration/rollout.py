@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypeVar
 
 from tidegate import Consumer, Gateway
 from tidegate_cli.configuration.fleet import Site, differences
@@ -16,10 +16,12 @@ from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import EXPIRES_S_MAX
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.presence import Presence
-from tidegate_wire.uplink.wanted import SETTINGS_HANDLER, Document
+from tidegate_wire.uplink.wanted import DEVICES_HANDLER, SETTINGS_HANDLER, DeviceStandings, Document
 
 ASK_TIMEOUT_S: Final = 30.0
 """For an edge that is online to say what it runs with."""
+
+T = TypeVar("T")
 
 
 class State(StrEnum):
@@ -43,6 +45,8 @@ class Standing:
     """That it runs with; None: not known."""
     changes: list[str]
     reason: str = ""
+    devices: DeviceStandings | None = None
+    """None: its document names none, or the edge has not told."""
 
 
 async def survey(gateway: Gateway, presences: Consumer) -> dict[str, Site]:
@@ -75,19 +79,27 @@ class Rollout:
     async def ask(self) -> None:
         """Where the core does not know what an edge runs with, the edge may say it."""
         names = [name for name, site in self._sites.items() if site.online and not (site.applied or site.on_its_way)]
+        for name, document in (await self._answers(names, SETTINGS_HANDLER, Document.decode)).items():
+            self._sites[name].answered, self._sites[name].reported = document, document.version
+
+    async def diff(self) -> list[Standing]:
+        """How each site stands; those that are online are asked about their devices."""
+        idle = {name: site.applied for name, site in self._sites.items() if site.online and not site.on_its_way}
+        names = [name for name, document in idle.items() if document is not None and document.devices]
+        devices = await self._answers(names, DEVICES_HANDLER, DeviceStandings.decode)
+        return [replace(self._standing(name), devices=devices.get(name)) for name in self._sites]
+
+    async def _answers(self, names: list[str], topic: str, decode: Callable[[bytes], T]) -> dict[str, T]:
+        """Of the edges that give one in time."""
+        answers: dict[str, T] = {}
         if not names:
-            return
-        with suppress(TimeoutError, RefusedError):  # then they stay unknown
-            sent = await self._gateway.send(names, None, topic=SETTINGS_HANDLER, expires_s=ASK_TIMEOUT_S)
+            return answers
+        with suppress(TimeoutError, RefusedError):
+            sent = await self._gateway.send(names, None, topic=topic, expires_s=ASK_TIMEOUT_S)
             async for outcome in sent.outcomes(ASK_TIMEOUT_S):
                 with suppress(UplinkMessageError):
-                    site = self._sites[outcome.edge]
-                    site.answered = Document.decode(outcome.answer)
-                    site.reported = site.answered.version
-
-    def diff(self) -> list[Standing]:
-        """How each site stands."""
-        return [self._standing(name) for name in self._sites]
+                    answers[outcome.edge] = decode(outcome.answer)
+        return answers
 
     async def apply(self, version: int, wait_s: float, tell: Callable[[Standing], None]) -> None:
         """Send what differs, and wait for the sites that are online; `tell` is told of each site once."""

@@ -6,17 +6,22 @@ The answer is the document that the edge then runs with. A command without a pay
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from tidegate_wire.uplink.commands import PAYLOAD_BYTES_MAX, TEXT_LENGTH_MAX, payload_bytes
-from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings
 
 SETTINGS_HANDLER: Final = "settings"
 """The `topic` of such a command."""
 SETTINGS_TOPICS: Final = "tidegate/settings/"
 """At an edge; goes on with the device, whose document is retained there."""
+APPLIED_TOPICS: Final = "tidegate/applied/"
+"""At an edge; goes on with the device, which says there what it made of its document."""
+DEVICES_HANDLER: Final = "device-settings"
+"""The `topic` of a command that asks an edge what its devices have said."""
+ERROR_LENGTH_MAX: Final = 200
 
 HOLD_S: Final = 60.0
 """Longer than an idle uplink takes, by default, to notice that it is cut."""
@@ -83,6 +88,67 @@ class Document:
             hold_s=given.get("hold_s", HOLD_S),
             trial_s=given.get("trial_s", TRIAL_S),
         )
+
+
+class Applied(NamedTuple):
+    """What a device says of its document."""
+
+    version: int
+    error: str = ""
+    """Why it does not run with it."""
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Read a payload; other fields are passed over, so that a device may send its document back.
+
+        Raises:
+            UplinkMessageError: it is something else.
+        """
+        given = from_json(payload, "applied settings")
+        version, error = get(given, "version", int), get_optional(given, "error", str) or ""
+        if not 0 <= version <= VERSION_MAX:
+            raise UplinkMessageError(f"'version' is from 0 to {VERSION_MAX}")
+        return cls(version, "".join(one if one.isprintable() else " " for one in error[:ERROR_LENGTH_MAX]))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeviceStandings:
+    """The devices of an edge's document, by what each has said of its present version."""
+
+    applied: Sequence[str]
+    silent: Sequence[str]
+    refused: Mapping[str, str]
+    """With the device's reason."""
+
+    @classmethod
+    def of(cls, versions: Mapping[str, int], said: Mapping[str, Applied]) -> Self:
+        """From the versions that devices are to have."""
+        errors = {name: one.error for name, one in said.items() if one.version == versions.get(name)}
+        return cls(
+            applied=[name for name in versions if errors.get(name) == ""],
+            silent=[name for name in versions if name not in errors],
+            refused={name: errors[name] for name in versions if errors.get(name)},
+        )
+
+    def encode(self) -> bytes:
+        """The JSON payload; reasons are cut until it fits, as the names did in the document."""
+        for length in (ERROR_LENGTH_MAX, ERROR_LENGTH_MAX // 8, 0):
+            refused = {name: error[:length] for name, error in self.refused.items()}
+            payload = payload_bytes({"applied": self.applied, "silent": self.silent, "refused": refused})
+            if len(payload) <= PAYLOAD_BYTES_MAX:
+                break
+        return payload
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Read a payload.
+
+        Raises:
+            UplinkMessageError: it is something else.
+        """
+        given = from_json(payload, "devices")
+        applied, silent = (strings(get(given, name, list), name) for name in ("applied", "silent"))
+        return cls(applied=applied, silent=silent, refused=get(given, "refused", dict))
 
 
 def as_text(value: Any) -> str:
