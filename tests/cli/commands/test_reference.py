@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import re
 import shlex
 import shutil
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
 import pytest
 import typer.main
-from typer.testing import CliRunner
 
 from tidegate_cli.commands import make_app
 from tidegate_cli.commands.part_command import settings_model
@@ -33,9 +34,15 @@ def examples(text: str) -> Iterator[list[str]]:
         yield words[begin:end]
 
 
-APP = make_app(completed={part.name for part in PARTS})
-WHOLE = typer.main.get_command(APP)
-HELPS = {words: CliRunner().invoke(APP, [*words[1:], "--help"], prog_name="tidegate").output for words, _ in commands()}
+def help_of(words: tuple[str, ...]) -> str:
+    """Not by CliRunner, which would build all commands anew for each."""
+    with redirect_stdout(io.StringIO()) as output:
+        WHOLE.main([*words[1:], "--help"], prog_name="tidegate", standalone_mode=False, terminal_width=80)
+    return output.getvalue()
+
+
+WHOLE = typer.main.get_command(make_app(completed={part.name for part in PARTS}))
+HELPS = {words: help_of(words) for words, _ in commands()}
 EXAMPLES = sorted({tuple(call) for text in HELPS.values() for call in examples(text)})
 
 
