@@ -12,7 +12,7 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC, OFFSETS_TOPIC_SETTINGS
+from tidegate_core.cluster.groups.records import OFFSETS_TOPIC, OFFSETS_TOPIC_SETTINGS
 from tidegate_core.cluster.metadata.assignments import move_target, wanted_replicas
 from tidegate_core.cluster.metadata.controller import Controller, NewTopic
 from tidegate_core.cluster.metadata.controller_link import ControllerLink
@@ -315,7 +315,7 @@ class Membership:
 
 
 class ClusterOffsetsTopic:
-    """`__consumer_offsets` as the groups see it (`groups.offsets_topic.OffsetsTopic`)."""
+    """`__consumer_offsets` as the groups see it (`groups.records.OffsetsTopic`)."""
 
     def __init__(
         self, image: MetadataImage, leaders: LeaderDirectory, link: ControllerLink, new_partitions: int

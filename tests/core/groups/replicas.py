@@ -18,8 +18,7 @@ from tests.core.log.support import hear, storage_of
 from tidegate_core.cluster.groups.coordinator import CoordinatorLimits, OffsetChange
 from tidegate_core.cluster.groups.group import GroupRules
 from tidegate_core.cluster.groups.messages import JoinResult, SyncRequest, SyncResult
-from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC, OFFSETS_TOPIC_SETTINGS
-from tidegate_core.cluster.groups.records import CommittedOffset, OffsetKey
+from tidegate_core.cluster.groups.records import OFFSETS_TOPIC, OFFSETS_TOPIC_SETTINGS, CommittedOffset, OffsetKey
 from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.groups.shard import GroupShard
 from tidegate_core.cluster.replication.messages import Leadership
@@ -41,7 +40,7 @@ DEADLINE_S = 20
 
 
 class Cluster:
-    """What all nodes know: `groups.offsets_topic.OffsetsTopic`, and which topics were deleted."""
+    """What all nodes know: `groups.records.OffsetsTopic`, and which topics were deleted."""
 
     def __init__(self, directory: Path, **limits: int) -> None:
         self.directory = directory

@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 from tests.core.groups.driver import subscription
 from tidegate_core.cluster.groups.member import subscribed_topics
 from tidegate_core.cluster.groups.messages import StoredGroup, StoredMember
-from tidegate_core.cluster.groups.offsets_topic import partition_of
 from tidegate_core.cluster.groups.records import (
     CommittedOffset,
     GroupKey,
@@ -20,6 +19,7 @@ from tidegate_core.cluster.groups.records import (
     encode_group_key,
     encode_offset,
     encode_offset_key,
+    partition_of,
 )
 
 NAMES = st.text(st.characters(codec="utf-8"), max_size=30)

@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import OFFSET_STORED, Consumer, Message, TopicPartition
 
 from tests.core.server.harness import REPLY_TIMEOUT_S, ClusterNodes, RawClient, batch_of, running_cluster, seconds
-from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC
+from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.kafka.messages import ErrorCode
 

@@ -1,4 +1,4 @@
-"""The records of `__consumer_offsets`, laid out as Apache Kafka does, so that its tools can read the topic.
+"""`__consumer_offsets`: the partition of a group, and its records, laid out so that the tools of Kafka read them.
 
     key    version (int16): 1 = committed offset: group, topic, partition; 2 = group: group
     value  committed offset, version 4 (flexible): offset, leader epoch, metadata, commit time, tag 0: topic id
@@ -14,10 +14,11 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final
+from typing import Final, Protocol
 from uuid import UUID
 
 from tidegate_core.cluster.groups.messages import StoredGroup, StoredMember
+from tidegate_core.cluster.replication.messages import Leadership
 from tidegate_core.protocol.primitives import (
     encode_compact,
     encode_string,
@@ -28,6 +29,44 @@ from tidegate_core.protocol.primitives import (
     read_uvarint,
 )
 from tidegate_wire.kafka.messages import MessageError
+
+OFFSETS_TOPIC: Final = "__consumer_offsets"
+
+OFFSETS_TOPIC_SETTINGS: Final = {
+    "cleanup.policy": "compact",
+    "segment.bytes": str(100 * 1024 * 1024),  # Kafka's; small segments are compacted sooner
+    "max.message.bytes": str(16 * 1024 * 1024),  # a group with a thousand members is one record
+}
+
+
+class OffsetsTopic(Protocol):
+    """What the cluster says of the topic."""
+
+    @property
+    def partition_count(self) -> int:
+        """0 while there is no such topic. It never changes after: groups would belong to other partitions."""
+
+    def leader_of(self, index: int) -> Leadership | None:
+        """Who leads a partition; None while nobody is known to."""
+
+    async def create(self) -> None:
+        """Make the topic, unless it is there already; `partition_count` says so when this returns.
+
+        Raises:
+            KafkaError, TidegateError: it can't be made now.
+        """
+
+
+def partition_of(group_id: str, partition_count: int) -> int:
+    """The partition that keeps a group, by Kafka's rule: the absolute value of Java's String.hashCode."""
+    encoded = group_id.encode("utf-16-be", "surrogatepass")
+    value = 0
+    for unit in struct.unpack(f">{len(encoded) // 2}H", encoded):
+        value = (31 * value + unit) & 0xFFFFFFFF
+    if value >= 0x80000000:  # negative in Java, whose largest negative number has no absolute value
+        value = (0x100000000 - value) & 0x7FFFFFFF
+    return value % partition_count
+
 
 _OFFSET_KEY: Final = 1
 _GROUP_KEY: Final = 2

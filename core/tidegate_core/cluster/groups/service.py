@@ -11,8 +11,13 @@ import structlog
 
 from tidegate_core.cluster.groups.coordinator import Coordinator, CoordinatorLimits
 from tidegate_core.cluster.groups.group import GroupRules
-from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC, OffsetsTopic, partition_of
-from tidegate_core.cluster.groups.records import CommittedOffset, GroupRecordError
+from tidegate_core.cluster.groups.records import (
+    OFFSETS_TOPIC,
+    CommittedOffset,
+    GroupRecordError,
+    OffsetsTopic,
+    partition_of,
+)
 from tidegate_core.cluster.groups.shard import GroupShard, ShardState
 from tidegate_core.errors import PartitionError
 from tidegate_core.log.identity import id_of_old_topic

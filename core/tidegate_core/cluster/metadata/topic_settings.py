@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC
+from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.identity import METADATA_TOPIC

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from tidegate_core.cluster.groups.offsets_topic import OFFSETS_TOPIC
+from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.cluster.metadata.controller import NewTopic
 from tidegate_core.cluster.metadata.image import Topic
 from tidegate_core.cluster.metadata.topic_settings import INTERNAL_TOPICS, check_topic_name
