@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -103,13 +104,26 @@ def convert(path: Path) -> Converted:
     """
     lines = list(_read(path, may_include=True))
     listeners, shared = _sort(lines)
-    tables = [table for listener in listeners if (table := _listener_table(listener, shared)) is not None]
+    taken = [(listener, table) for listener in listeners if (table := _listener_table(listener, shared)) is not None]
+    tables = [table for _, table in taken]
+    if has_ipv6():
+        tables += [{**table, "listen": str(other)} for listener, table in taken for other in _addresses(listener)[1:]]
     settings = {**_first_listener(tables), **_limits(lines), "allow_control_characters": False}
     if forward := [topic for line in lines if line.name == "topic" and (topic := _forwarded(line)) is not None]:
         settings["forward"] = list(dict.fromkeys(forward))
     toml = _HEAD + "\n" + _toml(settings) + "".join(f"\n[[listeners]]\n{_toml(table)}" for table in tables)
     left_out = [line for line in lines if line.reason or not line.is_taken]
     return Converted(toml, tuple(f"{line.place}: {line.name}: {_reason(line)}" for line in left_out))
+
+
+def has_ipv6() -> bool:
+    """Whether this machine can listen there."""
+    try:
+        with socket.socket(socket.AF_INET6) as probe:
+            probe.bind(("::1", 0))
+    except OSError:
+        return False
+    return True
 
 
 def _read(path: Path, *, may_include: bool) -> Iterator[_Line]:
@@ -151,7 +165,7 @@ def _sort(lines: list[_Line]) -> tuple[list[_Listener], dict[str, _Line]]:
 
 def _listener_table(listener: _Listener, shared: Mapping[str, _Line]) -> dict[str, Any] | None:
     options = {**shared, **listener.options}
-    address = _address(listener)
+    address = _addresses(listener)[0]
     table: dict[str, Any] = {"listen": str(address)}
     if "protocol" in options and options["protocol"].take() == "websockets":
         table["protocol"] = "websocket"
@@ -196,18 +210,19 @@ def _obstacle(table: Mapping[str, Any], options: Mapping[str, _Line], *, is_open
     return None
 
 
-def _address(listener: _Listener) -> Address:
+def _addresses(listener: _Listener) -> list[Address]:
+    """Where no host is named, mosquitto listens in IPv4 and IPv6."""
     line, options = listener.line, listener.options
     if line is None:
-        return Address("127.0.0.1", 1883)
+        return [Address("127.0.0.1", 1883), Address("::1", 1883)]
     if line.name == "listener":
-        port, host, *_ = (*line.take().split(), "0.0.0.0", "")
+        port, host, *_ = (*line.take().split(), "", "")
     else:
         port = options["port"].take() if "port" in options else "1883"
-        host = options["bind_address"].take() if "bind_address" in options else "0.0.0.0"
+        host = options["bind_address"].take() if "bind_address" in options else ""
     if not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65_535:
         raise options.get("port", line).error("a port")
-    return Address(host, int(port))
+    return [Address(one, int(port)) for one in ([host] if host else ["0.0.0.0", "::"])]
 
 
 def _first_listener(tables: list[dict[str, Any]]) -> dict[str, Any]:

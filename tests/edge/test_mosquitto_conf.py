@@ -10,6 +10,11 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.errors import ConfigError
 
 
+@pytest.fixture(autouse=True)
+def _without_ipv6(monkeypatch):
+    monkeypatch.setattr("tidegate_edge.mosquitto_conf.has_ipv6", lambda: False)
+
+
 def imported(directory, text):
     path = directory / "mosquitto.conf"
     path.write_text(text)
@@ -47,6 +52,19 @@ def test_a_site_with_accounts_three_listeners_and_a_bridge(tmp_path):
 def test_an_empty_file_is_a_broker_for_this_machine(tmp_path):
     settings, left_out = imported(tmp_path, "")
     assert (settings.listen, settings.password_file, settings.forward, left_out) == ("127.0.0.1:1883", None, ("#",), [])
+
+
+def test_a_listener_without_a_host_is_in_ipv6_too_under_the_same_rules(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_edge.mosquitto_conf.has_ipv6", lambda: True)
+    assert [(one.listen, one.own_rules) for one in imported(tmp_path, "")[0].listeners] == [("[::1]:1883", False)]
+    settings, _ = imported(
+        tmp_path,
+        "per_listener_settings true\nlistener 1 0.0.0.0\nallow_anonymous true\n"
+        "listener 2\npassword_file /p\nlistener 3\npsk_hint site\n",
+    )
+    old, new = settings.listeners
+    assert (old.listen, old.password_file) == ("0.0.0.0:2", Path("/p"))
+    assert new.model_dump() == old.model_dump() | {"listen": "[::]:2"}
 
 
 def test_each_listener_keeps_its_own_rules(tmp_path):
