@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
+from pathlib import Path
 from typing import Final, NoReturn
 
 from tidegate_wire.mqtt import EndpointStats, MqttEndpoint
@@ -49,6 +51,10 @@ class SysTopics:
             **dict.fromkeys(("clients/disconnected", "clients/inactive"), stats.sessions_now - connected),
             **dict.fromkeys(("messages/stored", "store/messages/count"), stats.retained_now + stats.queued_now),
             "subscriptions/count": stats.subscriptions_now,
+            "shared_subscriptions/count": stats.shared_subscriptions_now,
+            "store/messages/bytes": stats.retained_bytes + stats.queued_bytes,
+            "publish/bytes/received": stats.payload_bytes_received,
+            "publish/bytes/sent": stats.payload_bytes_delivered,
             "retained messages/count": stats.retained_now,
             "publish/messages/received": stats.messages_received,
             "publish/messages/sent": stats.messages_delivered,
@@ -70,13 +76,23 @@ class SysTopics:
         return {topic: f"{load:.2f}" for topic, load in self._loads.items()}
 
 
+def _memory() -> dict[str, str]:
+    """Resident bytes, now and at most, under the names of mosquitto's heap."""
+    try:
+        status = Path("/proc/self/status").read_bytes()
+    except OSError:
+        return {}
+    names = {b"RSS": "heap/current", b"HWM": "heap/maximum"}
+    return {names[kind]: str(1024 * int(kib)) for kind, kib in re.findall(rb"Vm(RSS|HWM):\s+(\d+)", status)}
+
+
 async def publish_sys_topics(endpoint: MqttEndpoint, software: str, interval_s: float) -> NoReturn:
     """Publish, retained, each figure that has changed."""
     loop = asyncio.get_running_loop()
     topics = SysTopics(software, loop.time())
     before: dict[str, str] = {}
     while True:
-        figures = topics.read(endpoint.stats, len(endpoint.connected), loop.time())
+        figures = topics.read(endpoint.stats, len(endpoint.connected), loop.time()) | _memory()
         for name, text in figures.items():
             if before.get(name) != text:
                 endpoint.publish(f"$SYS/broker/{name}", text.encode(), retain=True)

@@ -90,6 +90,12 @@ def test_mosquittos_bridge_carries_both_ways_and_nothing_goes_round(site, tmp_pa
             assert here.hear() == there.hear() == (f"{root}/talk", str(number))
 
 
+def test_a_dashboard_reads_the_memory_of_the_edge(site):
+    dashboard = site.client("dashboard").listen("$SYS/broker/heap/+")
+    figures = dict(dashboard.hear() for _ in range(2))
+    assert 10e6 < int(figures["$SYS/broker/heap/current"]) <= int(figures["$SYS/broker/heap/maximum"]) < 1e9
+
+
 @pytest.mark.peer("mosquitto_rr")
 def test_mosquitto_rr_gets_its_answer(site):
     valve = site.client("valve", protocol=5).listen("valve/ask")

@@ -60,3 +60,21 @@ def test_whatever_byte_is_changed_only_a_plain_publish_is_taken(version, qos, pa
             assert decoder.feed(data) == [plain]
     decoder.feed(packet[:-1])
     assert decoder.decode_lone(packet, "c") is None
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+def test_payload_bytes_are_counted_whichever_way_a_message_takes(qos):
+    site = Site()
+    device, small = site.connect("d"), site.connect("small", version=V5, properties=Properties(maximum_packet_size=50))
+    for client in (device, small):
+        client.subscribe("t", qos)
+    for number, size_bytes in enumerate((1, 10, 100), 1):
+        device.send(Publish(topic="t", payload=bytes(size_bytes), qos=qos, packet_id=qos and number, retain=number > 2))
+    site.connect("late").subscribe("t", qos)
+    assert (site.stats.payload_bytes_received, site.stats.payload_bytes_delivered) == (111, 111 + 11 + 100)
+    small.read()
+    for _ in range(2):
+        small.subscribe("$share/g/t")
+    assert site.stats.shared_subscriptions_now == 1
+    small.drop()
+    assert site.stats.shared_subscriptions_now == 0

@@ -19,7 +19,7 @@ from tidegate_wire.mqtt.packets import ProtocolVersion, Subscribe, Subscription
 from tidegate_wire.mqtt.retained import RetainedMessages
 from tidegate_wire.mqtt.session import Delivery, Qos2, Session, Shared
 from tidegate_wire.mqtt.subscriptions import Grant, Subscriptions
-from tidegate_wire.mqtt.topics import split_shared
+from tidegate_wire.mqtt.topics import SHARE_PREFIX, split_shared
 from tidegate_wire.mqtt.wills import Wills
 
 _topic_and_qos = attrgetter("topic", "qos")
@@ -30,11 +30,12 @@ class _Run:
     that get them alike.
     """
 
-    __slots__ = ("_deliveries", "_expires_at_s", "_messages", "_now_s", "_packets")
+    __slots__ = ("_deliveries", "_expires_at_s", "_messages", "_now_s", "_packets", "_payloads_bytes")
 
     def __init__(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
         interval_s = messages[0].message_expiry_interval_s
         self._messages = messages
+        self._payloads_bytes = [len(message.payload) for message in messages]
         self._now_s = now_s
         self._expires_at_s = None if interval_s is None else now_s + interval_s
         self._deliveries: dict[tuple[int, bool, tuple[int, ...]], list[Delivery]] = {}
@@ -51,7 +52,7 @@ class _Run:
             packets = self._packets.get(key)
             if packets is None:
                 packets = self._packets[key] = self._encode(*key)
-            session.deliver_qos0(packets)
+            session.deliver_qos0(packets, self._payloads_bytes)
 
     def _encode(self, version: ProtocolVersion, retain: bool, identifiers: tuple[int, ...]) -> list[bytes]:
         if version is ProtocolVersion.V311:
@@ -219,7 +220,8 @@ class Broker:
             if delivery.qos:
                 session.deliver([delivery], now_s)
             elif has_room:
-                session.deliver_qos0([b"".join(delivery.parts(output.version, now_s)[1:])], is_retained=True)
+                packet = b"".join(delivery.parts(output.version, now_s)[1:])
+                session.deliver_qos0([packet], [len(message.payload)], is_retained=True)
             else:
                 self._stats.qos0_dropped += 1
 
@@ -231,6 +233,7 @@ class Broker:
             if existed:
                 self._subscriptions.remove(session, topic_filter)
                 self._stats.subscriptions_now -= 1
+                self._stats.shared_subscriptions_now -= topic_filter.startswith(SHARE_PREFIX)
                 if session.is_kept:
                     self._journal.delete(("subscriptions", session.number, topic_filter))
             answers.append(ReasonCode.SUCCESS if existed else ReasonCode.NO_SUBSCRIPTION_EXISTED)
@@ -300,6 +303,7 @@ class Broker:
         is_new = self._subscriptions.add(session, topic_filter, grant)
         session.subscriptions[topic_filter] = grant
         self._stats.subscriptions_now += is_new
+        self._stats.shared_subscriptions_now += is_new and topic_filter.startswith(SHARE_PREFIX)
         return is_new
 
     def _begin(self, number: int, client: Client, rules: str) -> Session:

@@ -96,6 +96,7 @@ class Publisher:
         if self._is_v5 and self._allowance() <= 0:
             return False
         server.stats.messages_received += 1
+        server.stats.payload_bytes_received += len(message.payload)
         writes, group = server.journal.writes, None
         server.broker.publish_lone(message, data, self._connection.output.version, now_s)
         if is_event:
@@ -127,6 +128,7 @@ class Publisher:
         if not packet_bytes:
             return False
         server.stats.messages_received += len(burst.payloads)
+        server.stats.payload_bytes_received += len(b"".join(burst.payloads))  # faster than a sum
         writes = server.journal.writes
         if server.stats.subscriptions_now:
             server.broker.publish_plain([*burst], now_s)
@@ -313,6 +315,7 @@ class Publisher:
         writes = server.journal.writes
         group = server.intake.open_group() if server.host.is_event(message.topic) else None
         server.stats.messages_received += 1
+        server.stats.payload_bytes_received += len(message.payload)
         if is_repeat:  # answered through a group or the journal all the same: the first one may not be safe yet
             server.stats.duplicates_answered += 1
             writes = -1

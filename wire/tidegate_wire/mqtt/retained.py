@@ -27,7 +27,6 @@ class RetainedMessages:
     def __init__(self, shared: Shared) -> None:
         self._limits, self._stats, self._journal, self._warnings = shared
         self._tree: TopicTree[Retained] = TopicTree()
-        self._bytes = 0
         self._expiring: dict[str, float] = {}
         self._next_expiry_s = math.inf
 
@@ -71,7 +70,9 @@ class RetainedMessages:
         if replaced is None and self._stats.retained_now >= limits.retained_messages_max:
             return f"retained_messages_max is {limits.retained_messages_max}"
         size = message.content_bytes
-        if self._bytes + size > limits.retained_bytes_max and (replaced is None or size > replaced.content_bytes):
+        if self._stats.retained_bytes + size > limits.retained_bytes_max and (
+            replaced is None or size > replaced.content_bytes
+        ):
             return f"retained_bytes_max is {limits.retained_bytes_max}"
         return None
 
@@ -79,7 +80,7 @@ class RetainedMessages:
         message, expires_at_s = entry
         self._tree.set(message.topic, entry)
         if message.client_id:
-            self._bytes += message.content_bytes
+            self._stats.retained_bytes += message.content_bytes
             self._stats.retained_now += 1
         if expires_at_s is not None:
             self._expiring[message.topic] = expires_at_s
@@ -90,7 +91,7 @@ class RetainedMessages:
         self._expiring.pop(topic, None)
         if removed is None or not removed.message.client_id:
             return None
-        self._bytes -= removed.message.content_bytes
+        self._stats.retained_bytes -= removed.message.content_bytes
         self._stats.retained_now -= 1
         self._journal.delete(("retained", topic))
         return removed.message

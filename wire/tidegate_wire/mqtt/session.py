@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
+from itertools import compress
 from typing import Final, NamedTuple
 
 from tidegate_wire.mqtt.access import Access, Client
@@ -263,7 +264,9 @@ class Session:
         """Messages that wait, sent ones not counted."""
         return len(self._queue)
 
-    def deliver_qos0(self, packets: Sequence[bytes], *, is_retained: bool = False) -> None:
+    def deliver_qos0(
+        self, packets: Sequence[bytes], payloads_bytes: Sequence[int], *, is_retained: bool = False
+    ) -> None:
         """Send encoded PUBLISH packets if the client takes them, or drop them; retained ones it has just asked for."""
         output = self.output
         assert output is not None
@@ -271,9 +274,11 @@ class Session:
             self._stats.qos0_dropped += len(packets)
             return
         if output.packet_bytes_max < PACKET_BYTES_MAX:
-            packets = [packet for packet in packets if len(packet) <= output.packet_bytes_max]
+            fits = [len(packet) <= output.packet_bytes_max for packet in packets]
+            packets, payloads_bytes = list(compress(packets, fits)), list(compress(payloads_bytes, fits))
         output.send(b"".join(packets if self._aliases is None else map(self._aliases.apply, packets)))
         self._stats.messages_delivered += len(packets)
+        self._stats.payload_bytes_delivered += sum(payloads_bytes)
 
     def pass_on(self, message: ReceivedMessage, packet: bytes, version: ProtocolVersion) -> bool:
         """Send a plain PUBLISH as it came, but for its packet id; returns False if it has to be encoded or queued."""
@@ -302,6 +307,7 @@ class Session:
             packet = packet_id.to_bytes(2).join((packet[: id_end - 2], packet[id_end:]))
         output.send(packet if self._aliases is None else self._aliases.apply(packet))
         stats.messages_delivered += 1
+        stats.payload_bytes_delivered += len(message.payload)
         return True
 
     def deliver(self, deliveries: Sequence[Delivery], now_s: float) -> None:
@@ -328,6 +334,7 @@ class Session:
         elif not delivery.qos:
             output.send(head + tail)
             self._stats.messages_delivered += 1
+            self._stats.payload_bytes_delivered += len(delivery.message.payload)
             receipt(ReasonCode.SUCCESS)
         else:
             self._enqueue([delivery], delivery.size_bytes)
@@ -412,6 +419,7 @@ class Session:
                 inflight[packet_id] = entry
                 pieces = (head, packet_id.to_bytes(2), tail)
                 parts += pieces if self._aliases is None else (self._aliases.apply(b"".join(pieces)),)
+                self._stats.payload_bytes_delivered += len(delivery.message.payload)
                 room -= 1
         if parts:
             self._stats.messages_delivered += len(inflight) - before
@@ -433,6 +441,7 @@ class Session:
             else:
                 parts += (bytes([head[0] | _DUP]), head[1:], packet_id.to_bytes(2), tail)
                 self._stats.messages_delivered += 1
+                self._stats.payload_bytes_delivered += len(delivery.message.payload)
         return parts
 
     def _limit_met(self, count: int, size: int) -> str | None:

@@ -71,6 +71,10 @@ class EndpointStats:
     """Times a connection was not read because `held_bytes_max` was reached."""
     messages_delivered: int = 0
     """PUBLISH packets sent to subscribers."""
+    payload_bytes_received: int = 0
+    payload_bytes_delivered: int = 0
+    shared_subscriptions_now: int = 0
+    """Those among `subscriptions_now`."""
     qos0_dropped: int = 0
     """QoS 0 messages not sent to a subscriber that does not read."""
     queue_dropped: int = 0
@@ -78,6 +82,7 @@ class EndpointStats:
     queue_expired: int = 0
     """QoS 1 and 2 messages whose expiry passed while they waited."""
     retained_now: int = 0
+    retained_bytes: int = 0
     retained_dropped: int = 0
     """Messages not retained because the store is full; they were delivered all the same."""
 
