@@ -40,6 +40,7 @@ SANS_IO = (
     "core/tidegate_core/cluster/metadata/image.py",
     "core/tidegate_core/cluster/metadata/topic_settings.py",
     "core/tidegate_core/cluster/replication/codec.py",
+    "core/tidegate_core/cluster/replication/fields.py",
     "core/tidegate_core/cluster/replication/messages.py",
     "core/tidegate_core/front/access/*.py",
     "core/tidegate_core/log/client_offsets.py",

@@ -51,8 +51,7 @@ from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.scrubber import Scrubber
 from tidegate_core.protocol.error_codes import refusal_of
-from tidegate_core.raft.messages import VoteState
-from tidegate_core.raft.replica import Timing
+from tidegate_core.raft.messages import Timing, VoteState
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId

@@ -17,7 +17,7 @@ from tidegate_core.cluster.replication.hosted import HostedReplica
 from tidegate_core.front.node import Node
 from tidegate_core.front.server import KafkaServer
 from tidegate_core.protocol.versions import Api
-from tidegate_core.raft.replica import Role
+from tidegate_core.raft.messages import Role
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.observability.metric import Metric, Readiness, Reading, Sample, counter, gauge, histogram
 
@@ -232,8 +232,8 @@ def _of_cluster(node: Node) -> list[Reading]:
     return [
         LEADERLESS_PARTITIONS.of(leaderless),
         ELECTIONS_WON.of(replicas.elections_won),
-        DISK_FROM_THE_PAST.of(replicas.times_from_the_past),
-        RECORDS_DIVERGED.of(replicas.records_diverged),
+        DISK_FROM_THE_PAST.of(replicas.past.times_found),
+        RECORDS_DIVERGED.of(replicas.past.records_diverged),
         IS_CONTROLLER.of(node.controller.is_active),
         HEARS_CONTROLLER.of(replicas.hears_controller),
         IS_CUT_OFF.of(replicas.is_cut_off),

@@ -20,7 +20,18 @@ from uuid import uuid5
 import pytest
 from structlog.testing import capture_logs
 
-from tests.core.log.support import ALONE, NOW_MS, TOPIC_ID, append, commit, lead_alone, make_batch, read_all, values
+from tests.core.log.support import (
+    ALONE,
+    NOW_MS,
+    TOPIC_ID,
+    append,
+    commit,
+    lead_alone,
+    make_batch,
+    read_all,
+    synced,
+    values,
+)
 from tidegate_core.errors import (
     DataDirError,
     InvalidLogConfig,
@@ -260,7 +271,7 @@ async def test_a_flipped_byte_in_what_says_who_votes_changes_nothing(tmp_path: P
         partition.lead(LeaderEpoch(1))
         append(partition, make_batch(values(3)))
         partition.append_control(voters_record(OTHERS), NOW_MS)
-        await partition.synced(Offset(4))
+        await synced(partition, Offset(4))
         partition.set_high_watermark(Offset(4))
         partition.delete_before(Offset(4))
     path = tmp_path / "events-0" / name

@@ -19,6 +19,7 @@ from tests.core.log.support import (
     opened,
     read_all,
     records_in,
+    synced,
     values,
 )
 from tidegate_core.errors import (
@@ -36,6 +37,7 @@ from tidegate_core.errors import (
     TransactionRefused,
 )
 from tidegate_core.log.config import LogConfig
+from tidegate_core.partition.readers import offset_for_time
 from tidegate_wire.identifiers import LeaderEpoch, Offset, ProducerId
 from tidegate_wire.records import BatchHeader, RecordBatchBuilder, check_batch
 
@@ -69,7 +71,7 @@ async def test_consumers_see_nothing_before_it_is_synced(tmp_path: Path) -> None
         result = partition.read(Offset(0), 1 << 20)
         assert result.buffers == ()
         assert partition.read(Offset(2), 1 << 20).buffers == ()
-        assert partition.offset_for_time(0) is None
+        assert offset_for_time(partition, 0) is None
         await partition.committed(Offset(3))
         assert partition.high_watermark == 3
         assert len(records_in(partition.read(Offset(0), 1 << 20).buffers)) == 3
@@ -347,7 +349,7 @@ async def test_append_of_an_epoch_that_is_over_is_not_committed_by_a_later_one(t
         partition.lead(LeaderEpoch(3))
         kept = partition.append_as_leader(memoryview(make_batch(values(1))), NOW_MS)
         assert kept.end_offset == lost.end_offset
-        await partition.synced(kept.end_offset)
+        await synced(partition, kept.end_offset)
         partition.set_high_watermark(kept.end_offset)
         await partition.committed(kept.end_offset, kept.leader_epoch)
         with pytest.raises(NotLeader):

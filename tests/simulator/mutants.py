@@ -13,8 +13,8 @@ from unittest.mock import patch
 from tidegate_core.cluster.replication.seal import Seal
 from tidegate_core.log.flusher import SyncJob
 from tidegate_core.log.producers import ProducerStates
-from tidegate_core.raft.messages import VoteRequest, VoteResponse
-from tidegate_core.raft.replica import Replica, Role, majority_offset
+from tidegate_core.raft.messages import Role, VoteRequest, VoteResponse
+from tidegate_core.raft.replica import Replica, majority_offset
 from tidegate_wire.identifiers import Offset
 
 

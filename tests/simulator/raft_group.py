@@ -23,8 +23,7 @@ from tests.simulator.invariants import (
 )
 from tests.simulator.raft_node import Entry, MemoryLog, Message, Node
 from tests.simulator.trace import Trace
-from tidegate_core.raft.messages import VoteState
-from tidegate_core.raft.replica import Role
+from tidegate_core.raft.messages import Role, VoteState
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 

@@ -7,8 +7,18 @@ from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tests.simulator.invariants import Batch
-from tidegate_core.raft.messages import BeginEpoch, EndEpoch, VoteRequest, VoteResponse, VoteState, is_unsure
-from tidegate_core.raft.replica import FetchVerdict, Replica, Role, Timing
+from tidegate_core.raft.messages import (
+    BeginEpoch,
+    EndEpoch,
+    FetchVerdict,
+    Role,
+    Timing,
+    VoteRequest,
+    VoteResponse,
+    VoteState,
+    is_unsure,
+)
+from tidegate_core.raft.replica import Replica
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 

@@ -10,7 +10,7 @@ from typing import Final
 from tests.simulator.invariants import CONVERGES, Violation
 from tests.simulator.raft_group import Faults, Group
 from tests.simulator.raft_node import Node
-from tidegate_core.raft.replica import Role
+from tidegate_core.raft.messages import Role
 
 ELECTED_WITHIN_MS: Final = 20_000
 CONVERGED_WITHIN_MS: Final = 60_000

@@ -13,7 +13,6 @@ import ctypes
 import heapq
 import itertools
 import os
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -49,13 +48,15 @@ def keep_freed_buffers() -> None:
         mallopt(_M_TRIM_THRESHOLD, FREED_BYTES_KEPT)
 
 
-class InFlight:
-    """Bytes of requests that are not answered, or of answers that are not sent."""
+class Budget:
+    """Bytes that are held, and those who wait until they are fewer."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.used_bytes = 0
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._waiting: list[tuple[int, int, Callable[[], object]]] = []
+        """A heap: by rank, then first come first served."""
+        self._numbers = itertools.count()
 
     @property
     def is_full(self) -> bool:
@@ -67,15 +68,22 @@ class InFlight:
         self.used_bytes += size_bytes
 
     def give_back(self, size_bytes: int) -> None:
-        """Bytes are held no longer; those who wait are called, first come first served, while there is room."""
+        """Bytes are held no longer; those who wait are called while there is room."""
         self.used_bytes -= size_bytes
         assert self.used_bytes >= 0
         while self._waiting and not self.is_full:
-            self._waiting.popleft()()
+            heapq.heappop(self._waiting)[2]()
+
+    def _wait(self, rank: int, callback: Callable[[], object]) -> None:
+        heapq.heappush(self._waiting, (rank, next(self._numbers), callback))
+
+
+class InFlight(Budget):
+    """Of requests that are not answered, or of answers that are not sent."""
 
     def when_room(self, callback: Callable[[], None]) -> None:
         """Call `callback` once there is room; it may be called when nobody needs it any more."""
-        self._waiting.append(callback)
+        self._wait(0, callback)
 
     async def room(self) -> None:
         """Return once there is room."""
@@ -85,32 +93,12 @@ class InFlight:
             await happened.wait()
 
 
-class HalfRead:
-    """Bytes set aside for requests that are not whole yet."""
+class HalfRead(Budget):
+    """Of requests that are not whole yet; one of them may pass the limit."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.bytes_max = bytes_max
-        self.used_bytes = 0
-        self._waiting: list[tuple[int, int, Callable[[], bool]]] = []
-        """A heap by the bytes that are missing."""
-        self._numbers = itertools.count()
+        super().__init__(bytes_max)
         self._is_letting_through = False
-
-    @property
-    def is_full(self) -> bool:
-        """Whether reading on should wait; one request may pass the limit, and each connection by one read."""
-        return self.used_bytes > self.bytes_max
-
-    def take(self, size_bytes: int) -> None:
-        """Count bytes that are held from now on."""
-        self.used_bytes += size_bytes
-
-    def give_back(self, size_bytes: int) -> None:
-        """Bytes are held no longer: the request is whole, or gone."""
-        self.used_bytes -= size_bytes
-        assert self.used_bytes >= 0
-        while self._waiting and not self.is_full:
-            heapq.heappop(self._waiting)[2]()
 
     def when_room(self, missing_bytes: int, callback: Callable[[], bool]) -> None:
         """Call `callback` once reading may go on; it says whether anybody still wants to.
@@ -118,7 +106,7 @@ class HalfRead:
         If it is full even then, that request was let through, and `end_passage` has to be called once it is whole or
         gone, or has to make way for another: then after it asked for room again.
         """
-        heapq.heappush(self._waiting, (missing_bytes, next(self._numbers), callback))
+        self._wait(missing_bytes, callback)
         self._let_one_through()
 
     def end_passage(self) -> None:
@@ -129,7 +117,7 @@ class HalfRead:
     def _let_one_through(self) -> None:
         while self.is_full and self._waiting and not self._is_letting_through:
             self._is_letting_through = True
-            self._is_letting_through = heapq.heappop(self._waiting)[2]()
+            self._is_letting_through = bool(heapq.heappop(self._waiting)[2]())
 
 
 LANDING_BYTES: Final = 256 * 1024

@@ -26,15 +26,15 @@ from tidegate_core.errors import (
     StorageFailed,
 )
 from tidegate_core.log.admission import check_new_batch, check_replicated_batches
-from tidegate_core.log.client_offsets import ClientOffsets, empty_batches
+from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.control import ControlRecord, read_voters
 from tidegate_core.log.damage import SetAside, find_set_aside
 from tidegate_core.log.files import storage_error
-from tidegate_core.log.history import offset_for_time, offset_of_latest_time, rebuild_producers, take_snapshot
+from tidegate_core.log.history import rebuild_producers, take_snapshot
 from tidegate_core.log.identity import PartitionIdentity, write_identity
 from tidegate_core.log.log import Log
 from tidegate_core.log.producers import ProducerStates
-from tidegate_core.log.segment import Segment
+from tidegate_core.log.segment import LogPosition, Segment
 from tidegate_core.log.snapshots import PartitionSnapshot, decide_reset, snapshot_offset, write_snapshot
 from tidegate_core.partition.storage import AppendResult, ReadResult, Storage, duplicate_of
 from tidegate_core.partition.watermarks import HighWatermark, OffsetWaits, ReadWait, ReadWaits, Syncing
@@ -126,6 +126,11 @@ class Partition:
     def high_watermark(self) -> Offset:
         """One after the last record that is safe; what a consumer may read is below."""
         return self._high_watermark.offset
+
+    @property
+    def committed_end(self) -> LogPosition:
+        """Where in the files the high watermark stands; to be asked while `reading`."""
+        return self._high_watermark.position
 
     @property
     def client_offsets(self) -> ClientOffsets:
@@ -342,20 +347,6 @@ class Partition:
             return
         await self._committed_waits.add(offset)
 
-    async def synced(self, offset: Offset) -> None:
-        """Return when everything before `offset`, which was written, is on this disk, or was cut.
-
-        Raises:
-            StorageFailed: it can't, because the disk failed.
-            PartitionClosed: the partition was deleted or closed before.
-        """
-        if self.synced_offset >= offset:
-            return
-        if self.failure is not None:
-            raise self.failure.with_traceback(None)
-        assert offset <= self.log.log_end_offset
-        await self._syncing.waits.add(offset)
-
     # --- what replication decides
 
     def lead(self, epoch: LeaderEpoch) -> None:
@@ -441,7 +432,7 @@ class Partition:
             PartitionDamaged, StorageFailed, StorageError: the log can't be read.
             OSError: a state beside it can't be.
         """
-        with self._watched():
+        with self.reading():
             return take_snapshot(self.log, self.producers, self.high_watermark, self._running_ms())
 
     # --- reading
@@ -456,36 +447,9 @@ class Partition:
             PartitionDamaged: the bytes there are not what was written.
             StorageFailed, PartitionClosed: the disk can't be read there; deleted, or shutting down.
         """
-        self._check_open()
-        with self._watched():
+        with self.reading():
             buffers = tuple(self.log.read(offset, bytes_max, self._high_watermark.position))
         return ReadResult(buffers, sum(map(len, buffers)), self.high_watermark, self.log.log_start_offset)
-
-    def read_for_client(self, offset: Offset, bytes_max: int) -> ReadResult:
-        """As `read`, without control records, and with all offsets as clients know them.
-
-        Raises:
-            OffsetOutOfRange, PartitionDamaged, StorageFailed, PartitionClosed: as `read`.
-        """
-        offsets, high_watermark = self.client_offsets, self.high_watermark
-        start, end = self.client_span
-        if offset < start and offset < offsets.end_at(self.log_start_offset):
-            raise OffsetOutOfRange(f"offset {offset} is not in {self.topic}-{self.index}: {start} to {end}")
-        first = offsets.to_log(offset)
-        if first >= high_watermark and self.log.failure is not None:  # this is not where it ends
-            raise self.log.failure.with_traceback(None)
-        self._check_open()
-        with self._watched(can_wait=True):
-            buffers, read_to = tuple(self.log.read(first, bytes_max, self._high_watermark.position)), high_watermark
-        if buffers and not offsets.is_same_from(first):
-            batches, read_to = offsets.translate(buffers)
-            buffers = (batches,) if batches else ()
-        if not buffers and offset < end:  # no record is left there, and the reader has to get past that
-            epoch = self.log.epochs.at(first) or LeaderEpoch(0)
-            buffers = (empty_batches(offset, min(offsets.from_log(read_to), end), epoch),)
-        if end < offset <= offsets.from_log(high_watermark):  # it was once given a control record: it is at the end
-            end = offset
-        return ReadResult(buffers, sum(map(len, buffers)), end, start)
 
     def read_for_replica(self, offset: Offset, bytes_max: int) -> tuple[bytes, ...]:
         """As `read`, but up to the log's end: a follower may have what is not committed yet.
@@ -493,8 +457,7 @@ class Partition:
         Raises:
             OffsetOutOfRange, PartitionDamaged, StorageFailed, PartitionClosed: as `read`.
         """
-        self._check_open()
-        with self._watched():
+        with self.reading():
             return tuple(self.log.read(offset, bytes_max, self.log.end))
 
     def when_readable(self, offset: Offset, callback: Callable[[], None]) -> ReadWait:
@@ -505,33 +468,10 @@ class Partition:
         is_due = self.high_watermark > offset or self.failure is not None or not self.is_leader
         return self._read_waits.new(offset, callback, is_due=is_due)
 
-    def offset_for_time(self, time_ms: int) -> tuple[Offset, int] | None:
-        """The first record with a timestamp at or after `time_ms`, below the high watermark: its offset and time.
-
-        Raises:
-            PartitionDamaged: a batch on the way can't be read.
-            StorageFailed: the disk can't be read there.
-            PartitionClosed: deleted, or shutting down.
-        """
-        self._check_open()
-        with self._watched(can_wait=True):
-            return offset_for_time(self.log, time_ms, self._high_watermark.position)
-
-    def offset_of_latest_time(self) -> tuple[Offset, int] | None:
-        """The record with the largest timestamp (ListOffsets -3, KIP-734): its offset and time.
-
-        Raises:
-            PartitionDamaged: a batch on the way can't be read.
-            StorageFailed: the disk can't be read there.
-            PartitionClosed: deleted, or shutting down.
-        """
-        self._check_open()
-        with self._watched(can_wait=True):
-            return offset_of_latest_time(self.log, self._high_watermark.position)
-
     @contextmanager
-    def _watched(self, *, can_wait: bool = False) -> Iterator[None]:
-        """What can't be read here is fetched from another node, or mended: tell those who see to that."""
+    def reading(self, *, can_wait: bool = False) -> Iterator[None]:
+        """Around each read of the log, so that damage is repaired; at once, unless the reader `can_wait`."""
+        self._check_open()
         try:
             yield
         except PartitionDamaged as error:
@@ -643,7 +583,6 @@ class Partition:
         if isinstance(error, StorageFailed):
             _logger.error("partition_failed", topic=self.topic, partition=self.index, error=str(error))
         self._tell_all(error)
-        self._syncing.waits.reject(error)
         self.news.failed(self)
 
     def _failed(self, error: StorageError) -> StorageError:

@@ -1,4 +1,4 @@
-"""How far a partition's log is on this disk and how far it is committed, and who waits for either."""
+"""How far a partition's log is on this disk and how far it is committed, and who waits for the commit."""
 
 from __future__ import annotations
 
@@ -98,7 +98,6 @@ class Syncing:
         "flusher",
         "is_stopped",
         "synced_offset",
-        "waits",
     )
 
     def __init__(
@@ -113,8 +112,6 @@ class Syncing:
         """`take_snapshot` returns what writes, in a thread, the producers as they are now."""
         self.synced_offset = log.log_end_offset
         """One after the last record that is on this disk."""
-        self.waits = OffsetWaits()
-        """For `synced_offset`."""
         self.is_stopped = log.failure is not None
         """Nothing is synced any more."""
         self.flusher = flusher
@@ -135,7 +132,6 @@ class Syncing:
         """The log was cut, and is on disk up to `synced_offset`; a sync that runs says nothing any more."""
         end = self._log.log_end_offset
         self.synced_offset = synced_offset
-        self.waits.cut(synced_offset, end)
         if synced_offset < end:
             self.flusher.request(self)
 
@@ -175,7 +171,6 @@ class Syncing:
             self.flusher.request(self)
         elif job.end.offset > self.synced_offset:
             self.synced_offset = job.end.offset
-            self.waits.reached(job.end.offset)
             self._on_synced()
 
     def end_checkpoint(self) -> None:
@@ -206,15 +201,6 @@ class OffsetWaits:
         while heap and heap[0][0] <= offset:
             future = heappop(heap)[2]
             if not future.done():
-                future.set_result(None)
-
-    def cut(self, reached: Offset, end: Offset) -> None:
-        """Nothing after `end` is there to be waited for any more, and everything up to `reached` is reached."""
-        waits, self._heap = self._heap, []
-        for offset, number, future in waits:
-            if reached < offset <= end:
-                heappush(self._heap, (offset, number, future))
-            elif not future.done():
                 future.set_result(None)
 
     def reject(self, error: PartitionError) -> None:

@@ -1,15 +1,18 @@
-"""What replicas of one partition say to each other, and what each has to know of its log and its voters.
+"""What replicas of one partition say to each other and to their owner, and what each has to know of its log.
 
 Source: KIP-595 (Vote, BeginQuorumEpoch, EndQuorumEpoch, Fetch), KIP-996 (pre-vote), Ongaro's Raft thesis.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 from uuid import UUID
 
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.kafka.messages import ErrorCode
 
 
 class ReplicaKey(NamedTuple):
@@ -120,3 +123,92 @@ def is_unsure(log: Log) -> bool:
     """
     sizes = len(log.former_voters), len(log.voters)
     return min(sizes) == _PAIR < max(sizes)
+
+
+# Between a replica and its owner.
+
+
+class Randomness(Protocol):
+    """`random.Random`, or something more predictable."""
+
+    def randrange(self, stop: int, /) -> int:
+        """A number from 0 on, below `stop`."""
+
+
+class Role(Enum):
+    """What a replica does just now."""
+
+    UNATTACHED = auto()
+    """Knows no leader."""
+    FOLLOWER = auto()
+    PROSPECTIVE = auto()
+    """Asks whether it would get votes (KIP-996)."""
+    CANDIDATE = auto()
+    LEADER = auto()
+    HALTED = auto()
+    """Its disk failed: it neither leads nor votes until the process starts again."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timing:
+    """How long things take, in milliseconds."""
+
+    election_timeout_ms: int = 1000
+    """How long a replica that knows no leader waits to hear of one, before it stands."""
+    stagger_ms: int = 160
+    """Between two voters that miss the same leader: long enough for the first to win hundreds of elections at once,
+    with two syncs, before the second stands, so that they do not split the votes."""
+    retry_ms: int = 250
+    """Before asking for votes again; a random time of up to the same is added."""
+
+
+@dataclass(slots=True)
+class Progress:
+    """What a leader knows of one follower in its epoch."""
+
+    end_offset: Offset = Offset(-1)  # noqa: RUF009  # a NewType is an int
+    """On the follower's disk; -1 until it has fetched."""
+    last_fetch_ms: int = -1
+    last_caught_up_ms: int = -1
+    """When it last had everything that the leader had at its fetch before."""
+    leader_end_at_fetch: Offset = Offset(-1)  # noqa: RUF009
+    """-1 until it has fetched: a first fetch alone shows nothing of how fast it is."""
+    confirmed_offset: Offset = Offset(-1)  # noqa: RUF009
+    """The most that it had as a voter, in any session: a disk that keeps its word never has less."""
+
+
+@dataclass(frozen=True, slots=True)
+class FetchVerdict:
+    """What a leader thinks of a follower's position."""
+
+    error: ErrorCode = ErrorCode.none
+    diverging: tuple[LeaderEpoch, Offset] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """To be sent to `voter`."""
+
+    voter: NodeId
+    message: VoteRequest
+
+
+Standing = tuple[bool, LeaderEpoch, NodeId | None]
+"""Whether a replica leads, in which epoch, and who does as far as it knows."""
+
+
+class Ready(NamedTuple):
+    """What the owner has to do after a step, in this order."""
+
+    standing: Standing
+    """Bring the log and the fetches in line with it."""
+    high_watermark: Offset
+    """Everything before is committed."""
+    is_settled: bool
+    """Whether it leads, and may tell clients what is committed."""
+    vote: VoteState | None
+    """Put it on disk, then call `saved`. No answer that the step returned may go out before."""
+    requests: Sequence[Request]
+    """Send them. Each is handed out once, and only when the vote that it depends on is saved."""
+    deadline_ms: int | None
+    """Call `tick` then."""

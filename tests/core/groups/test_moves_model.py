@@ -21,6 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from tests.core.groups.driver import subscription
 from tests.core.groups.replicas import Cluster, Replica, turns
+from tests.core.log.support import synced
 from tidegate_core.cluster.groups.coordinator import Coordinator
 from tidegate_core.cluster.groups.messages import JoinResult, Protocols
 from tidegate_wire.kafka.messages import ErrorCode
@@ -322,7 +323,7 @@ class Moves(RuleBasedStateMachine):
 
     async def on_disk(self, replica: Replica) -> None:
         await turns()
-        await replica.partition.synced(replica.partition.log_end_offset)
+        await synced(replica.partition, replica.partition.log_end_offset)
         await turns()
 
 

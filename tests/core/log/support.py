@@ -177,3 +177,9 @@ async def checkpoint(partition: Partition) -> None:
     partition.request_checkpoint()
     async with asyncio.timeout(20):
         await partition._syncing.flusher.drain()
+
+
+async def synced(partition: Partition, offset: int) -> None:
+    """Return when everything before `offset` is on the disk."""
+    await partition._syncing.flusher.drain()
+    assert partition.synced_offset >= offset

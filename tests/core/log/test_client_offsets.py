@@ -8,13 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.core.log.support import NODE, NOW_MS, append, checkpoint, make_batch, records_in, values
+from tests.core.log.support import NODE, NOW_MS, append, checkpoint, make_batch, records_in, synced, values
 from tests.core.log.test_following import VOTERS, replica, take
 from tidegate_core.errors import OffsetOutOfRange
 from tidegate_core.log.checkpoint import load_checkpoint
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.control import leader_change
 from tidegate_core.log.snapshots import PartitionSnapshot
+from tidegate_core.partition.readers import offset_for_time, offset_of_latest_time, read_for_client
 
 # A log is written as text: "r" a record, "H" an election that is hidden, "E" one that takes an offset.
 
@@ -47,14 +48,14 @@ async def write(partition, log):
         else:
             partition.lead(partition.leader_epoch + 1)
             partition.append_control(leader_change(NODE, VOTERS), NOW_MS + 1000, may_hide=kind == "H")
-    await partition.synced(partition.log_end_offset)
+    await synced(partition, partition.log_end_offset)
     partition.set_high_watermark(partition.log_end_offset)
     return told
 
 
 def read(partition, offset=0, bytes_max=2**20):
     partition.set_high_watermark(partition.log_end_offset)
-    return [record.offset for record in records_in(partition.read_for_client(offset, bytes_max).buffers)]
+    return [record.offset for record in records_in(read_for_client(partition, offset, bytes_max).buffers)]
 
 
 @pytest.mark.parametrize("stops_cleanly", [False, True])
@@ -62,8 +63,8 @@ async def test_all_replicas_tell_the_same_offsets_without_gaps_also_after_a_star
     async with replica(tmp_path / "a") as leader, replica(tmp_path / "b", epoch=9) as follower:
         assert await write(leader, "rrHrHErrH") == read(leader) == [0, 1, 2, 3, 4]
         assert [read(leader, offset, 1) for offset in range(6)] == [[0], [1], [2], [3], [4], []]
-        assert leader.offset_for_time(NOW_MS + 1) is None
-        assert leader.offset_of_latest_time() == (0, NOW_MS)
+        assert offset_for_time(leader, NOW_MS + 1) is None
+        assert offset_of_latest_time(leader) == (0, NOW_MS)
         with pytest.raises(OffsetOutOfRange):
             read(leader, 6)
         take(follower, *leader.read_for_replica(0, 2**20))
@@ -96,7 +97,7 @@ async def test_a_log_of_an_earlier_version_keeps_its_offsets_and_ends_at_its_las
     async with replica(tmp_path / "a", epoch=4) as leader:
         await write(leader, "H")
         assert (read(leader), leader.client_span) == ([0, 2], (0, 3))
-        assert [leader.read_for_client(offset, 1).high_watermark for offset in (3, 5)] == [3, 5], "each is at the end"
+        assert [read_for_client(leader, offset, 1).high_watermark for offset in (3, 5)] == [3, 5], "each is at the end"
         leader.delete_before(leader.high_watermark)
         assert (read(leader, 3), leader.client_span) == ([], (3, 3))
         assert await write(leader, "r") == read(leader, 3) == read(leader, 5) == [5]

@@ -17,6 +17,7 @@ from tidegate_core.log import damage
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import voters_record
 from tidegate_core.log.producers import GAP_PATIENCE_MS
+from tidegate_core.partition.readers import read_for_client
 from tidegate_core.partition.upkeep import compact_partition, mend_partition
 
 BATCHES = [
@@ -187,7 +188,7 @@ async def test_without_room_to_mend_nothing_is_changed_and_nobody_is_told_of_an_
         patched.setattr(damage, "replace_file", full)
         async with opened(tmp_path / "p") as partition:
             with pytest.raises(PartitionDamaged):
-                partition.read_for_client(2, 1000)
+                read_for_client(partition, 2, 1000)
             with pytest.raises(PartitionDamaged):
                 append(partition, make_batch(values(1)))
     assert path.read_bytes() == before
@@ -218,7 +219,7 @@ async def test_a_flipped_offset_in_a_compacted_log_lets_nobody_skip_records(tmp_
     async with opened(tmp_path / "p", COMPACTED) as partition:
         if finder == "reader":
             with pytest.raises(PartitionDamaged):
-                partition.read_for_client(2 * batch, 1)
+                read_for_client(partition, 2 * batch, 1)
         else:
             with pytest.raises(PartitionDamaged):
                 await compact_partition(partition, partition.log._files, NOW_MS)
@@ -260,12 +261,12 @@ async def test_no_bit_that_flips_under_a_running_log_is_served_or_makes_a_reader
             for hit, byte, bit in product(range(3), (*range(28), SIZE - 1), range(8)):
                 segment.released()
                 for offset in range(6 * was_read):
-                    partition.read_for_client(offset, 1)
+                    read_for_client(partition, offset, 1)
                 at = hit * SIZE + byte
                 os.pwrite(file.fileno(), bytes([whole[at] ^ 1 << bit]), at)
                 for offset, bytes_max in product(range(6), (1, 3 * SIZE)):
                     try:
-                        served = b"".join(partition.read_for_client(offset, bytes_max).buffers)
+                        served = b"".join(read_for_client(partition, offset, bytes_max).buffers)
                     except PartitionDamaged:
                         assert offset // 2 >= hit
                     else:

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.core.log.support import NOW_MS, checkpoint, hear, make_batch, open_or_create, values
+from tests.core.log.support import NOW_MS, checkpoint, hear, make_batch, open_or_create, synced, values
 from tidegate_core.errors import (
     CorruptBatchRefused,
     DiskFull,
@@ -72,7 +72,7 @@ def begun(offset: int, epoch: int) -> bytes:
 
 async def sync(partition: Partition) -> None:
     async with asyncio.timeout(20):
-        await partition.synced(partition.log_end_offset)
+        await synced(partition, partition.log_end_offset)
 
 
 def batches_of(partition: Partition) -> list[bytes]:

@@ -33,6 +33,7 @@ from tidegate_core.log.identity import PartitionIdentity
 from tidegate_core.log.log import Log
 from tidegate_core.log.recovery import create_log, open_log
 from tidegate_core.log.segment import INDEX_INTERVAL_BYTES
+from tidegate_core.partition.readers import offset_of_latest_time
 from tidegate_core.partition.upkeep import keep_in_bounds
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchHeader, Compression, iter_batches, read_records, stamp
@@ -248,14 +249,14 @@ async def test_age_of_a_segment_survives_a_restart(tmp_path: Path) -> None:
 
 async def test_latest_time_is_found_wherever_it_is(tmp_path: Path) -> None:
     async with opened(tmp_path / "p", LogConfig(segment_bytes=1000)) as partition:
-        assert partition.offset_of_latest_time() is None
+        assert offset_of_latest_time(partition) is None
         for time_ms in (10, 500, 40, 900, 30):
             await commit(partition, make_batch(values(3, 200), time_ms=time_ms))
-        assert partition.offset_of_latest_time() == (11, 902)
+        assert offset_of_latest_time(partition) == (11, 902)
         append(partition, make_batch(values(1), time_ms=5000))
-        assert partition.offset_of_latest_time() == (11, 902)
+        assert offset_of_latest_time(partition) == (11, 902)
         await partition.committed(partition.log_end_offset)
-        assert partition.offset_of_latest_time() == (15, 5000)
+        assert offset_of_latest_time(partition) == (15, 5000)
 
 
 async def fill(partition_directory: Path, config: LogConfig, batches: int) -> None:

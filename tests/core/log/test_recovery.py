@@ -14,6 +14,7 @@ from tests.core.log.support import NOW_MS, append, checkpoint, commit, make_batc
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.snapshots import write_snapshot
+from tidegate_core.partition.readers import offset_for_time
 from tidegate_wire.identifiers import Offset, ProducerId
 
 SMALL = LogConfig(segment_bytes=1500)
@@ -132,7 +133,7 @@ async def test_derived_files_are_built_again(filled: Path, suffix: str, what: st
         assert partition.failure is None
         assert partition.log.damage is None
         assert (read_all(partition), partition.producers.get(ProducerId(5))) == before
-        assert partition.offset_for_time(0) == (0, NOW_MS)
+        assert offset_for_time(partition, 0) == (0, NOW_MS)
         assert await commit(partition, make_batch(values(1), producer=(5, 1, 2 * BATCHES))) == 2 * BATCHES
 
 

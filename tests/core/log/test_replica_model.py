@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.core.log.support import NOW_MS, checkpoint, make_batch, open_or_create, values
+from tests.core.log.support import NOW_MS, checkpoint, make_batch, open_or_create, synced, values
 from tidegate_core.errors import CorruptBatchRefused
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import leader_change, voters_record
@@ -283,7 +283,7 @@ class Replica:
 
     async def sync(self) -> None:
         async with asyncio.timeout(20):
-            await self.partition.synced(Offset(self.end))
+            await synced(self.partition, Offset(self.end))
         assert self.partition.synced_offset == self.end
 
     def commit(self) -> None:

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.core.log.support import NOW_MS, checkpoint, make_batch, open_or_create, values
+from tests.core.log.support import NOW_MS, checkpoint, make_batch, open_or_create, synced, values
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.log.files import OpenFiles
@@ -133,7 +133,7 @@ async def test_a_crash_at_any_step_leaves_the_old_log_or_the_new(
         again = opened(directory)
         found = facts(again)
         replicated(again, 3, epoch=2)
-        await again.synced(again.log_end_offset)
+        await synced(again, again.log_end_offset)
         again.close()
         assert not list(directory.glob("reset*"))
         return is_done, found
@@ -185,7 +185,7 @@ async def test_a_sync_that_runs_while_the_log_is_cut_says_nothing_of_what_comes_
     running.run()
     partition._syncing.end_sync(running, None)
     assert partition.synced_offset < 7
-    await partition.synced(Offset(7))
+    await synced(partition, Offset(7))
     await flusher.close()
     partition.close()
 
@@ -198,7 +198,7 @@ async def test_a_follower_goes_on_from_its_leaders_snapshot_as_if_it_had_read_al
         leader.append_as_leader(memoryview(make_batch(values(1, 60), producer=(number % 4, 0, number // 4))), NOW_MS)
         if number == 4:
             leader.append_control(voters_record(OTHERS), NOW_MS)
-    await leader.synced(leader.log_end_offset)
+    await synced(leader, leader.log_end_offset)
     leader.set_high_watermark(Offset(28))
     leader.delete_before(Offset(25))
     follower = open_or_create(tmp_path / "follower", SMALL, OpenFiles(9), flusher, voters=VOTERS)
@@ -214,7 +214,7 @@ async def test_a_follower_goes_on_from_its_leaders_snapshot_as_if_it_had_read_al
         assert known is not None
         assert expected is not None
         assert known == expected
-    await follower.synced(follower.log_end_offset)
+    await synced(follower, follower.log_end_offset)
     await flusher.close()
     for partition in (leader, follower):
         partition.close()

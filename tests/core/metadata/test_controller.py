@@ -10,6 +10,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.core.log.support import synced
 from tests.core.metadata.support import FOUR, ONE, THREE, TWO, Majority, metadata_of
 from tidegate_core.cluster.metadata import controller as controller_module
 from tidegate_core.cluster.metadata.controller import PRODUCER_ID_BLOCK, Controller, NewTopic
@@ -393,4 +394,4 @@ async def _written(majority: Majority, end: int) -> None:
     while majority.partition.log_end_offset < end:  # the partition has no event for it
         assert asyncio.get_running_loop().time() < deadline_s
         await asyncio.sleep(0)
-    await majority.partition.synced(majority.partition.log_end_offset)
+    await synced(majority.partition, majority.partition.log_end_offset)

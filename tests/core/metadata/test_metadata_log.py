@@ -8,6 +8,7 @@ from uuid import UUID
 
 import pytest
 
+from tests.core.log.support import synced
 from tests.core.metadata.support import ONE, THREE, TWO, Majority, metadata_of
 from tidegate_core.cluster.metadata.image import Changes, MetadataRecord, Topic, topic_deleted
 from tidegate_core.errors import PartitionDamaged
@@ -28,7 +29,7 @@ async def write(majority: Majority, *records: MetadataRecord) -> Offset:
     for record in records:
         builder.append(1, *record)
     end = majority.partition.append_as_leader(memoryview(bytearray(builder.build())), 1).end_offset
-    await majority.partition.synced(end)
+    await synced(majority.partition, end)
     return end
 
 
@@ -116,7 +117,7 @@ async def test_a_follower_that_is_behind_the_log_begins_with_the_leaders_snapsho
         follower.partition.append_as_follower(
             memoryview(b"".join(leader.partition.read_for_replica(Offset(10), 2**20)))
         )
-        await follower.partition.synced(Offset(12))
+        await synced(follower.partition, Offset(12))
         follower.commit()
         assert follower.metadata.image.topics == leader.metadata.image.topics
         assert told[1].deleted == {topic(99).topic_id: "t99"}
@@ -206,7 +207,7 @@ async def test_control_records_are_passed_over(tmp_path: Path) -> None:
         majority.elect(1)
         await write(majority, topic(1).to_record())
         end = majority.partition.append_control(leader_change(ONE, (ONE, TWO, THREE)), 1)
-        await majority.partition.synced(end)
+        await synced(majority.partition, end)
         await write(majority, topic(2).to_record())
         assert list(majority.metadata.image.topics) == ["t1", "t2"]
         assert majority.metadata.applied_offset == 3

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from random import Random
 
-from tidegate_core.raft.messages import BeginEpoch, VoteState
-from tidegate_core.raft.replica import Replica, Role, Timing
+from tidegate_core.raft.messages import BeginEpoch, Role, Timing, VoteState
+from tidegate_core.raft.replica import Replica
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
 TIMING = Timing(election_timeout_ms=1000, stagger_ms=80, retry_ms=250)

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from tests.core.raft.group import TIMING, Group, MemoryLog
-from tidegate_core.raft.messages import BeginEpoch, EndEpoch, VoteRequest, VoteState, is_unsure
-from tidegate_core.raft.replica import Replica, Role, majority_offset
+from tidegate_core.raft.messages import BeginEpoch, EndEpoch, Role, VoteRequest, VoteState, is_unsure
+from tidegate_core.raft.replica import Replica, majority_offset
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 

@@ -24,8 +24,7 @@ from tidegate_core.errors import DiskFull
 from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.partition.log_manager import LogManager
-from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.raft.replica import Role, Timing
+from tidegate_core.raft.messages import ReplicaKey, Role, Timing
 from tidegate_wire.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 

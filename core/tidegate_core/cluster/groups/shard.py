@@ -31,7 +31,7 @@ from tidegate_core.cluster.groups.messages import (
 )
 from tidegate_core.cluster.groups.records import CommittedOffset, encode_group, encode_group_key
 from tidegate_core.partition.partition import Partition
-from tidegate_core.partition.replay import replay
+from tidegate_core.partition.readers import replay
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode

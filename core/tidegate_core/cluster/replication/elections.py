@@ -21,8 +21,7 @@ from tidegate_core.cluster.replication.messages import (
 from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork
 from tidegate_core.cluster.replication.vote_store import VoteStore
 from tidegate_core.errors import DiskFull, StorageError
-from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteRequest, VoteResponse, VoteState
-from tidegate_core.raft.replica import Ready
+from tidegate_core.raft.messages import BeginEpoch, EndEpoch, Ready, ReplicaKey, VoteRequest, VoteResponse, VoteState
 from tidegate_wire.identifiers import NodeId
 
 RETRY_DISK_FULL_S: Final = 1.0

@@ -23,6 +23,7 @@ from tidegate_core.cluster.replication.messages import (
     SnapshotFetch,
     SnapshotFetched,
 )
+from tidegate_core.cluster.replication.past import Past
 from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork, PeerUnreachable
 from tidegate_core.errors import DiskFull, PartitionClosed, PartitionError, StorageFailed
 from tidegate_core.log.snapshots import PartitionSnapshot
@@ -55,6 +56,8 @@ _log = structlog.get_logger()
 class FetchOwner(Protocol):
     """What a fetcher needs of the replica manager."""
 
+    past: Past
+
     @property
     def is_short(self) -> bool:
         """Whether this node's disk has no room to lead."""
@@ -64,12 +67,6 @@ class FetchOwner(Protocol):
 
     def now_ms(self) -> int:
         """The loop's clock."""
-
-    def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
-        """Whether the log may be cut at `offset`, where the leader's leaves it."""
-
-    def found_behind(self, hosted: HostedReplica) -> None:
-        """The leader says that a replica has less than it had confirmed."""
 
 
 @dataclass(slots=True)
@@ -315,7 +312,7 @@ class LeaderFetcher:
 
     def _take_error(self, hosted: HostedReplica, item: FetchedReplica, now_ms: int) -> None:
         if item.error is ErrorCode.offset_out_of_range:
-            self._owner.found_behind(hosted)
+            self._owner.past.found_behind(hosted)
         hosted.replica.on_fetch_error(self.leader, item.error, item.epoch, item.leader, now_ms)
         if item.error is ErrorCode.unknown_topic_or_partition:
             hosted.replica.leader_lost(now_ms)
@@ -324,7 +321,7 @@ class LeaderFetcher:
 
     def _truncate(self, hosted: HostedReplica, offset: Offset) -> None:
         partition = hosted.partition
-        if not self._owner.may_truncate(hosted, offset):
+        if not self._owner.past.may_truncate(hosted, offset):
             return
         _log.info(
             "log_truncated", topic=partition.topic, partition=partition.index, to=offset, end=partition.log_end_offset

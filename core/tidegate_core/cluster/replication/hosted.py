@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate_core.partition.partition import Partition
-from tidegate_core.raft.messages import ReplicaKey, VoteState
-from tidegate_core.raft.replica import Replica, Standing
+from tidegate_core.raft.messages import ReplicaKey, Standing, VoteState
+from tidegate_core.raft.replica import Replica
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 
 if TYPE_CHECKING:

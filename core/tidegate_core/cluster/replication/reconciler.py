@@ -19,8 +19,7 @@ from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.cluster.replication.vote_store import VoteStore
 from tidegate_core.errors import PartitionExists, StorageError
 from tidegate_core.partition.log_manager import LogManager
-from tidegate_core.raft.messages import BeginEpoch, ReplicaKey, VoteState
-from tidegate_core.raft.replica import Role
+from tidegate_core.raft.messages import BeginEpoch, ReplicaKey, Role, VoteState
 from tidegate_wire.identifiers import LeaderEpoch
 
 BUSY_S: Final = 0.01

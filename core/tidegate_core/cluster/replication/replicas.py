@@ -19,7 +19,7 @@ import structlog
 
 from tidegate_core.cluster.replication.elections import Elections
 from tidegate_core.cluster.replication.fetcher import LeaderFetcher
-from tidegate_core.cluster.replication.hosted import NOTHING_COMMITTED, Committed, Deadlines, HostedReplica
+from tidegate_core.cluster.replication.hosted import NOTHING_COMMITTED, Deadlines, HostedReplica
 from tidegate_core.cluster.replication.leaders import Announcer, LeaderDirectory
 from tidegate_core.cluster.replication.messages import (
     HIDES_CONTROL_RECORDS,
@@ -36,8 +36,9 @@ from tidegate_core.cluster.replication.messages import (
     SnapshotFetch,
     Votes,
 )
+from tidegate_core.cluster.replication.past import Past
 from tidegate_core.cluster.replication.peers import PeerNetwork
-from tidegate_core.cluster.replication.seal import Seal, Sealer, keep_diverged
+from tidegate_core.cluster.replication.seal import Seal, Sealer
 from tidegate_core.cluster.replication.sessions import FollowerSessions, Snapshots, Throttle
 from tidegate_core.cluster.replication.vote_store import VoteStore
 from tidegate_core.cluster.replication.watch import Followers, Room, Watch
@@ -45,10 +46,10 @@ from tidegate_core.errors import DiskFull, PartitionError, StorageError
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
-from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteState
-from tidegate_core.raft.replica import Replica, Role, Standing, Timing
+from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, Role, Standing, Timing, VoteState
+from tidegate_core.raft.replica import Replica
 from tidegate_wire.address import Address
-from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.identifiers import LeaderEpoch, NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
 _log = structlog.get_logger()
@@ -97,10 +98,6 @@ class ReplicaManager:
         self.leaders = LeaderDirectory()
         self.elections_won = 0
         """By this node, of all partitions, since the start."""
-        self.times_from_the_past = 0
-        """How often this node's disk was found to be a copy, or to lack what it had confirmed, since the start."""
-        self.records_diverged = 0
-        """Committed here, missing at a later leader, and put into files of their own, since the start."""
         self.changes: asyncio.Queue[tuple[Change, Partition]] = asyncio.Queue()
         """For one reader, who never waits for anything else."""
         self._logs = logs
@@ -149,6 +146,7 @@ class ReplicaManager:
         self.followers = Followers(self.sessions, self._watch, self._announcer, self.now_ms)
         self._reading: asyncio.Task[None] | None = None
         self._sealer = Sealer(node_id, seal, self._hosted, votes)
+        self.past = Past(self._hosted, settle=self.settle, halt=self._mark_failed)
         self._snapshots = Snapshots(self._hosted)
 
     # --- what others ask
@@ -196,13 +194,13 @@ class ReplicaManager:
         """Host what is on the disk, and begin to look after it; of `lost` the records were there once, and are not."""
         partitions = list(self._logs.partitions.values())
         if self._seal.is_broken:
-            self._report_past("the data directory is a copy")
+            self.past.report("the data directory is a copy")
         for partition in partitions:
             sealed = self._seal.committed.get(partition.key, NOTHING_COMMITTED)
             is_lost = self._votes.is_damaged or self._seal.is_broken or partition in lost
             is_shorter = partition.log_end_offset < sealed.offset
             if is_shorter and not (is_lost or partition.is_damaged or partition.identity.stands_in):
-                self._report_past(f"{partition.topic}-{partition.index} had {sealed.offset} records, and has fewer")
+                self.past.report(f"{partition.topic}-{partition.index} had {sealed.offset} records, and has fewer")
                 is_lost = True
             hosted = self.host(partition, is_new=not is_lost and partition.key == METADATA_KEY, is_lost=is_lost)
             hosted.stands_in = partition.identity.stands_in
@@ -528,55 +526,6 @@ class ReplicaManager:
             if not hosted.partition.had_one_voter_only:
                 self._mark_failed(hosted)
                 self.settle(hosted)
-
-    # --- a disk from the past
-
-    def _report_past(self, evidence: str) -> None:
-        self.times_from_the_past += 1
-        _log.warning(
-            "disk_from_the_past",
-            evidence=evidence,
-            hint="until it has caught up, this node helps to elect a leader only if all replicas agree: start them all",
-        )
-
-    def found_behind(self, hosted: HostedReplica) -> None:
-        """The leader says that a replica has less than it had confirmed: so may the others, whose leaders are gone."""
-        if not hosted.replica.may_vote:
-            return
-        partition = hosted.partition
-        self._report_past(f"it had confirmed more of {partition.topic}-{partition.index} to its leader than it has")
-        for one in list(self._hosted.values()):
-            if one.replica.role not in (Role.LEADER, Role.HALTED):
-                one.replica.forget_log()
-                one.replica.on_synced()  # it may have caught up already
-                self.settle(one)
-
-    def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
-        """Whether a log may be cut where its leader's leaves it. Before what is committed, other disks lost something.
-
-        Raises:
-            PartitionError: what would be cut has to be kept, and can't be.
-        """
-        partition, sealed = hosted.partition, hosted.sealed
-        where = {"topic": partition.topic, "partition": partition.index, "leader": hosted.replica.leader}
-        if offset < partition.high_watermark:
-            _log.error("committed_records_differ", **where, diverges_at=offset, high_watermark=partition.high_watermark)
-            self._mark_failed(hosted)
-            self.settle(hosted)
-            return False
-        if offset < sealed.offset and hosted.replica.epoch >= sealed.epoch:
-            path = keep_diverged(partition, offset)
-            hosted.sealed = Committed(sealed.epoch, offset)
-            self.records_diverged += sealed.offset - offset
-            _log.error(
-                "committed_records_diverged",
-                **where,
-                diverges_at=offset,
-                records=sealed.offset - offset,
-                kept_in=str(path),
-                hint="another node's disk was put back; docs/cluster.md says how to produce these records again",
-            )
-        return True
 
     # --- time
 

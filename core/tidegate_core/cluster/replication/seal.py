@@ -27,16 +27,11 @@ from tidegate_core.cluster.replication.hosted import Committed, HostedReplica
 from tidegate_core.cluster.replication.messages import FEATURE_LEVEL
 from tidegate_core.cluster.replication.vote_store import VoteStore
 from tidegate_core.errors import StorageError
-from tidegate_core.log.files import replace_file, storage_error, sync_directory
-from tidegate_core.partition.partition import Partition
+from tidegate_core.log.files import replace_file, sync_directory
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
-from tidegate_wire.records import BatchHeader, iter_batches
 
 FORMAT_VERSION: Final = 1
-
-COPY_BYTES: Final = 1024 * 1024
-"""Of diverged records, read at once."""
 
 DOUBT_POLL_S: Final = 0.1
 """Between two looks at whether all doubts of the start are saved; once in the life of a disk."""
@@ -168,25 +163,3 @@ class Sealer:
 def changed_ns(path: Path) -> int:
     """When the kernel last saw the file made or changed."""
     return path.stat().st_ctime_ns
-
-
-def keep_diverged(partition: Partition, offset: Offset) -> Path:
-    """Copy the batches from `offset` on, which are about to be cut, into a file in the data directory; returns it.
-
-    Raises:
-        PartitionError: they can't be read or written.
-    """
-    directory = partition.log.directory
-    path = directory.with_name(f"{partition.key.topic_id}-{partition.index}-{partition.last_epoch}-{offset}.diverged")
-    try:
-        with path.open("wb") as file:
-            while batches := b"".join(partition.read_for_replica(offset, COPY_BYTES)):
-                file.write(batches)
-                *_, last = iter_batches(batches)
-                offset = Offset(BatchHeader.parse(last).last_offset + 1)
-            file.flush()
-            os.fdatasync(file.fileno())
-        sync_directory(path.parent)
-    except OSError as error:
-        raise storage_error(error, f"{path} can't be written") from error
-    return path

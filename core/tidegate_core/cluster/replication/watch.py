@@ -20,8 +20,7 @@ from tidegate_core.cluster.replication.hosted import HostedReplica
 from tidegate_core.cluster.replication.leaders import Announcer
 from tidegate_core.cluster.replication.messages import METADATA_KEY
 from tidegate_core.cluster.replication.sessions import FollowerSessions
-from tidegate_core.raft.messages import ReplicaKey
-from tidegate_core.raft.replica import Timing
+from tidegate_core.raft.messages import ReplicaKey, Timing
 from tidegate_wire.identifiers import NodeId, Offset
 
 SWEEP_S: Final = 0.1

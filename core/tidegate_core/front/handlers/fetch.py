@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.node import Node
+from tidegate_core.partition.readers import read_for_client
 from tidegate_core.partition.watermarks import ReadWait
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.fetch import FetchedPartition, encode_fetch
@@ -90,7 +91,7 @@ def _read(node: Node, wanted: list[_Wanted], bytes_max: int, rights: Rights | No
                 rights.check(_NEEDED, ResourceType.TOPIC, topic)
             partition = node.partition(topic, index, leader_epoch)
             if room > 0:
-                result = partition.read_for_client(offset, min(partition_bytes_max, room))
+                result = read_for_client(partition, offset, min(partition_bytes_max, room))
                 room -= result.size_bytes
                 fetched = FetchedPartition(
                     index, 0, result.high_watermark, result.log_start_offset, result.buffers, result.size_bytes

@@ -11,6 +11,7 @@ from tidegate_core.cluster.replication.quorum import low_watermark
 from tidegate_core.errors import OffsetOutOfRange
 from tidegate_core.front.node import Client, Node
 from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.readers import offset_for_time, offset_of_latest_time
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_wire.identifiers import LeaderEpoch, Offset
@@ -76,9 +77,9 @@ def _find(partition: Partition, timestamp_ms: int) -> tuple[int, int, int]:
     if timestamp_ms == LATEST_TIERED:
         return _UNKNOWN, _UNKNOWN, _UNKNOWN
     if timestamp_ms == MAX_TIMESTAMP:
-        found = partition.offset_of_latest_time()
+        found = offset_of_latest_time(partition)
     elif timestamp_ms >= 0:
-        found = partition.offset_for_time(timestamp_ms)
+        found = offset_for_time(partition, timestamp_ms)
     else:
         raise KafkaError(ErrorCode.unsupported_version, f"a time of {timestamp_ms} has no meaning here")
     if found is None:
