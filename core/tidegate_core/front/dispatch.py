@@ -109,6 +109,8 @@ METADATA_CACHE_MAX: Final = 32
 """Encoded Metadata responses that are kept: one for each set of topics that clients ask for. A response of 1,000
 partitions takes 7 ms to encode, and a fleet that reconnects asks for the same one again and again."""
 
+_API_VERSION: Final = slice(2, 4)
+_AFTER_THROTTLE_TIME: Final = slice(12, None)
 _CORRELATION_ID: Final = slice(4, 8)
 
 
@@ -138,6 +140,8 @@ class Dispatcher:
             if api_key == Api.API_VERSIONS:
                 fields = cluster.api_versions_fields(ErrorCode.unsupported_version)
                 return [encode_response(lower(api_key, 0, fields), header.correlation_id)]
+            if (api_key, version) == (Api.CREATE_TOPICS, 1):
+                return [await self._create_topics_v1(header, frame, host, rights)]
             raise MessageError(f"API {api_key} version {version} is not served")
         if not self._is_forwarded:
             self._check_reach(api_key)
@@ -156,6 +160,16 @@ class Dispatcher:
         if handler is None:
             raise MessageError(f"API {api_key} is not for clients")
         return [await self._respond(handler, header, request, client)]
+
+    async def _create_topics_v1(
+        self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None
+    ) -> bytes:
+        """Faust sends it without asking for the versions. Version 2 only adds the throttle time to the response."""
+        raised = bytearray(frame)
+        raised[_API_VERSION] = (2).to_bytes(2, "big")
+        (response,) = await self.answer(replace(header, api_version=2), memoryview(raised), host, rights)
+        body = b"".join((response[_CORRELATION_ID], response[_AFTER_THROTTLE_TIME]))
+        return len(body).to_bytes(4, "big") + body
 
     def _check_reach(self, api_key: int) -> None:
         replicas = self._node.replicas

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import struct
 import uuid
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -457,3 +459,14 @@ async def test_only_brokers_are_described(client: RawClient) -> None:
     for version in (8, 10):  # what librdkafka describes a cluster with
         old = await client.ask(Api.METADATA, version, topics=[], include_cluster_authorized_operations=True)
         assert old.cluster_authorized_operations == response.cluster_authorized_operations
+
+
+async def test_a_topic_is_made_by_version_1_which_faust_sends_unasked(tmp_path):
+    request = struct.pack(">hhihih1sihiii?", Api.CREATE_TOPICS, 1, 7, -1, 1, 1, b"t", 1, 1, 0, 0, 30_000, False)
+    async with running_core(tmp_path) as address:
+        reader, writer = await asyncio.open_connection(address.host, address.port)
+        with closing(writer):
+            for error in (ErrorCode.none, ErrorCode.topic_already_exists):
+                writer.write(len(request).to_bytes(4) + request)
+                response = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+                assert response.startswith(struct.pack(">iih1sh", 7, 1, 1, b"t", error))
