@@ -262,6 +262,8 @@ def read_uncached(descriptor: int, size: int, position: int) -> bytes:
     Raises:
         OSError: the file can't be read.
     """
+    if not hasattr(os, "RWF_NOWAIT"):  # a Python built for old kernels
+        return os.pread(descriptor, size, position)
     buffer = bytearray(size)
     try:
         cached = os.preadv(descriptor, [buffer], position, os.RWF_NOWAIT)

@@ -12,6 +12,7 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, Final
 
 from tidegate_wire.errors import ConfigError
@@ -197,7 +198,8 @@ class Login:
 
 def _load_identity(context: ssl.SSLContext, store: KeyStore) -> None:
     """Python takes a key from a file alone; this one is never on a disk."""
-    with os.fdopen(os.memfd_create("identity"), "w") as file:
+    has_memfd = hasattr(os, "memfd_create")  # not in a Python built for old kernels
+    with os.fdopen(os.memfd_create("identity"), "w") if has_memfd else TemporaryFile("w", dir="/dev/shm") as file:
         file.write(store.certificates() + store.key())
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=store.key_password)
