@@ -488,11 +488,13 @@ class KafkaReader:
     def _watermarks(self, partition: StreamPartition) -> tuple[int, int]:
         """First offset and end offset, asked of the core now; not for librdkafka's callbacks."""
         end_s = time.monotonic() + self._options.timeout_s
+        # Before anything is read, the stream may be so new that its leader, or librdkafka, does not know it yet.
+        may_pass = kafka_errors.is_passing if self._positions else kafka_errors.may_pass
         while True:
             try:
                 return self._ask_watermarks(partition)
             except KafkaException as error:
-                if time.monotonic() > end_s or not kafka_errors.is_passing(error.args[0]):
+                if time.monotonic() > end_s or not may_pass(error.args[0]):
                     raise
             # Who leads now; within a callback list_topics takes the callback's state away, and the process ends.
             with kafka_errors.unless_it_may_pass():
