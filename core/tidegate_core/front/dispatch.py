@@ -209,6 +209,9 @@ class Dispatcher:
         return await self._respond(handler, header, request, client)
 
     async def _metadata_response(self, header: RequestHeader, request: Any, client: Client) -> bytes:
+        if request.topics:
+            # A client may see a leader die before this node does. Told the dead one, it asks again a second later.
+            await self._node.replicas.announcer.roll_call()
         if not metadata.can_be_shared(request, client):
             return await self._respond(metadata.metadata, header, request, client)
         version = header.api_version

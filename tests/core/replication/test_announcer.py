@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from uuid import UUID
 
 from tests.core.replication.virtual_time import in_virtual_time
-from tidegate_core.cluster.replication.leaders import IDLE_S, RETRY_S, SILENT_S, Announcer
+from tidegate_core.cluster.replication.leaders import IDLE_S, RETRY_S, ROLL_CALL_S, SILENT_S, Announcer
 from tidegate_core.cluster.replication.messages import Done, Lane, Leadership, Leaderships, PeerRequest, PeerResponse
 from tidegate_core.cluster.replication.peers import PeerRefused, PeerUnreachable
 from tidegate_core.raft.messages import ReplicaKey
@@ -87,6 +87,21 @@ def test_a_node_that_answers_nothing_for_some_time_is_silent_until_it_answers() 
         assert announcer.is_silent(other)
         announcer.set_nodes([])
         assert not announcer.is_silent(other), "it was taken out of the cluster"
+        await announcer.close()
+
+    in_virtual_time(work())
+
+
+def test_a_roll_call_waits_only_for_a_node_that_has_just_died() -> None:
+    async def work() -> None:
+        node, now_s = _Forgetful(), asyncio.get_running_loop().time
+        announcer = Announcer(node, _leaderships, 1000)
+        announcer.set_nodes([NodeId(2)])
+        for node.is_gone, waits in ((False, False), (True, True), (True, False)):
+            await asyncio.sleep(RETRY_S)
+            began_s = now_s()
+            await asyncio.gather(announcer.roll_call(), announcer.roll_call())
+            assert (now_s() - began_s > ROLL_CALL_S / 2) == waits
         await announcer.close()
 
     in_virtual_time(work())

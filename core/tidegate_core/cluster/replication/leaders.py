@@ -6,6 +6,7 @@ Nothing here is on a disk. Leaders say at once what changed, and everything agai
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 from uuid import UUID
@@ -22,6 +23,9 @@ found by it, since it refuses them."""
 
 RETRY_S: Final = 0.1
 """Before the next try to reach a node."""
+
+ROLL_CALL_S: Final = 0.05
+"""How long a roll call waits: by then the replicas here have seen the connections of a dead node end."""
 
 SILENT_S: Final = 5.0
 """A node that answers nothing for so long is taken for dead: elections are over by then, and a restart mostly too."""
@@ -143,6 +147,8 @@ class Announcer:
         self._news: dict[NodeId, dict[ReplicaKey, None]] = {}
         self._has_news: dict[NodeId, asyncio.Event] = {}
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
+        self._called: dict[NodeId, asyncio.Event] = {}
+        """Set when the node answers the next word that is sent."""
         self._down: set[NodeId] = set()
         self._silent_since_s: dict[NodeId, float] = {}
         """When the first word went unanswered since the node answered last."""
@@ -158,6 +164,7 @@ class Announcer:
             self._tasks.pop(node).cancel()
             self._down.discard(node)
             self._silent_since_s.pop(node, None)
+            self._called.pop(node, None)
             del self._news[node], self._has_news[node]
 
     def changed(self, key: ReplicaKey) -> None:
@@ -165,6 +172,19 @@ class Announcer:
         for node, news in self._news.items():
             news[key] = None
             self._has_news[node].set()
+
+    async def roll_call(self) -> None:
+        """Return when all nodes that answered so far have done so once more, or after `ROLL_CALL_S`."""
+        lately_s = asyncio.get_running_loop().time() - ROLL_CALL_S
+        answers = []
+        for node, has_news in self._has_news.items():
+            if self._silent_since_s.get(node, lately_s) >= lately_s:
+                answers.append(self._called.setdefault(node, asyncio.Event()))
+                has_news.set()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ROLL_CALL_S):
+                for answer in answers:
+                    await answer.wait()
 
     def is_down(self, node: NodeId) -> bool:
         """Whether no process was there when the node was last told something: its address refused."""
@@ -187,7 +207,7 @@ class Announcer:
         knows_nothing = True
         while True:
             has_news.clear()
-            said = dict(news)
+            said, called = dict(news), self._called.pop(node, None)
             news.clear()
             leaderships = self._leaderships(None if knows_nothing else said)
             try:
@@ -206,6 +226,8 @@ class Announcer:
                 await asyncio.sleep(RETRY_S)
                 continue
             knows_nothing = False
+            if called is not None:
+                called.set()
             self._down.discard(node)
             self._silent_since_s.pop(node, None)
             try:

@@ -131,7 +131,7 @@ class ReplicaManager:
             now_ms=self.now_ms,
             timeout_ms=rules.request_timeout_ms,
         )
-        self._announcer = Announcer(network, self._leaderships, rules.request_timeout_ms, address)
+        self.announcer = Announcer(network, self._leaderships, rules.request_timeout_ms, address)
         self._deadlines = Deadlines(self._due)
         self._watch = Watch(
             node_id,
@@ -143,7 +143,7 @@ class ReplicaManager:
             now_ms=self.now_ms,
             timing=rules.timing,
         )
-        self.followers = Followers(self.sessions, self._watch, self._announcer, self.now_ms)
+        self.followers = Followers(self.sessions, self._watch, self.announcer, self.now_ms)
         self._reading: asyncio.Task[None] | None = None
         self._sealer = Sealer(node_id, seal, self._hosted, votes)
         self.past = Past(self._hosted, settle=self.settle, halt=self._mark_failed)
@@ -213,7 +213,7 @@ class ReplicaManager:
         """Stop at once; `replication.caretaker` is how to leave politely before."""
         self._deadlines.close()
         await self._watch.close()
-        await self._announcer.close()
+        await self.announcer.close()
         await self._elections.close()
         for fetcher in self._fetchers.values():
             await fetcher.close()
@@ -230,7 +230,7 @@ class ReplicaManager:
 
     def set_nodes(self, nodes: Iterable[NodeId]) -> None:
         """The nodes of the cluster, to be told who leads."""
-        self._announcer.set_nodes(node for node in nodes if node != self.node_id)
+        self.announcer.set_nodes(node for node in nodes if node != self.node_id)
 
     def host(self, partition: Partition, *, is_new: bool, is_lost: bool) -> HostedReplica:
         """Let a replica take part. `is_new`: it never did; `is_lost`: it may have, and its records are gone."""
@@ -370,7 +370,7 @@ class ReplicaManager:
 
     def _announce(self, hosted: HostedReplica) -> None:
         self.leaders.heard(self._leadership(hosted))
-        self._announcer.changed(hosted.key)
+        self.announcer.changed(hosted.key)
 
     def _leadership(self, hosted: HostedReplica) -> Leadership:
         voters = hosted.partition.voters
@@ -379,7 +379,7 @@ class ReplicaManager:
 
     def is_alive(self, node: NodeId) -> bool:
         """Whether a node, which may be this one, answers what it is told, or did some seconds ago."""
-        return not self._announcer.is_silent(node)
+        return not self.announcer.is_silent(node)
 
     @property
     def is_cut_off(self) -> bool:
