@@ -155,19 +155,16 @@ async def test_a_crash_at_any_step_leaves_the_old_log_or_the_new(
     await flusher.close()
 
 
-async def test_who_waits_for_what_is_cut_waits_no_more(tmp_path: Path) -> None:
+async def test_what_a_cut_leaves_is_synced(tmp_path: Path) -> None:
     flusher = Flusher()
     partition = open_or_create(tmp_path / "p", SMALL, OpenFiles(3), flusher, voters=VOTERS)
     partition.follow(LeaderEpoch(2))
     replicated(partition, 5)
-    waits = [partition._syncing.waits.add(Offset(offset)) for offset in (2, 5)]
     partition.truncate(Offset(3))
-    assert [wait.done() for wait in waits] == [False, True]
-    await waits[0]
+    await synced(partition, 3)
     replicated(partition, 5)
-    wait = partition._syncing.waits.add(Offset(8))
     partition.reset(snapshot_at(2))
-    assert wait.done()
+    assert partition.synced_offset == 2
     await flusher.close()
     partition.close()
 
