@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -26,7 +29,8 @@ from tidegate_edge.uplink.outputs import (
     TakeProducer,
 )
 from tidegate_edge.uplink.sender import SizeLimit
-from tidegate_wire.identifiers import EventSequence
+from tidegate_wire.identifiers import BatchSequence, EventSequence
+from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Welcome
 from tidegate_wire.uplink.resumption import EPOCHS_MAX, Behind, StreamLog
 
@@ -40,6 +44,18 @@ ROWS_PER_PARTITION_SHARE: Final = 4
 log = structlog.get_logger()
 
 
+class _Ahead(NamedTuple):
+    """A cut that was encoded before the window asked for it."""
+
+    wanted: CutWanted
+    read_from: int
+    encoded: EncodedCut | TooLarge | None
+
+    def fits(self, wanted: CutWanted, first_uncut: int) -> bool:
+        """Whether it is what is asked for; `rows_max` is only a guess at how many fill it."""
+        return self.read_from == first_uncut and self.wanted == replace(wanted, rows_max=self.wanted.rows_max)
+
+
 class Backlog:
     """Carries out what the window asks of the log; each method raises `EventLogFailed` if that can't be used."""
 
@@ -49,23 +65,21 @@ class Backlog:
         self._log = event_log
         self._encoder = BatchEncoder(edge)
         self._encoded: dict[int, bytes] = {}
+        self._ahead: dict[str, _Ahead] = {}
 
     async def cut(self, wanted: CutWanted, limit: SizeLimit) -> tuple[tuple[CutBatch, ...], int] | None:
         """The batches, written down, and their bytes before compression; None if there is nothing to send of it."""
-        share = ROWS_PER_PARTITION_SHARE if wanted.by_device and wanted.partitions > 1 else 1
+        ahead = self._ahead.pop(wanted.stream, None)
         async with self._log.cutting(wanted.stream):
             state = self._log.stats.streams[wanted.stream]
-            encoded = await self._log.read(
-                wanted.stream,
-                state.first_uncut,
-                2**62,
-                partial(self._encoder.cut, wanted),
-                rows_max=min(wanted.rows_max, ROWS_PER_CUT_MAX) * share,
-                bytes_max=wanted.target_bytes * share,
-            )
+            if ahead is not None and ahead.fits(wanted, state.first_uncut):
+                encoded = ahead.encoded
+            else:
+                encoded = await self._encode(wanted, state.first_uncut)
         try:
             if isinstance(encoded, EncodedCut):
-                return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
+                async with self._reading_ahead(wanted, encoded, state.uncut):
+                    return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
             if isinstance(encoded, TooLarge):
                 await self._refuse_event(wanted, state.first_uncut, encoded, limit)
         except CutConflict as conflict:
@@ -105,6 +119,36 @@ class Backlog:
             RememberProducer(producer_id=take.producer_id, producer_epoch=take.producer_epoch, cluster=take.cluster)
         )
         log.info("uplink.producer_taken", producer_id=take.producer_id, producer_epoch=take.producer_epoch)
+
+    async def _encode(self, wanted: CutWanted, first: int) -> EncodedCut | TooLarge | None:
+        share = ROWS_PER_PARTITION_SHARE if wanted.by_device and wanted.partitions > 1 else 1
+        return await self._log.read(
+            wanted.stream,
+            first,
+            2**62,
+            partial(self._encoder.cut, wanted),
+            rows_max=min(wanted.rows_max, ROWS_PER_CUT_MAX) * share,
+            bytes_max=wanted.target_bytes * share,
+        )
+
+    @asynccontextmanager
+    async def _reading_ahead(self, wanted: CutWanted, cut: EncodedCut, uncut_rows: int) -> AsyncIterator[None]:
+        """While a cut is synced, encode the next: if a whole one waits, and the link takes the largest there are."""
+        if wanted.target_bytes < wanted.batch_bytes_max or uncut_rows < 2 * sum(
+            one.record_count for one in cut.batches
+        ):
+            yield
+            return
+        bases = {
+            one.partition: BatchSequence((one.base_sequence + one.record_count) & SEQUENCE_MAX) for one in cut.batches
+        }
+        following, first = replace(wanted, base_sequences={**wanted.base_sequences, **bases}), cut.last_sequence + 1
+        reading = asyncio.create_task(self._encode(following, first))
+        try:
+            yield
+            self._ahead[wanted.stream] = _Ahead(following, first, await reading)
+        finally:
+            reading.cancel()
 
     async def _encode_again(self, batch: CutBatch, records_max: int | None = None) -> bytes:
         record_batch = await self._log.read(
