@@ -11,7 +11,7 @@ WORKERS ?= 4
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo dev test faults simulate check lint bench docs picture clean
+.PHONY: demo dev test site-programs faults simulate check lint bench docs picture clean
 
 .venv/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -29,6 +29,10 @@ dev: .venv/installed
 
 test: .venv/installed
 	$(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+
+# Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/mqtt.md).
+site-programs: .venv/installed
+	$(BIN)/pytest tests/interop/site_programs.py
 
 lint: .venv/installed
 	$(BIN)/ruff check .
