@@ -30,6 +30,7 @@ class JumpingClock:
             "FAKETIME_TIMESTAMP_FILE": str(self._path),
             "FAKETIME_CACHE_DURATION": str(CACHED_S),
             "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+            "FAKETIME_FORCE_MONOTONIC_FIX": "0",  # with it the nodes take twice the processor time
             "NO_FAKE_STAT": "1",
         }
 
