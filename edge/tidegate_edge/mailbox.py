@@ -56,6 +56,8 @@ class _Entry:
     attempts: int = 0
     is_granted: bool = False
     """Never on disk."""
+    is_contested: bool = False
+    """The core has a claim, perhaps of an earlier process."""
     size_bytes: int = 0
 
     @property
@@ -328,7 +330,7 @@ class Mailbox:
         return False
 
     def _is_in_doubt(self, entry: _Entry) -> bool:
-        return entry.attempts > 0 or entry.command.key in self._unasked
+        return entry.attempts > 0 or entry.is_contested or entry.command.key in self._unasked
 
     def _is_overdue(self, entry: _Entry) -> bool:
         """A command to all ends with its last device; what the edge itself has begun, it finishes."""
@@ -348,6 +350,7 @@ class Mailbox:
         """The core knows more than this disk did."""
         if entry.last.final:
             return
+        entry.is_contested |= status is Status.CLAIMED
         if status is not Status.CLAIMED and status is not entry.last.status:
             entry.attempts = 1
             self._step(entry, status, is_news=False)

@@ -190,7 +190,7 @@ FAULTS = [
 
 @pytest.mark.parametrize("faults", FAULTS, ids="+".join)
 def test_every_command_ends_truthfully_in_order_and_is_not_doubled_where_it_must_not(faults):
-    for seed in (*range(8), 16):
+    for seed in (*range(8), 16, 52):
         live(seed, faults)
 
 
