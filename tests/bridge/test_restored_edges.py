@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
+import random
 import shutil
 import time
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from confluent_kafka.admin import AdminClient, NewTopic
+from kio.schema.delete_topics.v4.request import DeleteTopicsRequest
 
 from tests.bridge import test_with_edges
 from tests.bridge.test_with_edges import stop, until
@@ -17,6 +18,7 @@ from tests.support.ports import free_port
 from tidegate import Event
 from tidegate_bridge.batch_checks import StreamPolicy
 from tidegate_bridge.errors import refused
+from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_edge.event_log.backup import back_up, restore
 from tidegate_edge.uplink import condition
@@ -118,10 +120,13 @@ async def test_a_stream_that_was_made_anew_gets_all_of_a_backup(site, tmp_path, 
     await site.bridge()
     async with site.edge() as edge:
         await site.all_arrive(edge)
-    admin = AdminClient({"bootstrap.servers": str(site.core)})
-    await asyncio.wrap_future(admin.delete_topics(["events"])["events"])
-    await asyncio.wrap_future(admin.create_topics([NewTopic("events", 1)])["events"])
-    del admin
+    client = KafkaClient([site.core], request_timeout_ms=30_000, chance=random.random)
+    try:
+        leader = await client.leader("events", 0)
+        await leader.call(DeleteTopicsRequest(topic_names=("events",), timeout=timedelta(seconds=30)))
+        await client.ensure_topics({"events": TopicSpec(partitions=1, configs={})})
+    finally:
+        await client.close()
     for _ in range(11):
         await site.write("events", "another", b"x")
         site.published.insert(0, b"x")
