@@ -9,7 +9,7 @@ from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.files import DamagedFile, storage_error
 from tidegate_core.log.log import Log
 from tidegate_core.log.producers import ProducerStates
-from tidegate_core.log.segment import LogPosition, Segment
+from tidegate_core.log.segment import INDEX_INTERVAL_BYTES, LogPosition, Segment
 from tidegate_core.log.snapshots import PartitionSnapshot, app_state_at, load_app_state, load_snapshot
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import BatchError, BatchHeader, read_records
@@ -105,9 +105,13 @@ def _batches_at_or_after(log: Log, segment: Segment, time_ms: int, end: LogPosit
     """The batches of the segment before `end` that hold a record at or after `time_ms`."""
     end_byte = end.byte if segment.base_offset == end.segment_base else segment.size_bytes
     try:
-        for position, header in segment.walk(segment.load_index().place_for_time(time_ms), end_byte):
+        place = segment.load_index().place_for_time(time_ms)
+        expected_before = (place[0] if place else 0) + INDEX_INTERVAL_BYTES
+        for position, header in segment.walk(place, end_byte):
             if header.max_timestamp_ms >= time_ms and _is_for_clients(log, header):
                 yield segment.read_batch(position, header)
+            elif position < expected_before:
+                segment.read_batch(position, header)  # it is passed over only if the CRC vouches for its time
     except OSError as error:
         raise storage_error(error, f"{segment.path} can't be read") from error
 

@@ -17,7 +17,7 @@ from tidegate_core.log import damage
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import voters_record
 from tidegate_core.log.producers import GAP_PATIENCE_MS
-from tidegate_core.partition.readers import read_for_client
+from tidegate_core.partition.readers import offset_for_time, read_for_client
 from tidegate_core.partition.upkeep import compact_partition, mend_partition
 
 BATCHES = [
@@ -273,3 +273,12 @@ async def test_no_bit_that_flips_under_a_running_log_is_served_or_makes_a_reader
                         assert served
                         assert whole.startswith(served, offset // 2 * SIZE), (hit, byte, bit, offset)
                 os.pwrite(file.fileno(), whole, 0)
+
+
+async def test_a_look_up_by_time_passes_over_no_batch_whose_time_flipped(tmp_path):
+    async with opened(tmp_path / "p") as partition:
+        for batch in BATCHES[:2]:
+            await commit(partition, batch)
+        change(partition.log.segments[0].path, 35, 0x80)  # the sign of its largest timestamp
+        with pytest.raises(PartitionDamaged):
+            offset_for_time(partition, NOW_MS)
