@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from confluent_kafka.cimpl import NewTopic
 from tests.support.apache_kafka import ApacheKafka
 
 from bench.cluster import PARTITIONS, latency, throughput
+from bench.kafka import disk_alone
 from bench.parts import bench_gateway
 from bench.report import Measurement, Skipped
 
@@ -28,10 +30,14 @@ SERVER_OPTIONS = (
 )
 """Those of Kafka's own kafka-server-start."""
 
-LIMIT = """Reading is bound mostly by the client: for 100 MB in messages of 1 KiB it takes 0.3 to 0.4 s of processor
+LIMIT = """Writing 1 KiB is bound by the disk, then by the client. The core acknowledges only what is synced, so it
+can't pass the row of the disk's ceiling; Kafka answers from memory, unless its row says "synced". With its data in
+memory the core is a fifth faster, and the client takes twice the core's processor time.
+
+Reading is bound mostly by the client: for 100 MB in messages of 1 KiB it takes 0.3 to 0.4 s of processor
 time, two thirds of that on the one thread that makes Python's objects, and the core a third as much. No server gets
 it above the rows of its ceiling. Below that Kafka has an advantage: it hands files to the socket, where the core
-reads them first, to notice a failing disk and to leave elections out of offsets.
+reads them first, to check every CRC and to leave elections out of offsets.
 """
 
 
@@ -43,7 +49,8 @@ def require_java() -> None:
 
 def run(directory: Path) -> list[Measurement]:
     require_java()
-    rows: list[Measurement] = []
+    alone = disk_alone(directory / "disk", math.prod(LOADS[-1]))
+    rows = [Measurement(subject="the disk's ceiling", value=alone, unit="MB/s", note="only writing and syncing")]
     with bench_gateway(directory) as gateway:
         gateway.start("core")
         rows += measure("Tidegate", gateway.core)

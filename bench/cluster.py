@@ -32,6 +32,12 @@ are CPython's, a fifth is the kernel's, and no function of Tidegate's has more t
 and leader again work one after the other, and share two cores with the third node and the client. The rows of the
 floor are the same way without any protocol. Syncing on the event loop would save the hops between threads, and stop
 a whole node whenever its disk is slow.
+
+The p99 is not the rest of a spare follower, the garbage collector or the interpreter's switch interval: changing
+each leaves it as it is. On a virtual machine, look at the row of stolen time. While both cores were busy, the one
+measured here stood still for 3 to 7 ms every 100 ms, for a sleeping process of the highest priority too, and the
+slowest messages fell into those pauses. At 1 ms a message that is one in a hundred. In runs without stolen time the
+p99 was about twice the p50.
 """
 
 
@@ -81,11 +87,14 @@ def throughput(what: str, core: str, message_bytes: int, count: int) -> list[Mea
 def latency(what: str, core: str) -> list[Measurement]:
     """What one message at a time takes, on a disk that does nothing else."""
     os.sync()  # or the kernel writes back for a while what earlier loads left
-    half, most = _elsewhere("bench.cluster", "synchronous", core)
+    half, most, stolen = _elsewhere("bench.cluster", "synchronous", core)
     note = f"{SYNC_MESSAGES:,} messages of 100 B, each after the one before was acknowledged"
     return [
         Measurement(subject=f"{what}: synchronous produce p50", value=half, unit="ms", note=note),
         Measurement(subject=f"{what}: synchronous produce p99", value=most, unit="ms"),
+        Measurement(
+            subject=f"{what}: stolen meanwhile", value=stolen, unit="%", note="of the cores' time, by the host"
+        ),
     ]
 
 
@@ -112,17 +121,25 @@ def _latency_and_work(cluster: Cluster) -> list[Measurement]:
     ]
 
 
-def synchronous(core: str) -> tuple[float, float]:
-    """p50 and p99 in ms of producing one message and waiting for its acknowledgement."""
+def synchronous(core: str) -> tuple[float, float, float]:
+    """p50 and p99 in ms from producing one message to its acknowledgement, and the % of time stolen meanwhile."""
     producer = Producer({"bootstrap.servers": core, "enable.idempotence": True, "linger.ms": 0})
     producer.list_topics("sync", timeout=10)
     times_ms: list[float] = []
-    for _ in range(SYNC_WARM_UP + SYNC_MESSAGES):
+    for number in range(SYNC_WARM_UP + SYNC_MESSAGES):
+        if number == SYNC_WARM_UP:
+            before = _ticks()
         start_s = time.perf_counter()
         producer.produce("sync", b"x" * 100, partition=0)
         producer.flush()
         times_ms.append((time.perf_counter() - start_s) * 1000)
-    return _percentiles(times_ms)
+    passed = [now - then for now, then in zip(_ticks(), before, strict=True)]
+    return *_percentiles(times_ms), 100 * passed[-1] / sum(passed)
+
+
+def _ticks() -> list[int]:
+    """The time of all cores by what it went to, as in proc_stat(5); the last is what the host took."""
+    return [int(field) for field in Path("/proc/stat").read_text(encoding="ascii").split()[1:9]]
 
 
 def _percentiles(times_ms: list[float]) -> tuple[float, float]:

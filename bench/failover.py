@@ -15,8 +15,14 @@ from bench.report import Measurement
 
 ROUNDS = 6
 
+LIMIT = """librdkafka asks who leads when a connection ends, and after that once a second. So a node first calls the
+roll of the others, and holds its answer until the election is over. What remains is the election, with its syncs, and
+the client's own pauses (`retry.backoff.ms`, `reconnect.backoff.ms`). A node that hangs is noticed after up to 0.15 s
+more. A node that has no replica of the partition does not see the election begin: who asks there may wait that second.
+"""
+
 PRODUCERS = {
-    1: "it may know no other node: librdkafka then asks who leads only at its next full second",
+    1: "it may have to connect to another node, to ask who leads",
     3: "it writes to other nodes too, and asks them at once",
 }
 """By the partitions of their topic."""

@@ -28,7 +28,7 @@ def run(directory: Path) -> list[Measurement]:
     with bench_gateway(directory) as gateway:
         gateway.start("core")
         for message_bytes, count in LOADS:
-            alone = _disk_alone(directory / "disk", message_bytes * count)
+            alone = disk_alone(directory / "disk", message_bytes * count)
             note = f"the disk alone: the same bytes, written 1 MiB at a time, fdatasync after every {SYNC_WRITES} MiB"
             rows.append(Measurement(subject=f"write {message_bytes} B", value=alone, unit="MB/s", note=note))
             for verb in ("produce", "consume"):
@@ -42,7 +42,7 @@ def run(directory: Path) -> list[Measurement]:
     return rows
 
 
-def _disk_alone(path: Path, size_bytes: int) -> float:
+def disk_alone(path: Path, size_bytes: int) -> float:
     """MB/s of writing and syncing so many bytes, with nothing else: what the core could reach at most here."""
     block = b"x" * 2**20
     start_s = time.perf_counter()
