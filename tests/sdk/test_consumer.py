@@ -12,11 +12,13 @@ from typing import Any
 
 import pytest
 
+from tests.core.server.harness import running_core
 from tests.sdk.streams import Core, assert_in_order, numbers, until
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tidegate import Consumer, ConsumerLimits, Event, StreamPartition, Table
 from tidegate.errors import ConfigError, IntegrityError, StreamTruncatedError, UnknownStreamError, UnreachableError
+from tidegate_core.protocol.fetch import encode_fetch
 
 
 async def read_all(core: Core, *streams: str, **options: Any) -> list[Event]:
@@ -312,13 +314,29 @@ def flip_a_bit(directory: Path, near: bytes) -> None:
         file.write(bytes([near[0] ^ 1]))
 
 
-async def test_a_flipped_bit_on_the_core_is_found(tmp_path: Path) -> None:
+async def test_a_flipped_bit_of_an_only_copy_costs_its_batch_and_is_named(tmp_path: Path) -> None:
     arguments = ["core", "--node-id", "1", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
-    with TidegatePart([*arguments, "--scrub-bytes-per-second", "0"], tmp_path) as part:  # or the core finds it first
+    with TidegatePart([*arguments, "--scrub-bytes-per-second", "0"], tmp_path) as part:  # so that the read finds it
         core = Core(part.wait_ready()["listen"])
         stream = core.new_stream(partitions=1)
-        core.produce(stream, 10, partitions=1)
-        flip_a_bit(tmp_path, b'"sequence": 7}')
+        for _ in range(2):
+            core.produce(stream, 1, partitions=1)
+        flip_a_bit(tmp_path / "data", b'"sequence": ')
+        assert [event.offset for event in await read_all(core, stream)] == [1]
+        assert "damage_set_aside" in part.output()
+
+
+async def test_a_bit_that_flips_behind_the_cores_check_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def flipped(*arguments):
+        return [buffer.replace(b'"sequence": 7}', b'"sequence": 6}') for buffer in encode_fetch(*arguments)]
+
+    monkeypatch.setattr("tidegate_core.front.handlers.fetch.encode_fetch", flipped)
+    async with running_core(tmp_path) as address:
+        core = Core(str(address))
+        stream = await asyncio.to_thread(core.new_stream, partitions=1)
+        await asyncio.to_thread(core.produce, stream, 10, partitions=1)
         with pytest.raises(IntegrityError, match="damaged"):
             await read_all(core, stream)
 
