@@ -214,6 +214,7 @@ async def test_core_and_edge_from_backups_give_up_what_must_not_come_twice(site,
 
 async def test_commands_and_answers_need_not_one_free_byte(site, tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate_edge.event_log.writer.RETRY_MAX_S", 0.1)
+    monkeypatch.setattr("tidegate_wire.mqtt.endpoint._CLOSE_TIMEOUT_S", 0.5)
     await site.bridge()
     with small_disk(tmp_path, 64 * 2**20) as disk:
         release = Reserve.release
