@@ -114,7 +114,7 @@ SCRUBBED: Final = counter(
 )
 SCRUB_PASSES: Final = counter("tidegate_core_scrub_passes_total", "Times that everything on this node was read again.")
 SCRUB_DAMAGE: Final = counter(
-    "tidegate_core_scrub_damage_total", "Damaged segments that this found; they are fetched anew, or mended."
+    "tidegate_core_scrub_damage_total", "Damaged segments that this or a read found; they are fetched anew, or mended."
 )
 DISK_FREE: Final = gauge("tidegate_core_disk_free_bytes", "Free space on the file system of the data directory.")
 DISK_SIZE: Final = gauge("tidegate_core_disk_size_bytes", "Size of the file system of the data directory.")
@@ -241,7 +241,7 @@ def _of_cluster(node: Node) -> list[Reading]:
         SYNC_SECONDS.of(node.logs.sync_seconds),
         SCRUBBED.of(node.scrub.bytes_checked),
         SCRUB_PASSES.of(node.scrub.passes),
-        SCRUB_DAMAGE.of(node.scrub.damage_found),
+        SCRUB_DAMAGE.of(node.scrub.damage_found + node.logs.damage_read),
     ]
 
 

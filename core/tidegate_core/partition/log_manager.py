@@ -258,6 +258,11 @@ class LogManager:
         """How long syncs took, one for each partition that had something to sync."""
         return self._flusher.seconds.distribution()
 
+    @property
+    def damage_read(self) -> int:
+        """How often a read found damage that was not known, since the start."""
+        return self._storage.damage_read.total()
+
     def describe_damage(self) -> str:
         """What is damaged here, or was, the worst first: JSON, for the node's setting `tidegate.damage`."""
         told, room = [], DAMAGE_TOLD_BYTES_MAX

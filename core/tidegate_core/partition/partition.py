@@ -343,9 +343,8 @@ class Partition:
             raise self.failure.with_traceback(None)
         if not self.is_leader or (in_epoch is not None and in_epoch != self.leader_epoch):
             raise self._not_leader()
-        if self._high_watermark.offset >= offset:
-            return
-        await self._committed_waits.add(offset)
+        if self._high_watermark.offset < offset:
+            await self._committed_waits.add(offset)
 
     # --- what replication decides
 
@@ -357,10 +356,9 @@ class Partition:
     def follow(self, epoch: LeaderEpoch) -> None:
         """This node does not lead, or no more: who waits for a commit or for records is told."""
         self.leader_epoch = epoch
-        if not self.is_leader:
-            return
-        self.is_leader = False
-        self._tell_all(self._not_leader())
+        if self.is_leader:
+            self.is_leader = False
+            self._tell_all(self._not_leader())
 
     def set_high_watermark(self, offset: Offset) -> None:
         """Everything before `offset` is committed: answer who waits for it. Never falls."""
@@ -472,9 +470,11 @@ class Partition:
     def reading(self, *, can_wait: bool = False) -> Iterator[None]:
         """Around each read of the log, so that damage is repaired; at once, unless the reader `can_wait`."""
         self._check_open()
+        was_whole = self.log.damage is None
         try:
             yield
         except PartitionDamaged as error:
+            self._storage.damage_read[self.topic] += was_whole
             (self.notice_damage if can_wait else self.found_damaged)(error)
             raise
         except StorageFailed as error:

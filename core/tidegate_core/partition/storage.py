@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -115,3 +116,5 @@ class Storage(Generic[P]):
     news: Mailbox[P] = field(default_factory=Mailbox)
     needs_mending: asyncio.Event = field(default_factory=asyncio.Event)
     """Damage was found in a partition that no other node has."""
+    damage_read: Counter[str] = field(default_factory=Counter)
+    """How often a read found damage that was not known, by topic."""

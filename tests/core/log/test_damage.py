@@ -282,3 +282,4 @@ async def test_a_look_up_by_time_passes_over_no_batch_whose_time_flipped(tmp_pat
         change(partition.log.segments[0].path, 35, 0x80)  # the sign of its largest timestamp
         with pytest.raises(PartitionDamaged):
             offset_for_time(partition, NOW_MS)
+        assert partition._storage.damage_read.total() == 1
