@@ -1,36 +1,46 @@
-"""The events of a site that is taken away go with it, as far as that takes nobody else's along.
+"""The events of a site that is taken away go with it, and nobody else's.
 
-A log can lose its beginning and nothing else. So each partition is read up to the first record of another, and cut
-there.
+Tidegate's core erases them wherever they stand. Other Kafka clusters can cut a log off before the first record of
+another, and no more.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kio.schema.delete_records.v1 import request as deletion
+from kio.schema.describe_configs.v2 import request as description
+from kio.schema.incremental_alter_configs.v1 import request as alteration
 
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, Place
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
-from tidegate.kafka_admin.requests import check
+from tidegate.kafka_admin.requests import check, read_settings
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.records import Record, TornBatch, check_batch, iter_batches, read_records
-from tidegate_wire.uplink.event import HEADER_EDGE
+from tidegate_wire.sites.erasure import ERASED, ERASES, Erasure, site_of
 
 _FETCH_BYTES_MAX: Final = 1024 * 1024
+_TOPIC, _APPEND, _SUBTRACT = 2, 2, 3
+_LOOK_INTERVAL_S: Final = 0.5
+_STANDSTILL_S_MAX: Final = 1_800
+"""For a node to write one segment anew, after those of other partitions."""
 
 
 class Deleted(NamedTuple):
     """Of one site's events in one stream."""
 
     gone: int
-    left: int
-    """They stand behind a record of somebody else."""
+    left: int = 0
+    obstacle: str = ""
+    """Why those are left."""
 
 
 async def places_of(admin: KafkaAdmin, stream: str) -> list[Place]:
@@ -51,23 +61,95 @@ async def delete_events(admin: KafkaAdmin, site: str, stream: str) -> Deleted:
     Raises:
         CoreUnreachable, RequestRefused: the core does not answer, or says no.
     """
-    gone = left = 0
-    for place in await places_of(admin, stream):
-        cut_at, is_shared = None, False
-        async for record in _records(admin, place):
-            if next((value for name, value in record.headers if name == HEADER_EDGE.encode()), None) != site.encode():
-                is_shared = True
-            elif is_shared:
-                left += 1
-            else:
-                gone, cut_at = gone + 1, record.offset + 1
-        if cut_at is not None:
-            await try_again(partial(_cut, admin, place, cut_at))
-    return Deleted(gone, left)
+    places, obstacle = await places_of(admin, stream), await _obstacle(admin)
+    found = {place: await _survey(admin, place, site) for place in places}
+    events = sum(one.events for one in found.values())
+    if obstacle:
+        for place, one in found.items():
+            if one.leading:
+                await try_again(partial(_cut, admin, place, one.leading_end))
+        gone = sum(one.leading for one in found.values())
+        return Deleted(gone, events - gone, obstacle if gone < events else "")
+    if events:
+        await try_again(partial(_order, admin, places, Erasure(site, tuple(one.end for one in found.values()))))
+    for place, one in found.items():
+        if one.events:
+            await _until_erased(admin, place, site, range(one.end))
+    return Deleted(events)
 
 
-async def _records(admin: KafkaAdmin, place: Place) -> AsyncIterator[Record]:
-    offset, end = [await try_again(partial(_offset, admin, place, which)) for which in (EARLIEST, LATEST)]
+@dataclass(slots=True)
+class _Found:
+    """A site's events in a partition, and the offset behind them; the same of those that lead it."""
+
+    events: int = 0
+    end: int = 0
+    leading: int = 0
+    leading_end: int = 0
+
+
+async def _survey(admin: KafkaAdmin, place: Place, site: str) -> _Found:
+    found, is_shared = _Found(), False
+    async for record in _records(admin, place):
+        if site_of(record.headers) != site.encode():
+            is_shared = True
+            continue
+        found.events, found.end = found.events + 1, record.offset + 1
+        if not is_shared:
+            found.leading, found.leading_end = found.events, found.end
+    return found
+
+
+async def _obstacle(admin: KafkaAdmin) -> str:
+    """A node that does not know the setting must never meet it."""
+    cluster = await admin.describe_cluster()
+    for node in cluster.nodes:
+        if not await try_again(partial(admin.describe_settings, node, ERASES)):
+            return f"node {node} can only cut off a log's beginning: it is an older Tidegate, or another Kafka"
+    return f"node {min(cluster.missing_nodes)} is not there" if cluster.missing_nodes else ""
+
+
+async def _order(admin: KafkaAdmin, places: Sequence[Place], erasure: Erasure) -> None:
+    """Those of before leave the list once retention has passed them."""
+    asking: Any = description  # kio wants a type of its own for every number
+    changing: Any = alteration
+    topic = {"resource_type": _TOPIC, "resource_name": places[0].topic}
+    asked = asking.DescribeConfigsResource(**topic, configuration_keys=(ERASED,))
+    listed = read_settings(await admin.call_any(asking.DescribeConfigsRequest(resources=(asked,)))).get(ERASED, "")
+    starts = [await _offset(admin, place, EARLIEST) for place in places]
+    before = map(Erasure.parse, filter(None, listed.split(",")))
+    past = [one for one in before if all(one.end_in(index) <= start for index, start in enumerate(starts))]
+    changes = tuple(
+        changing.AlterableConfig(name=ERASED, config_operation=operation, value=str(one))
+        for operation, some in ((_SUBTRACT, past), (_APPEND, [erasure]))
+        for one in some
+    )
+    resource = changing.AlterConfigsResource(**topic, configs=changes)
+    request = changing.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=False)
+    (answer,) = (await admin.call_node(await admin.controller(), request)).responses
+    check(answer.error_code, f"erasing events of {places[0].topic}", answer.error_message)
+
+
+async def _until_erased(admin: KafkaAdmin, place: Place, site: str, offsets: range) -> None:
+    moved_s = time.monotonic()
+    while time.monotonic() - moved_s < _STANDSTILL_S_MAX:
+        await asyncio.sleep(_LOOK_INTERVAL_S)
+        async for record in _records(admin, place, offsets.start):
+            if record.offset not in offsets:
+                return
+            if site_of(record.headers) == site.encode():
+                break
+        else:
+            return
+        if record.offset > offsets.start:
+            offsets, moved_s = range(record.offset, offsets.stop), time.monotonic()
+    hint = "the nodes keep at it; their logs say `events_erased`, or why not: `upkeep_failed`"
+    raise CoreUnreachable(f"{place.topic}[{place.partition}] still has events of {site}", hint=hint)
+
+
+async def _records(admin: KafkaAdmin, place: Place, first: int = 0) -> AsyncIterator[Record]:
+    start, end = [await try_again(partial(_offset, admin, place, which)) for which in (EARLIEST, LATEST)]
+    offset = max(start, first)
     while (asked := offset) < end:
         with suppress(TornBatch):  # an answer may end inside one
             for batch in iter_batches(await try_again(partial(admin.fetch_batches, place, asked, _FETCH_BYTES_MAX))):

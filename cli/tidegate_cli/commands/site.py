@@ -59,7 +59,7 @@ Its connections end within seconds. What is made for the name afterwards is vali
 REMOVE_HELP = """\b
 Examples:
   tidegate site remove plant-7
-  tidegate site remove plant-7 --delete-events plant-7.events --core 10.0.0.1:9092
+  tidegate site remove plant-7 --delete-events events --core 10.0.0.1:9092
 
 Revoke a site and its devices, delete their keys here, and take the site out of the monitor, the alerts and what brokers
 retain. Its events stay, except in the streams of --delete-events. What it has not sent yet stays on its disk.
@@ -201,13 +201,13 @@ def _remove(
             ask_core(core, login, partial(places_of, stream=stream))
         office.revoke(name, remove=True, force=force)
         say(f"{name} is revoked and removed")
-        left = 0
+        obstacle = ""
         for stream in streams:
             deleted = ask_core(core, login, partial(delete_events, site=name, stream=stream))
             say(f"{stream}: {deleted.gone:,} of its events deleted, {deleted.left:,} left")
-            left += deleted.left
-        if left:
+            obstacle = obstacle or deleted.obstacle
+        if obstacle:
             raise RefusedError(
-                f"{left:,} events of {name} stand behind those of others, and a log can only lose its beginning",
-                hint="retention takes them; give sites whose events have to go a stream of their own (default_stream)",
+                f"events of {name} stand behind those of others, and {obstacle}",
+                hint="type it again when all nodes run this version; else retention takes them",
             )

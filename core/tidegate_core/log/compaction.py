@@ -18,7 +18,8 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -108,18 +109,13 @@ def plan_compaction(
     )
 
 
-class Compactor:
-    """One round; `run` is called in a thread, `stop` from any."""
+class Rewriter(ABC):
+    """Writes closed segments anew, without some records; `run` is called in a thread, `stop` from any."""
 
-    def __init__(self, plan: CompactionPlan) -> None:
-        self._plan = plan
-        self._latest: dict[bytes, Offset] = {}
+    def __init__(self, directory: Path, epochs: LeaderEpochs) -> None:
+        self._directory, self._epochs = directory, epochs
         self._stop = threading.Event()
         self._slice_ends = 0.0
-        self.cleaned_to = plan.state.cleaned_to
-        """Up to where keys were noted; records from here on stay."""
-        self.tombstones_removed_to = plan.state.tombstones_removed_to
-        """The highest offset of a tombstone that the new segments, or those before them, are without."""
 
     def stop(self) -> None:
         """Make `run` end soon, with `CompactionStopped`."""
@@ -133,13 +129,85 @@ class Compactor:
             PartitionDamaged: a segment is not what was written.
             OSError: a file can't be read or written; DiskFull is among the reasons.
         """
-        self._note_keys()
         cleaned: list[CleanedSegment] = []
         for group in self._groups():
             new = self._clean(group)
             if new is not None:
                 cleaned.append(new)
         return cleaned
+
+    @abstractmethod
+    def _groups(self) -> Iterable[list[Segment]]:
+        """Each becomes one segment."""
+
+    @abstractmethod
+    def _clean_batch(self, header: BatchHeader, batch: memoryview, new: CleanedSegment) -> bytes | memoryview | None:
+        """What is kept of it; counts the rest in `new`."""
+
+    def _clean(self, group: Sequence[Segment]) -> CleanedSegment | None:
+        """Write the new segment of a group; None if it would be the same as the only old one."""
+        first, last = group[0], group[-1]
+        new = CleanedSegment(
+            [segment.base_offset for segment in group],
+            last.end_offset,
+            max(segment.last_append_ms for segment in group),
+        )
+        path = cleaned_path(self._directory, first.base_offset)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
+        try:
+            for segment in group:
+                for header, batch in self._batches(segment):
+                    kept = self._clean_batch(header, batch, new)
+                    if kept is not None:
+                        new.append(descriptor, kept)
+            if not new.removed_records and len(group) == 1:
+                path.unlink()
+                return None
+            os.fsync(descriptor)
+        except BaseException:
+            path.unlink(missing_ok=True)
+            raise
+        finally:
+            os.close(descriptor)
+        return new
+
+    def _batches(self, segment: Segment) -> Iterator[tuple[BatchHeader, memoryview]]:
+        end, last_offset, epochs = 0, segment.base_offset - 1, self._epochs
+        descriptor = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            for position, header, batch in read_forward(descriptor, 0, segment.size_bytes):
+                expected = epochs.at(header.base_offset)
+                if not crc_fits(header, batch) or expected not in (None, header.leader_epoch):
+                    break
+                if not last_offset < header.base_offset <= header.last_offset < segment.end_offset:
+                    break  # no CRC covers it, and what is written here is trusted
+                yield header, batch
+                end, last_offset = position + len(batch), header.last_offset
+                self._rest()
+        finally:
+            os.close(descriptor)
+        if end < segment.size_bytes:
+            raise segment.damaged(end, "the batch there is not whole, or not what was written")
+
+    def _rest(self) -> None:
+        now = time.monotonic()
+        if now >= self._slice_ends:
+            if self._stop.wait(WORK_SLICE_S if self._slice_ends else 0):
+                raise CompactionStopped
+            self._slice_ends = time.monotonic() + WORK_SLICE_S
+
+
+class Compactor(Rewriter):
+    """One round."""
+
+    def __init__(self, plan: CompactionPlan) -> None:
+        super().__init__(plan.directory, plan.epochs)
+        self._plan = plan
+        self._latest: dict[bytes, Offset] = {}
+        self.cleaned_to = plan.state.cleaned_to
+        """Up to where keys were noted; records from here on stay."""
+        self.tombstones_removed_to = plan.state.tombstones_removed_to
+        """The highest offset of a tombstone that the new segments, or those before them, are without."""
 
     def _note_keys(self) -> None:
         latest = self._latest
@@ -159,6 +227,7 @@ class Compactor:
 
     def _groups(self) -> Iterator[list[Segment]]:
         """Segments in a row that fit into one; nothing to do for those that begin after the keys noted."""
+        self._note_keys()
         group: list[Segment] = []
         period_ms = self._plan.period_ms
         for segment in self._plan.segments:
@@ -175,33 +244,6 @@ class Compactor:
             group.append(segment)
         if group:
             yield group
-
-    def _clean(self, group: Sequence[Segment]) -> CleanedSegment | None:
-        """Write the new segment of a group; None if it would be the same as the only old one."""
-        first, last = group[0], group[-1]
-        new = CleanedSegment(
-            [segment.base_offset for segment in group],
-            last.end_offset,
-            max(segment.last_append_ms for segment in group),
-        )
-        path = cleaned_path(self._plan.directory, first.base_offset)
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
-        try:
-            for segment in group:
-                for header, batch in self._batches(segment):
-                    kept = self._clean_batch(header, batch, new)
-                    if kept is not None:
-                        new.append(descriptor, kept)
-            if not new.removed_records and len(group) == 1:
-                path.unlink()
-                return None
-            os.fsync(descriptor)
-        except BaseException:
-            path.unlink(missing_ok=True)
-            raise
-        finally:
-            os.close(descriptor)
-        return new
 
     def _clean_batch(self, header: BatchHeader, batch: memoryview, new: CleanedSegment) -> bytes | memoryview | None:
         if header.is_control or header.base_offset >= self.cleaned_to:
@@ -229,31 +271,6 @@ class Compactor:
             self.tombstones_removed_to = max(self.tombstones_removed_to, record.offset)
             return False
         return True
-
-    def _batches(self, segment: Segment) -> Iterator[tuple[BatchHeader, memoryview]]:
-        end, last_offset, epochs = 0, segment.base_offset - 1, self._plan.epochs
-        descriptor = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            for position, header, batch in read_forward(descriptor, 0, segment.size_bytes):
-                expected = epochs.at(header.base_offset)
-                if not crc_fits(header, batch) or expected not in (None, header.leader_epoch):
-                    break
-                if not last_offset < header.base_offset <= header.last_offset < segment.end_offset:
-                    break  # no CRC covers it, and what is written here is trusted
-                yield header, batch
-                end, last_offset = position + len(batch), header.last_offset
-                self._rest()
-        finally:
-            os.close(descriptor)
-        if end < segment.size_bytes:
-            raise segment.damaged(end, "the batch there is not whole, or not what was written")
-
-    def _rest(self) -> None:
-        now = time.monotonic()
-        if now >= self._slice_ends:
-            if self._stop.wait(WORK_SLICE_S if self._slice_ends else 0):
-                raise CompactionStopped
-            self._slice_ends = time.monotonic() + WORK_SLICE_S
 
 
 def _readable_records(batch: memoryview, header: BatchHeader) -> Sequence[StoredRecord]:

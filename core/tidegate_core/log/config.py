@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any, Final, Literal
 
 from tidegate_core.errors import InvalidLogConfig
+from tidegate_wire.sites.erasure import ERASED, Erasure
 
 TimestampType = Literal["CreateTime", "LogAppendTime"]
 UNLIMITED: Final = -1
@@ -70,6 +71,9 @@ class LogConfig:
     """Refuse batches with a timestamp further ahead of the clock. Without limit, as in Kafka 3: an edge that was
     refused for its clock could never send what it holds."""
 
+    erased: frozenset[Erasure] = _setting(ERASED, frozenset())
+    """Events of removed sites, to be taken out. Kafka has nothing like it, so it is told only where it is set."""
+
     @property
     def compacts(self) -> bool:
         """Whether old values of a key are removed."""
@@ -124,14 +128,20 @@ class LogConfig:
 
     def to_names(self) -> dict[str, str]:
         """Every setting by Kafka's name, as DescribeConfigs tells it."""
-        return {item.metadata["name"]: _text(getattr(self, item.name)) for item in fields(self)}
+        texts = {item.metadata["name"]: _text(getattr(self, item.name)) for item in fields(self)}
+        return {name: text for name, text in texts.items() if text}
 
 
 def _text(value: object) -> str:
-    return ",".join(sorted(value)) if isinstance(value, frozenset) else str(value)
+    return ",".join(sorted(map(str, value))) if isinstance(value, frozenset) else str(value)
 
 
 def _parse(name: str, text: str, low: int, high: int) -> object:
+    if name == ERASED:
+        try:
+            return frozenset(Erasure.parse(item) for item in text.split(",") if item)
+        except ValueError as error:
+            raise InvalidLogConfig(f"{name}: {error}") from error
     if name == "cleanup.policy":
         policies = frozenset(part.strip() for part in text.split(","))
         if not policies <= {"delete", "compact"}:

@@ -38,7 +38,7 @@ from tidegate_core.partition.data_dir import DataDir, RunningClock
 from tidegate_core.partition.opening import create_partition, open_partition
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.storage import Storage
-from tidegate_core.partition.upkeep import compact_partition, keep_in_bounds, mend_partition
+from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, mend_partition
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.observability.metric import Distribution
 
@@ -87,6 +87,7 @@ class LogManager:
         self._config_of = config_of
         self._producer_expiration_ms = producer_expiration_ms
         self._upkeep_interval_s = upkeep_interval_s
+        self._is_upkeep_due = False
         self._files = OpenFiles()
         self._flusher = Flusher()
         self._janitor = ThreadPoolExecutor(1, thread_name_prefix="janitor")
@@ -293,6 +294,11 @@ class LogManager:
             if name == topic:
                 partition.log.config = config
 
+    def hasten_upkeep(self) -> None:
+        """Begin the next round now: somebody waits for it."""
+        self._is_upkeep_due = True
+        self._storage.needs_mending.set()
+
     async def close(self) -> None:
         """Sync everything, write the checkpoints that make the next start instant, and release the directory."""
         if self._upkeep is not None:
@@ -410,6 +416,7 @@ class LogManager:
         ends: dict[Partition, LogPosition] = {}
         while True:
             await self._mend_until(self._loop.time() + self._upkeep_interval_s)
+            self._is_upkeep_due = False
             await self._loop.run_in_executor(self._janitor, self.clock.save)
             for partition in list(self._partitions.values()):
                 if partition.failure is not None:
@@ -418,6 +425,7 @@ class LogManager:
                     keep_in_bounds(partition, self.clock.now_ms(), self._producer_expiration_ms)
                     if ends.get(partition) == partition.log.end:
                         partition.request_checkpoint()
+                    await erase_in_partition(partition, self._files, self.clock.now_ms())
                     await compact_partition(partition, self._files, self.clock.now_ms())
                 except (OSError, PartitionError) as error:
                     _logger.warning("upkeep_failed", topic=partition.topic, partition=partition.index, error=str(error))
@@ -427,7 +435,7 @@ class LogManager:
     async def _mend_until(self, deadline_s: float) -> None:
         """Between two rounds of upkeep, mend damage as it is found; what could not be waits for the next round."""
         needs_mending, given_up = self._storage.needs_mending, set()
-        while self._loop.time() < deadline_s:
+        while self._loop.time() < deadline_s and not self._is_upkeep_due:
             needs_mending.clear()
             for partition in [one for one in self._partitions.values() if one.is_damaged and one not in given_up]:
                 try:

@@ -1,4 +1,4 @@
-"""What is done to a partition now and then: roll, let go what is old, forget producers, compact, mend."""
+"""What is done to a partition now and then: roll, let go what is old, forget producers, compact, erase, mend."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from typing import Final
 import structlog
 
 from tidegate_core.errors import PartitionDamaged, StorageError
-from tidegate_core.log.compaction import CompactionStopped, Compactor, plan_compaction
+from tidegate_core.log.compaction import CompactionStopped, Compactor, Rewriter, plan_compaction
 from tidegate_core.log.damage import Mending
+from tidegate_core.log.erasure import Eraser, load_erased, save_erased
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.history import retention_start
 from tidegate_core.log.identity import METADATA_TOPIC
@@ -89,7 +90,43 @@ async def compact_partition(partition: Partition, files: OpenFiles, now_ms: int)
     )
 
 
-async def _run(compactor: Compactor) -> list[CleanedSegment]:
+async def erase_in_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
+    """Take out what `tidegate.erased` names, once this replica knows all of that to be committed.
+
+    Raises:
+        PartitionError, OSError: it was not done, or not all; the next time may do.
+    """
+    log, index = partition.log, partition.index
+    if not log.config.erased or partition.failure is not None or partition.is_damaged:
+        return
+    committed, generation = log.client_offsets.from_log(partition.high_watermark), log.generation
+    due = {one for one in log.config.erased if one.end_in(index) <= committed}
+    new = sorted(due - load_erased(log.directory), key=lambda one: one.end_in(index))
+    ends = {one.site.encode(): log.client_offsets.to_log(one.end_in(index)) for one in new if one.end_in(index)}
+    segments = [one for one in log.segments if one.size_bytes and one.base_offset < max(ends.values(), default=0)]
+    if not segments:
+        return
+    if not segments[-1].is_sealed:
+        log.roll(now_ms)
+    await _settled(partition, segments[-1])
+    if segments[-1].end_offset > partition.high_watermark or log.generation != generation:
+        return
+    removed = 0
+    for segment in segments:  # damage that shows here is left to the scrubber
+        cleaned = await _run(Eraser(log, segment, ends)) if segment in log.segments else []
+        if partition.is_closed or log.generation != generation:
+            return
+        for one in cleaned:
+            if not _swap_in(partition, files, one, is_dense=segment.is_dense):
+                return
+            removed += one.removed_records
+    save_erased(log.directory, due)
+    _logger.info(
+        "events_erased", topic=partition.topic, partition=index, sites=[one.site for one in new], events=removed
+    )
+
+
+async def _run(compactor: Rewriter) -> list[CleanedSegment]:
     """In a thread; whoever cancels this waits until the thread stopped."""
     round_task = asyncio.create_task(asyncio.to_thread(compactor.run))
     try:

@@ -66,6 +66,8 @@ class Reconciler:
             replicas.adopt(topic, index, hosted.partition)
             if hosted.partition.log.config != want.config:
                 hosted.partition.log.config = want.config
+                if want.config.erased:
+                    self._logs.hasten_upkeep()
             if self._loop.time() - began_s > BUSY_S:  # each one that is made waits for the disk: let others in between
                 await asyncio.sleep(0)
                 began_s = self._loop.time()

@@ -15,6 +15,7 @@ from tidegate_core.partition.data_dir import restored_ms
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.sites.erasure import ERASED, ERASES
 
 if TYPE_CHECKING:
     from kio.schema.alter_configs.v2.request import AlterConfigsRequest
@@ -55,9 +56,10 @@ class _Type(IntEnum):
     LIST = 7
 
 
-_LIST_SETTINGS: Final = frozenset({"cleanup.policy"})
+_LIST_SETTINGS: Final = frozenset({"cleanup.policy", ERASED})
 _OTHER_TYPES: Final = {
     "cleanup.policy": _Type.LIST,
+    ERASED: _Type.LIST,
     "message.timestamp.type": _Type.STRING,
     "min.cleanable.dirty.ratio": _Type.DOUBLE,
 }
@@ -122,7 +124,7 @@ def _topic_configs(node: Node, resource: Any, request: DescribeConfigsRequest) -
             for source, text in (
                 (_Source.DYNAMIC_TOPIC, topic.settings.get(setting)),
                 (_Source.STATIC_BROKER, node_defaults.get(setting)),
-                (_Source.DEFAULT, defaults[setting]),
+                (_Source.DEFAULT, defaults.get(setting)),
             )
             if text is not None
         ]
@@ -178,6 +180,7 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "group.max.session.timeout.ms": (str(settings.group_session_timeout_ms_max), _Type.LONG),
         "tidegate.version": (_VERSION, _Type.STRING),
         "tidegate.restored.ms": (str(restored_ms(settings.data_dir)), _Type.LONG),
+        ERASES: ("true", _Type.BOOLEAN),
         "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
     }
     return [
@@ -286,7 +289,7 @@ def _change_one(node: Node, settings: dict[str, str], config: Any) -> None:
         return
     if operation not in (Operation.APPEND, Operation.SUBTRACT) or name not in _LIST_SETTINGS:
         raise KafkaError(ErrorCode.invalid_config, f"{name}: operation {operation} is for lists, and this is none")
-    current = settings.get(name) or node.settings.topic_defaults.get(name) or _KAFKA_DEFAULTS[name]
+    current = settings.get(name) or node.settings.topic_defaults.get(name) or _KAFKA_DEFAULTS.get(name, "")
     items = [item for item in current.split(",") if item]
     for item in value.split(","):
         if operation == Operation.APPEND and item not in items:
