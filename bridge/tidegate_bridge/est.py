@@ -1,4 +1,4 @@
-"""Devices enrol over HTTP at `join_listen`: `cacerts` and `simpleenroll` of EST (RFC 7030). No I/O.
+"""Devices enrol over HTTP at `join_listen`: `cacerts`, `simpleenroll` and `simplereenroll` of EST (RFC 7030). No I/O.
 
 A request becomes one of the questions of `tidegate_wire.sites`, and its answer a response. The token is the password
 or a bearer token. Who sends its request in PEM gets PEM back instead of PKCS #7, which small devices can't read.
@@ -74,8 +74,10 @@ def read_request(received: bytes, *, bytes_max: int) -> Request | None:
     route = head.method, head.target.removeprefix(EST_PATH.encode())
     if route == (b"GET", b"cacerts"):
         return Request({"ask": "cacerts"}, wants_pem=False)
+    if route == (b"POST", b"simplereenroll"):
+        return Request({"ask": "reenrol", "key": _key(body)}, wants_pem=b"-----" in body)
     if route != (b"POST", b"simpleenroll"):
-        raise BadRequestError(HTTPStatus.NOT_FOUND, f"there are GET {EST_PATH}cacerts and POST {EST_PATH}simpleenroll")
+        raise BadRequestError(HTTPStatus.NOT_FOUND, f"{EST_PATH} has GET cacerts, POST simpleenroll and simplereenroll")
     token = _token(dict(head.headers).get(b"authorization", b""))
     return Request({"ask": "enrol", "statement": token, "key": _key(body)}, wants_pem=b"-----" in body)
 
@@ -91,7 +93,7 @@ def _token(authorization: bytes) -> str:
 
 
 def _key(body: bytes) -> str:
-    """All else in the request is passed over: the token says who the device is."""
+    """All else in the request is passed over: the token, or the certificate shown, says who the device is."""
     with suppress(ValueError, IndexError, UnsupportedAlgorithm, x509.InvalidVersion):
         request = x509.load_der_x509_csr(base64.b64decode(body.split(b"-----")[2] if b"-----" in body else body))
         if request.is_signature_valid:

@@ -78,14 +78,18 @@ class Sites:
             )
         self._signer = Signer.read(authority, authority)
         self._identity, self._authorities = identity, identity.authorities
+        self._devices = self._signer.named("Tidegate devices")
+        """Edges believe it and not the site authority, so that no site opens another."""
         self._context = ListenerContext.of(
-            identity.certificate, identity.key, (identity.authorities, authority), lenient=True
+            identity.certificate,
+            identity.key,
+            (identity.authorities, authority),
+            lenient=True,
+            further=pem(self._devices.certificate).decode(),
         )
         self._settings, self._client, self._is_read = settings, service.client, is_read
         self._lifetime = timedelta(days=settings.site_certificate_days)
         self._register = Register(identity.authorities, REVOKED)
-        self._devices = self._signer.named("Tidegate devices")
-        """Edges believe it and not the site authority, so that no site opens another."""
         self._forget, service.shut_out = service.forget, self._register.removed
         self._reading = asyncio.Lock()
         self._news = asyncio.Event()
@@ -156,6 +160,8 @@ class Sites:
             return {"certificate": (pem(self._signer.certificate) + pem(self._devices.certificate)).decode()}
         if asked == "check" and shown is not None:
             return await self._check(shown, question)
+        if asked == "reenrol":
+            return await self._reenrol(shown, _public_key(str(question.get("key"))))
         signed = str(question.get("statement"))
         statement = Statement.verified(signed, read_pem(self._authorities))
         if statement.expires_s < time.time():
@@ -191,12 +197,29 @@ class Sites:
         starts, (site, _, device) = datetime.fromtimestamp(token.starts_s, UTC), token.name.partition("/")
         if token.kind == "enrol":
             _log.info("device_enrolled", site=site, device=device)
-            ends = self._devices.certificate.not_valid_after_utc
-            made = self._devices.certify(device, key, starts=starts, ends=ends, device_of=site)
-            return {"certificate": pem(made).decode()}
+            return self._certify_device(site, device, key, starts)
         _log.info("site_joined", site=site)
         certificate = self._certify(site, key, starts, token.hosts)
         return {"certificate": certificate, "devices": pem(self._devices.certificate).decode()}
+
+    async def _reenrol(self, der: bytes | None, key: PublicKey) -> Answer:
+        """The new certificate begins when the old one did, so that one revocation voids both."""
+        if der is None or not self._devices.has_issued(x509.load_der_x509_certificate(der)):
+            raise RefusedError(
+                "to renew, a device shows the certificate that it has enrolled for",
+                hint="curl --cert and --key; one of a list gets a new one by `tidegate site devices --renew`",
+            )
+        await self._read()
+        shown = Certificate.decode(der)
+        if self._context.is_revoked(shown):
+            raise RefusedError(f"{shown.full_name} is refused: its certificate is revoked", hint=_NEW_TOKEN)
+        _log.info("device_certificate_renewed", site=shown.device_of, device=shown.name)
+        return self._certify_device(str(shown.device_of), str(shown.name), key, shown.starts)
+
+    def _certify_device(self, site: str, device: str, key: PublicKey, starts: datetime) -> Answer:
+        ends = self._devices.certificate.not_valid_after_utc
+        made = self._devices.certify(device, key, starts=starts, ends=ends, device_of=site)
+        return {"certificate": pem(made).decode()}
 
     async def _revoke(self, statement: Statement, signed: str) -> Answer:
         await self._write(SITES_STREAM, 0, statement.name, {"statement": signed})
@@ -239,7 +262,8 @@ class Sites:
         return {"certificate": pem(successor).decode(), "again_s": 0}
 
     def _check_standing(self, shown: Certificate) -> None:
-        hint = f"`tidegate pki issue {shown.name} --renew` makes new files" if shown.role else _NEW_TOKEN
+        is_site = shown.role in (None, "edge")
+        hint = _NEW_TOKEN if is_site else f"`tidegate pki issue {shown.name} --renew` makes new files"
         if objection := self._context.objection(shown):
             raise RefusedError(f"{shown.name} is refused: {objection}", hint=hint)
         if datetime.now(UTC) - shown.ends > LATE_MAX:
@@ -262,7 +286,7 @@ class Sites:
 
     def _certify(self, name: str, key: PublicKey, starts: datetime, hosts: Sequence[str]) -> str:
         ends = datetime.now(UTC) + self._lifetime
-        return pem(self._signer.certify(name, key, starts=starts, ends=ends, hosts=hosts)).decode()
+        return pem(self._signer.certify(name, key, starts=starts, ends=ends, hosts=hosts, role="edge")).decode()
 
 
 def _public_key(text: str) -> PublicKey:

@@ -103,7 +103,7 @@ def issue(
         days: For how long it is valid, unless the authority ends before.
         starts: From when on; now by default.
         renew: Write over the files that are there; without `hosts` or `role`, for those of before.
-        role: What it may do on the core without ACLs. A node's or bridge's comes with its successors.
+        role: What it is to the core. A node's or bridge's comes with its successors.
 
     Raises:
         ConfigError: there is no authority, the name can't be one, or there are files and nothing is to be renewed, or
@@ -112,9 +112,7 @@ def issue(
     """
     check_name(name)
     if role not in (None, *ROLES):
-        raise ConfigError(
-            f"--role: {role!r} is none of {', '.join(ROLES)}", hint="edges, devices and readers have none"
-        )
+        raise ConfigError(f"--role: {role!r} is none of {', '.join(ROLES)}", hint="devices and readers have none")
     authority = read_authority(directory)
     if renew:
         before = read_certificates(directory / f"{name}.crt")[0]

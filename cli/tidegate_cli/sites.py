@@ -115,7 +115,7 @@ class SiteOffice:
                 hint="`tidegate site list` names the sites; a device is SITE/DEVICE; --force takes any name",
             )
         by_hand = self._directory / f"{name}.crt"
-        if remove and by_hand.exists() and (role := read_certificate(by_hand).role):
+        if remove and by_hand.exists() and (role := read_certificate(by_hand).role) not in (None, "edge"):
             raise ConfigError(f"{name} is no site: its role is {role}", hint=f"tidegate site revoke {name}")
         now_s = _starts_s()
         expires_s = int(time.time()) + _ORDER_S

@@ -134,7 +134,7 @@ class CoreSettings(BaseModel):
         default=(),
         description="Users and names in certificates that may do everything, the same on every node: core nodes and "
         "administrators. Others may do what ACLs allow. Empty: the roles in certificates count if "
-        "this node's has one, and else everybody may do everything.",
+        "this node's has one, and else everybody but edges may do everything.",
     )
     join: Annotated[str, AfterValidator(_check_address)] | None = Field(
         default=None,

@@ -1,5 +1,6 @@
 """Tokens, roles, renewals and revocations off the beaten path, with real parts; test_fleet.py walks that."""
 
+import asyncio
 import base64
 import http.client
 import json
@@ -23,6 +24,7 @@ from tests.support.certificates import Authority, tls_options
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
+from tidegate import Consumer
 from tidegate_cli.sites import SiteOffice, enrol
 from tidegate_wire.address import Address
 from tidegate_wire.errors import RefusedError
@@ -221,6 +223,8 @@ def test_a_device_opens_its_own_edge_until_it_is_revoked(gateway, tmp_path):
     gateway.start("north").wait_ready(PATIENCE_S)
     assert heard(edge, far, CONNECT) == heard(gateway.uplink, pump, CONNECT) == b""
     assert heard(gateway.nodes[0], pump, API_VERSIONS) == b""
+    other = gateway.authority.identity("stolen-by-hand", role="edge")
+    assert heard(edge, TlsIdentity(other.certificate, other.key, believed), CONNECT) == b""
     with connect(edge, boiler) as session:
         assert answer(session, CONNECT) == ACCEPTED
         began_s = time.monotonic()
@@ -244,15 +248,17 @@ def test_a_certificate_without_a_role_reads_nothing_until_one_command_allows_it(
     wait_until(lambda: "event-0" in first_of(gateway, "kept", edge).stdout, PATIENCE_S, "every node has the ACL")
 
 
-def test_a_cluster_without_roles_stays_open_with_a_warning(tmp_path):
+def test_a_cluster_without_roles_stays_open_with_a_warning_but_not_to_an_edge(tmp_path):
     authority = Authority(tmp_path / "pki")
-    node, edge = (tls_options(authority.identity(name)) for name in ("core-1", "plant-7"))
+    node, reader = (tls_options(authority.identity(name)) for name in ("core-1", "dashboards"))
+    edge = tls_options(authority.identity("plant-7", role="edge"))
     with TidegatePart(
         ["core", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data"), *node], tmp_path
     ) as core:
         at = core.wait_ready(PATIENCE_S)["listen"]
         assert "core_is_open" in core.output()
-        assert tidegate("quorum", "describe", "--core", at, *edge, timeout_s=PATIENCE_S).returncode == 0
+        assert tidegate("quorum", "describe", "--core", at, *reader, timeout_s=PATIENCE_S).returncode == 0
+        assert "does not allow it" in tidegate("tail", "events", "--core", at, *edge, timeout_s=PATIENCE_S).stderr
 
 
 def test_a_successor_is_given_to_its_owner_when_it_is_due_unless_that_is_revoked(gateway):
@@ -272,12 +278,12 @@ def test_a_successor_is_given_to_its_owner_when_it_is_due_unless_that_is_revoked
     assert "is revoked" in told(late, following)["error"]
 
 
-def test_a_device_enrols_by_est_with_one_key_and_goes_with_its_site(gateway):
+def test_a_device_enrols_by_est_with_one_key_renews_and_goes_with_its_site(gateway, tmp_path):
     gateway.office.token("east", hosts=[], hours=1)
     token, unused = (gateway.office.device_line(f"EAST/{name}", hours=1).split(":")[-1] for name in ("fan", "pump"))
 
-    def call(route, body=None, password=None):
-        context = TlsTrust(gateway.authority.certificate).client_context()
+    def call(route, body=None, password=None, shown=None):
+        context = (shown or TlsTrust(gateway.authority.certificate)).client_context()
         with closing(http.client.HTTPSConnection(gateway.join, context=context, timeout=PATIENCE_S)) as client:
             login = {"Authorization": b"Basic " + base64.b64encode(f"any:{password}".encode())} if password else {}
             client.request("POST" if body else "GET", f"/.well-known/est/{route}", body, login)
@@ -294,7 +300,19 @@ def test_a_device_enrols_by_est_with_one_key_and_goes_with_its_site(gateway):
     assert (made.subject.rfc4514_string(), made.public_key()) == ("CN=fan,OU=tidegate device of east", key.public_key())
     authorities = {one.subject: one for one in pkcs7.load_der_pkcs7_certificates(base64.b64decode(call("cacerts")[1]))}
     made.verify_directly_issued_by(authorities[made.issuer])
+    fan, first = TlsIdentity(tmp_path / "crt", tmp_path / "key", gateway.authority.certificate), made
+    for _ in range(2):
+        fan.certificate.write_bytes(pem(made))
+        fan.key.write_bytes(pem(key))
+        renewal = "simplereenroll", request_of(key := new_key()), None, fan
+        wait_until(lambda renewal=renewal: call(*renewal)[0] == 200, PATIENCE_S, "it renews")
+        (made,) = pkcs7.load_der_pkcs7_certificates(base64.b64decode(call(*renewal)[1]))
+        assert (made.subject, made.public_key()) == (first.subject, key.public_key())
+    assert heard(gateway.uplink, fan, CONNECT) == b""
+    assert b"opens east alone" in heard(gateway.join, fan, b'{"ask": "check"}\n')
     for asked, status, words in (
+        (("simplereenroll", request, token), 403, b"shows the certificate"),
+        (("simplereenroll", request, None, gateway.admin), 403, b"shows the certificate"),
         (("simpleenroll", request), 401, b"site add"),
         (("simpleenroll", request[:-40], token), 400, b"no signed certificate request"),
         (("simpleenroll", b"-----", token), 400, b"no signed certificate request"),
@@ -307,18 +325,40 @@ def test_a_device_enrols_by_est_with_one_key_and_goes_with_its_site(gateway):
     assert gateway.office.states()["east/fan"] == "joined"
     gateway.office.revoke("east", remove=True, force=False)
     assert b"was revoked" in call("simpleenroll", request, unused)[1]
+    assert b"is revoked" in call(*renewal)[1]
     assert [name for name in gateway.office.states() if name.startswith("east")] == ["east"]
 
 
 def test_a_removed_site_takes_no_event_of_another_along(gateway):
+    def read():
+        async def run():
+            async with Consumer(
+                "shared", core=gateway.nodes[0], tls=gateway.admin, until_end=True, timeout_s=PATIENCE_S
+            ) as events:
+                return [(event.offset, event.payload) async for event in events]
+
+        return asyncio.run(run())
+
+    def has_west(file):
+        with suppress(FileNotFoundError):
+            return b"west" in file.read_bytes()
+
     gateway.office.token("west", hosts=[], hours=1)
     produce(gateway, "shared", ["west", "west", "other", "west"])
     remove = ["site", "remove", "west", "--core", gateway.nodes[0], *tls_options(gateway.admin), "--delete-events"]
     assert "no stream 'shraed'" in tidegate(*remove, "shraed", cwd=gateway.directory, timeout_s=PATIENCE_S).stderr
     assert gateway.office.states()["west"] == "added"
     done = tidegate(*remove, "shared", cwd=gateway.directory, timeout_s=PATIENCE_S)
-    assert (done.returncode != 0, "2 of its events deleted, 1 left" in done.stderr) == (True, True), done.stderr
-    assert "event-2" in first_of(gateway, "shared", gateway.admin).stdout
+    assert (done.returncode, "3 of its events deleted, 0 left" in done.stderr) == (0, True), done.stderr
+    assert read() == [(2, b"event-2")]
+    produce(gateway, "shared", ["west"])  # as if it had joined again
+    assert read() == [(2, b"event-2"), (4, b"event-0")]
+    done = tidegate(*remove, "shared", cwd=gateway.directory, timeout_s=2 * PATIENCE_S)
+    assert "1 of its events deleted, 0 left" in done.stderr
+    assert read() == [(2, b"event-2")]
+    files = list(gateway.directory.glob("data-*/shared-0/*.log"))
+    assert len({file.parent for file in files}) == 3
+    wait_until(lambda: not any(map(has_west, files)), 2 * PATIENCE_S, "no replica has any")
 
 
 def test_a_removed_site_leaves_nothing_at_a_broker_and_does_not_come_back_through_it(gateway, tmp_path):

@@ -21,8 +21,8 @@ DEVICE_OF: Final = "tidegate device of "
 """Begins the organizational unit of a certificate that opens one edge, whose name follows, and nothing else."""
 
 ROLE: Final = "tidegate role "
-"""Begins the organizational unit of a certificate that opens the core without ACLs; one of `ROLES` follows."""
-ROLES: Final = ("node", "bridge", "admin")
+"""Begins the organizational unit of a certificate that says what its owner is; one of `ROLES` follows."""
+ROLES: Final = ("node", "bridge", "admin", "edge")
 
 SUCCESSOR: Final = "TIDEGATE SEALED SUCCESSOR"
 """The label of the blocks behind a certificate that renews itself; TLS libraries pass over them."""

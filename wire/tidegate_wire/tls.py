@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import structlog
 
+from tidegate_wire.address import Address
 from tidegate_wire.certificates import REVOKED, Certificate, Serial, pem_blocks, revoked_serials
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.files import file_stamp
@@ -182,23 +183,27 @@ class ListenerContext(ssl.SSLContext):
     _certificate: Path
     _key: Path
     _authorities: Sequence[Path]
+    _further: str
     _is_lenient: bool
     _stamps: list[object]
     _current: ssl.SSLContext
-    _name: str | None
+    _own: Certificate
     _listed: frozenset[Serial]
 
     @classmethod
-    def of(cls, certificate: Path, key: Path, authorities: Sequence[Path], *, lenient: bool = False) -> ListenerContext:
+    def of(
+        cls, certificate: Path, key: Path, authorities: Sequence[Path], *, lenient: bool = False, further: str = ""
+    ) -> ListenerContext:
         """Without `authorities` no certificate is asked for. A `lenient` listener lets in who shows none, or one that
-        is out of date or revoked: what is behind it has to ask for the `objection` itself.
+        is out of date or revoked: what is behind it has to ask for the `objection` itself. `further` is an
+        authority in PEM that stands in no file.
 
         Raises:
             ConfigError: a file can't be used.
         """
         self = cls(ssl.PROTOCOL_TLS_SERVER)
         self._certificate, self._key, self._authorities, self._is_lenient = certificate, key, authorities, lenient
-        self._stamps = self._stamps_now()
+        self._further, self._stamps = further, self._stamps_now()
         self._fill(self)
         self._take_files()
         self.sni_callback = self._begin_handshake  # OpenSSL calls it whether a name was sent or not
@@ -222,12 +227,18 @@ class ListenerContext(ssl.SSLContext):
                 _log.info("tls_files_taken", certificate=str(self._certificate))
         return stamps, REVOKED.version
 
+    def is_revoked(self, shown: Certificate) -> bool:
+        """By a list in the authorities' files, or by its name."""
+        return shown.serial in self._listed or REVOKED.has(shown.full_name, shown.starts.timestamp())
+
     def objection(self, shown: Certificate) -> str | None:
         """Why a certificate of the authorities does not open this listener; None: it does."""
-        if shown.serial in self._listed or REVOKED.has(shown.full_name, shown.starts.timestamp()):
+        if self.is_revoked(shown):
             return "its certificate is revoked"
-        if shown.device_of not in (None, self._name):
+        if shown.device_of not in (None, self._own.name):
             return f"its certificate is that of a device, and opens {shown.device_of} alone"
+        if shown.role == self._own.role == "edge" and shown.name != self._own.name:
+            return "its certificate is that of an edge, and opens no other edge"
         return None
 
     def _stamps_now(self) -> list[object]:
@@ -245,13 +256,15 @@ class ListenerContext(ssl.SSLContext):
         self._fill(context)
         # ssl forgets a certificate that it refuses. Should this hook of its go away, refusals only lack the name.
         context._msg_callback = _note_certificate  # type: ignore[attr-defined]
-        self._current, self._name = context, read_certificate(self._certificate).name
+        self._current, self._own = context, read_certificate(self._certificate)
 
     def _fill(self, context: ssl.SSLContext) -> None:
         _harden(context).num_tickets = 0
         _show(context, self._certificate, self._key)
         for path in self._authorities:
             _believe(context, path)
+        if self._further:
+            context.load_verify_locations(cadata=self._further)
         if self._is_lenient:
             context.verify_mode = ssl.CERT_OPTIONAL
             context.verify_flags |= _NO_CHECK_TIME
@@ -353,6 +366,25 @@ def peer_role(transport: asyncio.BaseTransport) -> str | None:
     tls = transport.get_extra_info("ssl_object")
     der = tls and tls.getpeercert(binary_form=True)
     return Certificate.decode(der).role if der else None
+
+
+async def speaks_tls(address: Address, timeout_s: float = 10.0) -> bool | None:
+    """Whether a handshake is answered in TLS, be it with a refusal; None: nothing answers. Nobody is believed, so that
+    none is completed.
+    """
+    loop, plain = asyncio.get_running_loop(), None
+    try:
+        async with asyncio.timeout(timeout_s):
+            plain, protocol = await loop.create_connection(asyncio.Protocol, address.host, address.port)
+            await loop.start_tls(plain, protocol, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), server_hostname=address.host)
+    except (OSError, UnicodeError) as error:
+        if plain is None or isinstance(error, TimeoutError):
+            return None
+        return isinstance(error, ssl.SSLCertVerificationError) or "_ALERT_" in str(error)
+    finally:
+        if plain is not None:
+            plain.abort()
+    return True
 
 
 def tls_failure(error: ssl.SSLError) -> str:

@@ -19,7 +19,7 @@ HELP = """\b
 Examples:
   tidegate pki init ./pki
   tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
-  tidegate pki issue plant-7 --dir ./pki
+  tidegate pki issue plant-7 --dir ./pki --role edge
   tidegate pki show ./pki/plant-7.crt
 
 Make an authority, and certificates of it for parts, devices and readers, for TLS.
@@ -36,12 +36,12 @@ whoever has it can pass for anyone. It is valid for ten years.
 ISSUE_HELP = """\b
 Examples:
   tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
-  tidegate pki issue plant-7 --dir ./pki
+  tidegate pki issue plant-7 --dir ./pki --role edge
   tidegate pki issue plant-7 --dir ./pki --renew
 
 Write NAME.crt and NAME.key beside the authority, and print the settings that use them. An edge's name is its id.
 On the core, a node and an admin may do everything, a bridge what bridges need, and anybody else what ACLs allow.
-Certificates of nodes and bridges renew themselves.
+An edge's opens neither another edge nor a core without access rules. Those of nodes and bridges renew themselves.
 """
 
 SHOW_HELP = """\b
@@ -87,7 +87,7 @@ def issue(
         list[str] | None,
         typer.Option(help="A DNS name or address under which others connect to it; may be repeated."),
     ] = None,
-    role: Annotated[str | None, typer.Option(metavar="node|bridge|admin", help="What it is to the core.")] = None,
+    role: Annotated[str | None, typer.Option(metavar="node|bridge|admin|edge", help="What it is to the core.")] = None,
     days: Annotated[int, typer.Option(min=1, help="For how long it is valid.")] = DAYS,
     renew: Annotated[
         bool, typer.Option("--renew", help="Write over the certificate that is there, for the same hosts and role.")
@@ -108,7 +108,7 @@ def issue(
             typer.echo(f"{setting} = {json.dumps(str(file.absolute()), ensure_ascii=False)}")
         if role is None and not has_node(directory):
             say(f"warning: no node here has --role node, so unless superusers is set, {name} may do all on the core")
-            say("hint: docs/security.md, 'Who may do what'")
+            say("hint: for an edge, type it again with --renew --role edge; docs/security.md, 'Who may do what'")
 
 
 def show(

@@ -190,7 +190,7 @@ class KafkaServer:
         if identity is not None and self.settings.is_closed:
             check_is_node(read_certificate(identity.certificate), self.settings.superusers)
         elif identity is not None:
-            reason = "each certificate of tls_authorities, an edge's too, reads and writes every stream"
+            reason = "each certificate of tls_authorities that lacks `--role edge` reads and writes every stream"
             _log.warning("core_is_open", reason=reason, hint="docs/security.md, 'Close an open cluster'")
         bound = await self._bind(Listener("", address, address, identity is not None, has_login=False))
         for listener in self.settings.further_listeners:
@@ -272,7 +272,7 @@ class KafkaServer:
 
         At `listen` without TLS nobody can be told from a node.
         """
-        if not self.settings.is_closed or not (listener.name or listener.is_tls):
+        if not (self.settings.is_closed or role == "edge") or not (listener.name or listener.is_tls):
             return None
         return principal_for(name, role, self.settings.superusers)
 

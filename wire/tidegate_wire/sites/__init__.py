@@ -6,6 +6,7 @@ A connection is TLS, and carries one line of JSON each way. `{"error": ..., "hin
     authorities   nobody, nothing                             authorities (PEM), to compare with a token's fingerprint
     join          a statement (the token)      key (PEM)      certificate; devices, the authority of those that enrol
     enrol         a device's token             key (PEM)      certificate
+    reenrol       a device, its certificate    key (PEM)      certificate
     cacerts       nobody, nothing                             certificate: the authorities of sites and of devices
     check         an edge, its certificate     seen, wait     seen, again_s; revoked and certificate if there are news
     check         a node, its certificate      successor      again_s; certificate if it is due
@@ -33,7 +34,7 @@ SITES_STREAM: Final = "tidegate.sites"
 """Who joined and who is revoked, for ever, in partition 0."""
 
 EST_PATH: Final = "/.well-known/est/"
-"""Below it devices ask `enrol` and `cacerts` in HTTP."""
+"""Below it devices ask `enrol`, `reenrol` and `cacerts` in HTTP."""
 
 FOLLOW_INTERVAL_S: Final = 1.0
 """Between two reads of it by a bridge or a core node."""

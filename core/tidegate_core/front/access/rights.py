@@ -127,7 +127,7 @@ def check_is_node(own: Certificate, superusers: Sequence[str]) -> None:
             hint="name all core nodes there, the same on each",
         )
     raise ConfigError(
-        f"tls_certificate is that of a {own.role}: the other nodes would refuse it",
+        f"tls_certificate has the role {own.role}: the other nodes would refuse it",
         hint="`tidegate pki issue NAME --role node` makes a node's",
     )
 
