@@ -10,7 +10,9 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -96,8 +98,9 @@ class Installation:
                     hint=f"once its backlog is sent, move {self.config} and {self.state} away",
                 )
             defaults = {key: value for key, value in defaults.items() if key not in before.values}
-            replaced = {before.lines.get((key,)) for key in values}
-            lines = [line for at, line in enumerate(read_text(self.config).split("\n"), 1) if at not in replaced]
+            lines = read_text(self.config).split("\n")
+            for line in sorted(filter(None, (before.lines.get((key,)) for key in values)), reverse=True):
+                del lines[line - 1 : _end_of_setting(lines, line)]
         new = [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in {**defaults, **values}.items()]
         text = "\n".join([*new, *lines])
         with tempfile.NamedTemporaryFile(buffering=0) as draft:
@@ -190,6 +193,15 @@ class Installation:
         if done.returncode:
             said = " ".join(done.stderr.split())
             raise RefusedError(f"systemctl {' '.join(words)}: {said}", hint=f"journalctl -u {self.unit.stem} -n 20")
+
+
+def _end_of_setting(lines: list[str], first: int) -> int:
+    """Its last line, counted from 1: a list may go over several."""
+    for last in range(first, len(lines) + 1):
+        with suppress(tomllib.TOMLDecodeError):
+            tomllib.loads("\n".join(lines[first - 1 : last]))
+            return last
+    return first
 
 
 def copy_monitoring(directory: Path, *, force: bool) -> list[Path]:

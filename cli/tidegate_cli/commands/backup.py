@@ -78,7 +78,7 @@ def restore(
         directory = data_dir or Path(str(settings["data_dir"]))
         told = (node_id, settings.get("node_id"), backup.node_of(directory))
         wanted = next((one for one in told if one is not None), None)
-        fitting = [copy for copy in copies if wanted in (None, copy.node_id)]
+        fitting = [copy for copy in copies if wanted is None or str(wanted) == str(copy.node_id)]  # "1" is 1
         if len(fitting) != 1:
             what = "which node is this?" if fitting else f"there is no copy of node {wanted}:"
             raise ConfigError(f"{what} {folder} has {', '.join(copy.name for copy in copies)}", hint="give --node-id")

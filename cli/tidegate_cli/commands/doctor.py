@@ -31,7 +31,8 @@ Examples:
 
 Look for what would go wrong here, and say what to do: versions, settings, the data directory and whether its disk
 writes what it says it wrote, the clock, ports, limits, and whether a real MQTT CONNECT and real Kafka requests are
-answered. With a part, its settings say what to look at; without one, the options do.
+answered. With a part, its settings say what to look at; without one, the options do. A part without any
+option is the one of /etc/tidegate.
 
 \b
 Exit code, that of the first check that failed:
@@ -82,7 +83,18 @@ def doctor(
             **login.settings,
         }
         options = {name: value for name, value in given.items() if value is not None}
-        raise typer.Exit(examine(part, config, options, as_json=as_json))
+        raise typer.Exit(
+            examine(part, config if config or part is None else _file_of(part, options), options, as_json=as_json)
+        )
+
+
+def _file_of(part: PartName, options: dict[str, str]) -> Path | None:
+    """Who names nothing but the part means the one that is installed here."""
+    from tidegate_cli.commands.part_command import config_file_from_environment  # noqa: PLC0415 # `--help` needs no part
+
+    installed = Path(os.environ.get("TIDEGATE_ROOT", "/"), f"etc/tidegate/{part.value}.toml")
+    is_meant = not options and os.access(installed, os.F_OK)
+    return config_file_from_environment(part_named(part)) or (installed if is_meant else None)
 
 
 def examine(
@@ -121,12 +133,12 @@ def examine(
 
 
 def _settings(
-    part: PartName | None, config: Path | None, options: dict[str, str]
+    part: PartName | None, file: Path | None, options: dict[str, str]
 ) -> tuple[Sequence[Finding], dict[str, Any]]:
     """What there is to say about the settings, and the settings, as plain values."""
     if part is None:
-        if config is not None:
-            raise ConfigError("--config: whose settings are these?", hint=f"tidegate doctor edge --config {config}")
+        if file is not None:
+            raise ConfigError("--config: whose settings are these?", hint=f"tidegate doctor edge --config {file}")
         if 0 < sum(name.startswith("tls_") for name in options) < 3:
             raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
         return [], dict(options)
@@ -137,7 +149,6 @@ def _settings(
     from tidegate_cli.doctor.findings import EXIT_SETTINGS, failed, ok, skipped  # noqa: PLC0415 # as above
 
     chosen = part_named(part)
-    file = config or part_command.config_file_from_environment(chosen)
     try:
         model = part_command.settings_model(chosen)
         mine = {name: value for name, value in options.items() if name in model.model_fields}

@@ -32,7 +32,7 @@ from tidegate_cli.doctor.machine import (
     measure_limits,
     measure_versions,
 )
-from tidegate_cli.doctor.mqtt import MqttAnswer, check_mqtt, measure_mqtt, speaks_tls
+from tidegate_cli.doctor.mqtt import TIMEOUT_S, MqttAnswer, check_mqtt, measure_mqtt
 from tidegate_cli.doctor.ports import judge_port, measure_port
 from tidegate_cli.doctor.running import judge_card, judge_running, measure_running
 from tidegate_cli.doctor.start import judge_accounts, judge_name, judge_owner, judge_service
@@ -41,7 +41,7 @@ from tidegate_wire.address import Address, AddressError, MqttUrl
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.kafka.login import Login
 from tidegate_wire.sites import ask
-from tidegate_wire.tls import TlsIdentity, TlsTrust
+from tidegate_wire.tls import TlsIdentity, TlsTrust, speaks_tls
 from tidegate_wire.uplink.topics import client_id
 
 # What there is to check, from a part's settings and the command's own options.
@@ -249,7 +249,7 @@ def _with_cause(failure: Finding, plan: Plan) -> Finding:
     is_plain = not any(map(plan.settings.get, ("tls_certificate", "sasl_username", "client_properties")))
     if is_plain and failure.check == f"core {plan.core}" and failure.exit_code == EXIT_UNREACHABLE:
         with suppress(AddressError):
-            if speaks_tls(Address.parse(str(plan.core).split(",")[0])):
+            if asyncio.run(speaks_tls(Address.parse(str(plan.core).split(",")[0]), TIMEOUT_S)):
                 remedy = "give tls_certificate, tls_key and tls_authorities, or a login"
                 return replace(failure, found="it speaks TLS", remedy=remedy)
     return failure

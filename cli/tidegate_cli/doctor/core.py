@@ -252,7 +252,7 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
     if unwritable:
         words = f"{user} may not write {_some(unwritable)}"
         found.append(failed("access", words, f"{add} --role bridge", EXIT_REFUSED))
-    if _READ not in allowed.topics.get(PRODUCERS_STREAM, {_READ}):
+    elif _READ not in allowed.topics.get(PRODUCERS_STREAM, {_READ}):
         words = f"{user} may not read {PRODUCERS_STREAM}"
         found.append(failed("access", words, f"{add} --allow read --stream {PRODUCERS_STREAM}", EXIT_REFUSED))
     return found

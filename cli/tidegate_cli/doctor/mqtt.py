@@ -13,12 +13,12 @@ from typing import Final
 
 from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_UNREACHABLE, Finding, failed, ok
 from tidegate_cli.doctor.tls import tls_remedy
-from tidegate_wire.address import Address, MqttUrl
-from tidegate_wire.mqtt.decode import Decoder
+from tidegate_wire.address import MqttUrl
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError
 from tidegate_wire.mqtt.packets import Connack, Connect, Disconnect, ProtocolVersion, Publish
-from tidegate_wire.tls import ClientTls, tls_failure
+from tidegate_wire.mqtt.states import ClientConnection
+from tidegate_wire.tls import ClientTls, speaks_tls, tls_failure
 
 TIMEOUT_S: Final = 5.0
 _ANSWER_BYTES_MAX: Final = 4_096
@@ -71,8 +71,9 @@ async def measure_mqtt(
             connect = Connect(
                 client_id=client_id, version=version, keep_alive_s=30, username=url.username, password=password
             )
-            writer.write(encode(connect, version))
-            answer, reason = await _read_answer(reader, version)
+            connection = ClientConnection(connect, packet_bytes_max=_ANSWER_BYTES_MAX)
+            writer.write(connection.greeting)
+            answer, reason = await _read_answer(reader, connection)
             took_ms = (loop.time() - began_s) * 1000
             if answer is MqttAnswer.ACCEPTED:
                 if event is not None:
@@ -106,9 +107,13 @@ def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str) -> Finding:
             found,
             "is it a bridge's port? Its log says why; `tidegate site list` says who is revoked",
         )
-    if reach.answer is MqttAnswer.STRANGE and not url.is_tls and speaks_tls(url.address):
+    if reach.answer is MqttAnswer.STRANGE and not url.is_tls and asyncio.run(speaks_tls(url.address)):
         reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it speaks TLS")
-    elif reach.answer is MqttAnswer.UNREACHABLE and url.is_tls and speaks_tls(url.address) is False:
+    elif (
+        reach.answer is MqttAnswer.UNREACHABLE
+        and url.is_tls
+        and asyncio.run(speaks_tls(url.address, TIMEOUT_S)) is False
+    ):
         reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it does not speak TLS")
     elif reach.answer is MqttAnswer.UNREACHABLE:
         try:
@@ -121,38 +126,20 @@ def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str) -> Finding:
     return judge_mqtt(reach, name=name)
 
 
-def speaks_tls(address: Address) -> bool | None:
-    """Whether a handshake is answered in TLS, be it with a refusal; None: nothing answers."""
-    try:
-        plain = socket.create_connection((address.host, address.port), TIMEOUT_S)
-    except (OSError, UnicodeError):
-        return None
-    try:
-        with plain, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(plain, server_hostname=address.host):
-            return True
-    except TimeoutError:
-        return None
-    except OSError as error:
-        return isinstance(error, ssl.SSLCertVerificationError) or "_ALERT_" in str(error)
-
-
 def _reason(error: OSError) -> str:
     """asyncio says "Connect call failed" where the kernel says why."""
     return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
 
 
-async def _read_answer(reader: asyncio.StreamReader, version: ProtocolVersion) -> tuple[MqttAnswer, str]:
-    decoder = Decoder(version=version, packet_bytes_max=_ANSWER_BYTES_MAX)
+async def _read_answer(reader: asyncio.StreamReader, connection: ClientConnection) -> tuple[MqttAnswer, str]:
     read = b""
     while data := await reader.read(_ANSWER_BYTES_MAX):
         read += data
         try:
-            packets = decoder.feed(data)
+            packet = next(connection.receive(data), None)
         except MqttError:
             return MqttAnswer.STRANGE, f"it answers {read[:24]!r}"
-        for packet in packets:
-            if not isinstance(packet, Connack):
-                return MqttAnswer.STRANGE, f"it answers with {type(packet).__name__}"
+        if isinstance(packet, Connack):
             code = packet.reason_code
             if code == ConnectReturnCode.ACCEPTED:
                 return MqttAnswer.ACCEPTED, ""

@@ -74,7 +74,7 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
 
     own = read_certificate(identity.certificate)
     if not (superusers or own.role):
-        found = "none: each certificate of `tidegate pki issue`, an edge's too, reads and writes every stream"
+        found = "none: each certificate of tls_authorities that lacks `--role edge` reads and writes every stream"
         remedy = "roles in certificates, or superusers: docs/security.md, 'Close an open cluster'"
         return warning("access rules", found, remedy)
     try:

@@ -332,7 +332,7 @@ ALL = frozenset(range(3, 13))
         (
             Allowed(cluster=frozenset(), topics={"tidegate.producers": frozenset()}),
             "bridge",
-            ["--role bridge", "--allow read --stream tidegate.producers"],
+            ["--role bridge"],  # which lets it read, too
         ),
         (
             Allowed(cluster=frozenset(), topics={"tidegate.producers": frozenset({4, 5, 8})}),

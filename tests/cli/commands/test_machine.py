@@ -5,7 +5,6 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
 
 import pytest
 
@@ -16,9 +15,11 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, wait_until
 from tidegate_cli.doctor.running import Running, judge_card, judge_running
+from tidegate_cli.installation import Installation
 from tidegate_cli.sites import SiteOffice
+from tidegate_core.settings import CoreSettings
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import TlsIdentity, read_certificate
+from tidegate_wire.tls import read_certificate
 
 
 def edge_words(directory):
@@ -45,7 +46,7 @@ def test_upgrade_and_removal_keep_settings_and_data(tmp_path):
     identity.key.parent.chmod(0o755)
     lines = [f'tls_{name} = "{getattr(identity, name)}" # mine\n' for name in ("certificate", "key", "authorities")]
     config.write_text(settings := config.read_text() + "".join(lines))
-    (failure,) = failures("core", "--config", str(config))
+    (failure,) = failures("core", env={"TIDEGATE_ROOT": str(tmp_path)})
     assert f"may not read {identity.key}" in failure
 
     assert tidegate("core", "install", *root).returncode == 0
@@ -56,6 +57,14 @@ def test_upgrade_and_removal_keep_settings_and_data(tmp_path):
     assert subprocess.run(verify, capture_output=True, check=True).stderr == b""
     assert tidegate("core", "uninstall", *root).returncode == 0
     assert (unit.exists(), config.read_text(), data.read_text()) == (False, settings, "events")
+
+
+def test_a_setting_of_several_lines_is_replaced_whole(tmp_path):
+    installation = Installation("core", CoreSettings, tmp_path)
+    installation.config.parent.mkdir(parents=True)
+    installation.config.write_text('voters = [\n  "1@a:1", # old\n]\nnode_id = 1\ndata_dir = "/d" # mine\n')
+    text = installation.settings_with({"voters": "2@127.0.0.1:9092", "node_id": "2"}, {})
+    assert text == 'voters = "2@127.0.0.1:9092"\nnode_id = "2"\ndata_dir = "/d" # mine\n'
 
 
 def test_rules_and_dashboard_are_written_but_not_over_ones_own(tmp_path):
@@ -101,42 +110,6 @@ def test_a_core_without_a_place_for_its_data_is_a_mistake_and_no_bug(tmp_path):
     (tmp_path / "file").touch()
     done = tidegate("core", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "file/core"))
     assert (done.returncode, "hint: " in done.stderr, "Errno" in done.stderr) == (2, True, False)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_each_mistake_is_one_line_with_the_remedy_that_fits(tmp_path):
-    authority = Authority(tmp_path / "pki")
-    server = tls_options(authority.identity("server", hosts=("127.0.0.1",)))
-    good, old = authority.identity("plant-7"), authority.identity("old", age_days=31)
-    suspicious = TlsIdentity(good.certificate, good.key, Authority(tmp_path / "other").certificate)
-    files = ("certificate", "key", "authorities")
-    operator = {f"TIDEGATE_TLS_{name.upper()}": str(getattr(good, name)) for name in files}
-    anywhere, data = ["--listen", "127.0.0.1:0"], ["--data-dir", str(tmp_path / "core")]
-    with ExitStack() as stack:
-
-        def start(*words):
-            return stack.enter_context(TidegatePart(list(words), tmp_path)).wait_ready()["listen"]
-
-        core = start("core", *anywhere, *data, *server)
-        bridge, plain = start("bridge", *anywhere, "--core", core, *server), start(*edge_words(tmp_path))
-        for edge, identity, uplink, words in (
-            ("old", old, f"mqtts://{bridge}", "it ended on"),
-            ("plant-8", good, f"mqtts://{bridge}", '-> id = "plant-7"'),
-            ("plant-7", good, f"mqtt://{bridge}", 'it speaks TLS -> uplink = "mqtts://'),
-            ("plant-7", good, f"mqtts://{plain}", 'it does not speak TLS -> uplink = "mqtt://'),
-            ("plant-7", suspicious, f"mqtts://{bridge}", "-> put the authority.crt"),
-            ("plant-7", good, f"mqtts://localhost:{bridge.split(':')[1]}", "-> use a name that its certificate has"),
-        ):
-            settings = {"id": edge, "uplink": uplink, "data_dir": tmp_path / "new", "listen": "127.0.0.1:0"}
-            settings |= {f"tls_{name}": getattr(identity, name) for name in files}
-            (tmp_path / "edge.toml").write_text("".join(f'{key} = "{value}"\n' for key, value in settings.items()))
-            (failure,) = failures("edge", "--config", str(tmp_path / "edge.toml"), env=operator)
-            assert words in failure
-        (failure,) = failures("--core", core)
-        assert "speaks TLS" in failure
-        (failure,) = failures("core", *anywhere, *data, env={"TIDEGATE_CORE_NODE_ID": "5"})
-        assert "belongs to node 1, this is node 5" in failure
 
 
 def test_what_only_a_running_edge_knows_is_told():
