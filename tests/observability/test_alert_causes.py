@@ -1,5 +1,6 @@
 """Each alert by a real cause, and no other with it. A scene is taken once all that follows from its cause shows."""
 
+import json
 import re
 from contextlib import ExitStack, contextmanager
 from itertools import count
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
+from tests.e2e.test_fleet import TROUBLES
 from tests.observability.time_lapse import RULES, TIMEOUT_S, Camera
 from tests.support.certificates import Authority, tls_options
 from tests.support.clock import JumpingClock
@@ -134,8 +136,8 @@ def rig(tmp_path):
         yield rig
 
 
-def test_every_alert_has_its_cause_here():
-    text = Path(__file__).read_text()
+def test_every_alert_has_its_cause_here_or_in_the_fleet():
+    text = Path(__file__).read_text() + json.dumps(TROUBLES).replace("Tidegate", "")
     assert [name for name in re.findall(r"- alert: Tidegate(\w+)", RULES.read_text()) if f'"{name}"' not in text] == []
 
 
@@ -190,13 +192,6 @@ def test_a_card_that_something_else_fills(site, tmp_path):
         device.publish(bytes(900_000), 1)
         full = site.when(lambda now: not now("edge_takes_events") and now("edge_uplink_up"))
     assert site.alerts(well, full.lasting(60)) == ["EdgeTakesNothing"]
-
-
-def test_a_card_that_wears_too_fast(site):
-    site.start_edge("--disk-write-budget-gb-day", "0.000001", "--commit-interval-ms-max", "0")
-    site.publish(5)
-    worn = site.when(lambda now: is_well(now) and now("bridge_edge_disk_written_bytes_per_day") > 2_000)
-    assert site.alerts(worn.lasting(370)) == ["CardWearsFast"]
 
 
 @pytest.mark.parametrize(("age_days", "alert"), [(10, "CertificateEndsSoon"), (25, "CertificateEnds")])

@@ -1,7 +1,7 @@
 """Machines for a page to be typed on: each a network namespace with the page's address, and a directory as its root.
 
 Commands run in bash as they stand. `ssh`, `scp`, `sudo`, `systemctl` and `journalctl` are this rig's; `systemctl` is
-`tests/support/systemctl.py`. What the page exports or defines holds for its later commands.
+`tests/support/systemctl.py`. What the page exports or defines holds for its later commands. All share `/mnt`.
 """
 
 import os
@@ -18,6 +18,8 @@ COMMAND_TIMEOUT_S = 600
 
 _PROGRAMS = {
     "ssh": """home=$FLEET/$1; shift; line=$*; cd "$home"; unset ${!TIDEGATE_*}
+        export TIDEGATE_EDGE_CONFIG=$home/etc/tidegate/edge.toml TIDEGATE_CORE_CONFIG=$home/etc/tidegate/core.toml
+        line=${line//\\/mnt\\//$FLEET/mnt/}
         TIDEGATE_ROOT=$home exec nsenter --net=netns bash -ec "${line//\\/etc\\//$home/etc/}" """,
     "scp": 'to=${!#}; cp "${@:1:$#-1}" "$FLEET/${to/://}"',
     "sudo": 'exec "$@"',
@@ -59,6 +61,13 @@ class Fleet:
             timeout=COMMAND_TIMEOUT_S,
         )
         return done.returncode, done.stdout.replace(f"{self.directory / machine}/", "/")
+
+    def drop_in(self, machine, unit, environment):
+        """Variables of a service, from its next start on."""
+        folder = self.directory / machine / f"etc/systemd/system/{unit}.service.d"
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / "override.conf").open("a") as file:
+            file.write("[Service]\n" + "".join(f"Environment={name}={text}\n" for name, text in environment.items()))
 
     def must(self, command, machine=""):
         code, printed = self.type(command, machine)

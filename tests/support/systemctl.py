@@ -27,6 +27,7 @@ def start(root, unit):
     credentials = root / "run/credentials" / unit
     credentials.mkdir(parents=True, exist_ok=True)
     text = (root / f"etc/systemd/system/{unit}.service").read_text().replace("%d", str(credentials))
+    text += "".join(file.read_text() for file in root.glob(f"etc/systemd/system/{unit}.service.d/*.conf"))
     for name, path in re.findall(r"(?m)^LoadCredential=(\w+):(.*)", text):
         shutil.copy(path, credentials / name)
     (command,) = re.findall(r"(?m)^ExecStart=(.*)", text)
@@ -43,5 +44,6 @@ def start(root, unit):
 
 
 if __name__ == "__main__":
-    for action in {"daemon-reload": [], "enable": [], "disable": [stop], "restart": [stop, start]}[sys.argv[1]]:
+    verbs = {"start": [start], "stop": [stop], "restart": [stop, start], "disable": [stop]}
+    for action in (verbs | {"daemon-reload": [], "enable": []})[sys.argv[1]]:
         action(Path(os.environ["TIDEGATE_ROOT"]), sys.argv[-1].removesuffix(".service"))
