@@ -329,22 +329,6 @@ class BrokerClient(asyncio.Protocol):
             self._on_lost(reason)
 
 
-async def speaks_tls(address: Address) -> bool:
-    """Whether whoever listens there begins a TLS handshake. Nobody is believed, so that none is completed."""
-    try:
-        transport, _ = await asyncio.get_running_loop().create_connection(
-            asyncio.Protocol,
-            sock=await _dial(address),
-            ssl=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-            server_hostname=address.host,
-            ssl_handshake_timeout=CONNECT_TIMEOUT_S,
-        )
-    except OSError as error:
-        return isinstance(error, ssl.SSLCertVerificationError)
-    transport.abort()
-    return True
-
-
 def in_words(code: ReasonCode | ConnectReturnCode) -> str:
     """A reason code for people."""
     if code in (ReasonCode.UNSPECIFIED_ERROR, ReasonCode.SUCCESS):

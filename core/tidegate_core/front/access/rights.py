@@ -190,7 +190,7 @@ class Rights:
         decision = self._decisions.get(asked)
         if decision is not None:
             return decision
-        assert operation is not None, "access/needs.py does not say what this takes"
+        assert operation is not None, "NEEDS does not say what this takes"
         who = self.principal, self.host
         if self.principal.startswith(_BRIDGE):
             decision = _bridges_may(operation, resource, name)
