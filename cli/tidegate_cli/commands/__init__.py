@@ -85,6 +85,7 @@ def main() -> None:
         code = report_usage(error)
     except typer.Abort:  # a question was answered with Ctrl-C
         code = EXIT_INTERRUPTED
+    gc.freeze()  # or Python would end by searching all that the command has loaded for garbage
     sys.exit(code if isinstance(code, int) else 0)
 
 
