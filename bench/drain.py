@@ -22,8 +22,8 @@ TIMEOUT_S = 300.0
 EVENTS_PER_S_IN_BACKUP = 1_000
 
 LIMIT = """The edge's processor is the limit. A record begins with its offset and time within its batch, so stored runs
-are taken apart and joined again; that, reading and zstd are two thirds of the edge's time. Each cut is then synced
-before the next is read.
+are taken apart and joined again; that, reading and zstd are two thirds of the edge's time. The next cut is encoded
+while one is synced.
 """
 
 
