@@ -81,3 +81,12 @@ async def test_a_screen_that_was_left_is_shown_again_without_styling_it_anew(mon
         await pilot.press("2")
         await pilot.pause()
         assert styled == []
+
+
+async def test_a_key_that_is_still_on_its_way_when_the_monitor_ends_is_dropped() -> None:
+    app = monitor(pictures.large_picture())
+    async with app.run_test(size=ROOMY) as pilot:
+        await pilot.pause()
+    key = events.Key("2", "2")
+    await app.on_event(key)
+    assert not key.is_forwarded

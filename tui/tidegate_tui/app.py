@@ -158,6 +158,8 @@ class MonitorApp(App[None]):
     async def on_event(self, event: Event) -> None:
         """Textual's way of an event, seen here first."""
         if isinstance(event, InputEvent):
+            if not self.screen_stack:  # the monitor is ending, and Textual would fail for want of a screen
+                return
             self._collector.key_pressed()
             self.call_after_refresh(self._collector.key_answered)
         await super().on_event(event)
