@@ -27,6 +27,8 @@ SECONDS = 5.0
 
 LIMIT = """A lone client sends its window and waits, so its rate is 100 messages for each commit, and nothing overlaps.
 The row of SQLite alone is the ceiling: the same bytes and syncs, without MQTT, records or a second thread.
+Committing on the event loop would gain a third with one client and a seventh with ten, and stop the site's broker
+whenever the card is slow. Larger pages, more groups in flight and another switch interval gain under a tenth each.
 """
 STORED_BYTES = 205
 """Of one such event in the log."""
