@@ -4,7 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate_edge.devices import DeviceTable
-from tidegate_edge.event_log.event import EventEncoder, count_events, pack_run, unpack_runs
+from tidegate_edge.event_log.event import EventEncoder, count_events
+from tidegate_edge.event_log.packing import pack_run, unpack_runs
 from tidegate_edge.router import Route, Router
 from tidegate_wire.mqtt.journal import Journal
 from tidegate_wire.mqtt.messages import Burst, messages_of

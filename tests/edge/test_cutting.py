@@ -33,9 +33,9 @@ async def test_cuts_between_busy_commits_are_implied_and_a_crash_repeats_none(tm
     core, changed = Core(), asyncio.Event()
     written, crashes, commit = set(), [], Committer.commit
 
-    def watched(self, groups, changes):
+    def watched(self, groups, changes, *draft):
         written.update(map(type, changes))
-        return commit(self, groups, changes)
+        return commit(self, groups, changes, *draft)
 
     async with open_log(tmp_path / "live") as log:
         courier = await Courier(log, core.produce, partitions).start()

@@ -1,4 +1,4 @@
-"""Runs transactions on the writer's connection, one call at a time; all but `defer` on the connection's thread.
+"""Runs transactions on the writer's connection, one call at a time; all but `defer` and `draft` on its thread.
 
 After a failed transaction nothing of it is left, in the file or in memory. What the failure means is told apart here:
 a full disk or quota (`DiskFull`) and somebody else's lock (`Locked`) pass; anything else ends the log
@@ -20,7 +20,7 @@ from tidegate_edge.event_log.event import EventEncoder, Incoming
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.space import Reserve, free_bytes, is_out_of_space
 from tidegate_edge.event_log.state import LogLimits, LogState
-from tidegate_edge.event_log.transaction import Transaction
+from tidegate_edge.event_log.transaction import NeedsDatabase, Transaction
 from tidegate_edge.event_log.wal import preallocate, reaches
 
 CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
@@ -73,6 +73,10 @@ class Committed(NamedTuple):
     """Why the other groups have to wait."""
 
 
+Draft = tuple[Transaction, Committed]
+"""A transaction that only has to be written, and its outcome if it is."""
+
+
 class Committer:
     """The writer's side of the log; owns the connection's transactions and the state that they leave."""
 
@@ -102,12 +106,19 @@ class Committer:
 
     def defer(self, change: Change[Any]) -> Any:
         """Apply a change that `can_wait` to the state alone; the next transaction writes it."""
-        transaction = self._begin()
+        transaction = self._begin(None)
         result = _apply(change, transaction)
         self.state = transaction.state
         return result
 
-    def commit(self, groups: Sequence[Group], changes: Sequence[Change[Any]]) -> Committed:
+    def draft(self, groups: Sequence[Group], changes: Sequence[Change[Any]]) -> Draft | None:
+        """Work the next `commit` out without any I/O, if that can be done (ADR 0008)."""
+        try:
+            return self._work_out(None, groups, changes, has_space=True)
+        except NeedsDatabase:
+            return None
+
+    def commit(self, groups: Sequence[Group], changes: Sequence[Change[Any]], draft: Draft | None = None) -> Committed:
         """One transaction: every change, and as many groups as there is room for.
 
         Raises:
@@ -115,22 +126,13 @@ class Committer:
             Locked: nothing was written; another process holds a lock.
             EventLogFailed: the log can't be used any more.
         """
-        blocked: Blocked = ""
-        transaction = self._begin()
         try:
             has_space = bool(groups) and self._has_space()
             self._connection.execute("BEGIN IMMEDIATE")
-            results = [_apply(change, transaction) for change in changes]
-            appended = 0
-            for events, note in groups:
-                if events and not (has_space and transaction.has_room()):
-                    blocked = "backlog_full" if has_space else "disk_full"
-                    break
-                transaction.append(events)
-                if note:
-                    transaction.add_note(note)
-                appended += 1
-            transaction.finish(copies_states=any(isinstance(change, Flush) and change.is_last for change in changes))
+            if draft is None or (groups and not has_space):
+                draft = self._work_out(self._connection, groups, changes, has_space=has_space)
+            transaction, committed = draft
+            transaction.write(self._connection)
             self._connection.execute("COMMIT")
             self.state = transaction.state
             self.estimated_bytes += _COMMIT_BYTES + 2 * transaction.spilled_bytes
@@ -139,7 +141,7 @@ class Committer:
         except (sqlite3.Error, OSError) as error:
             raise self._roll_back(error) from error
         self._is_shrunk &= not has_space
-        return Committed(appended, results, blocked)
+        return committed
 
     def needs_maintenance(self, *, is_idle: bool) -> bool:
         """Whether `maintain` has something to do."""
@@ -195,8 +197,31 @@ class Committer:
             self._connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
         return was_held
 
-    def _begin(self) -> Transaction:
-        return Transaction(self._connection, self.state, self._encoder, self.limits, time.time_ns() // 1_000_000)
+    def _work_out(
+        self,
+        connection: sqlite3.Connection | None,
+        groups: Sequence[Group],
+        changes: Sequence[Change[Any]],
+        *,
+        has_space: bool,
+    ) -> Draft:
+        blocked: Blocked = ""
+        transaction = self._begin(connection)
+        results = [_apply(change, transaction) for change in changes]
+        appended = 0
+        for events, note in groups:
+            if events and not (has_space and transaction.has_room()):
+                blocked = "backlog_full" if has_space else "disk_full"
+                break
+            transaction.append(events)
+            if note:
+                transaction.add_note(note)
+            appended += 1
+        transaction.finish(copies_states=any(isinstance(change, Flush) and change.is_last for change in changes))
+        return transaction, Committed(appended, results, blocked)
+
+    def _begin(self, connection: sqlite3.Connection | None) -> Transaction:
+        return Transaction(connection, self.state, self._encoder, self.limits, time.time_ns() // 1_000_000)
 
     def _has_space(self) -> bool:
         return free_bytes(self._directory) >= max(1, self.limits.disk_free_bytes_min) and self._reserve.hold()
@@ -226,9 +251,10 @@ class Committer:
         """Copy the write-ahead log into the database; its size in bytes."""
         self._is_checkpoint_due = False
         with self._if_possible():
-            transaction = self._begin()
+            transaction = self._begin(self._connection)
             self._connection.execute("BEGIN IMMEDIATE")
             transaction.finish(copies_states=True)
+            transaction.write(self._connection)
             self._connection.execute("COMMIT")
             self.state = transaction.state
         _, frames, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()

@@ -101,6 +101,11 @@ class CutPlan(NamedTuple):
     appends_left: int = 0
     """The plan implies no cut once one of the two is below 0."""
 
+    @property
+    def is_open(self) -> bool:
+        """Whether it may still imply a cut."""
+        return self.bytes_left >= 0 and self.appends_left >= 0
+
     def after_append(self, size_bytes: int) -> CutPlan:
         """The plan with one more group uncut."""
         return CutPlan(*self[:5], self.bytes_left - size_bytes, self.appends_left - 1)

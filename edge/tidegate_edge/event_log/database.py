@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -17,6 +17,9 @@ BUSY_TIMEOUT_S: Final = 1.0
 _CACHED_STATEMENTS: Final = 128
 
 T = TypeVar("T")
+
+Statement = tuple[str, Sequence[object]]
+"""SQL, and the values of its marks."""
 
 
 def read_only(path: Path) -> sqlite3.Connection:

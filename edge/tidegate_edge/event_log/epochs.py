@@ -107,7 +107,7 @@ class Renumber(Change[int]):
             rows, last = transaction.read(stream, below + 1, last), below
         if rows:
             transaction.remove(stream, rows.sequences[0], rows.sequences[-1])
-            runs.insert(transaction.connection, stream, _shifted(rows, shift), transaction.now_ms)
+            runs.put_back(transaction.connection, stream, _shifted(rows, shift), transaction.now_ms)
             stream.format1_last = min(stream.format1_last, last)
             stream.stored_last = max(stream.stored_last, rows.sequences[-1] + shift)
         else:  # only now: until here a new start finds the log behind, and goes on with this

@@ -1,27 +1,14 @@
-"""An event as the log takes it, and as it keeps it: the body of its Kafka record, encoded once, at arrival.
-
-Events of consecutive sequences are stored together as a run. Numbers are big-endian, which SQL reads through `hex`:
-
-    CRC-32C (4)   of the stream's name and all that follows
-    first sequence (8), count (4)
-    count + 1 offsets (4 each)   of the bodies within the run, and of its end
-    count event times (8 each), count packet identifiers (2 each), count bodies
-"""
+"""An event as the log takes it, and as it gives it back: the body of its Kafka record."""
 
 from __future__ import annotations
 
 import sqlite3
-import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from io import BytesIO
 from itertools import accumulate, repeat
-from operator import sub
 from typing import Final, NamedTuple
-
-from crc32c import crc32c
 
 from tidegate_wire.records.builder import look_up
 from tidegate_wire.records.varint import SMALL_VARINTS, decode_varint, encode_varint
@@ -30,9 +17,9 @@ from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQU
 RUN_BYTES: Final = 32 * 1024
 """Of the bodies of a run, unless one alone is larger: what a damaged page costs, and a small cut has to read."""
 
-RUN_HEADER: Final = struct.Struct(">IqI")
-_OFFSET: Final = struct.Struct(">I")
+_RUN_OVERHEAD_BYTES: Final = 20
 _INDEX_BYTES: Final = 14
+"""What a run of records takes beside its bodies, and for each of them."""
 _THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 
 TEMPLATES_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -76,6 +63,11 @@ class EventBurst(NamedTuple):
     """And when they were received."""
     payloads: list[bytes]
     packet_ids: list[int]
+
+    def part(self, start: int, end: int) -> EventBurst:
+        """Those at these positions."""
+        stream, device, topics, time_ms, payloads, packet_ids = self
+        return EventBurst(stream, device, topics[start:end], time_ms, payloads[start:end], packet_ids[start:end])
 
     def one_by_one(self) -> list[Event]:
         """The same events."""
@@ -133,7 +125,7 @@ class Rows:
     def size_bytes(self) -> int:
         """As one run."""
         if self.bodies and not self._size_bytes:
-            self._size_bytes = _bodies_at(len(self)) + sum(map(len, self.bodies))
+            self._size_bytes = bodies_at(len(self)) + sum(map(len, self.bodies))
         return self._size_bytes
 
     @property
@@ -143,12 +135,12 @@ class Rows:
 
     def fitting(self, size_bytes: int) -> int:
         """How many of the oldest make a run of at most that size."""
-        return self.within(size_bytes - _bodies_at(0), _INDEX_BYTES)
+        return self.within(size_bytes - bodies_at(0), _INDEX_BYTES)
 
     def within(self, size_bytes: int, overhead_bytes: int) -> int:
         """How many of the oldest bodies take at most that size, with so much more for each. Quick if nearly all."""
         count = len(self.bodies)
-        excess = self.size_bytes - _bodies_at(count) + overhead_bytes * count - size_bytes
+        excess = self.size_bytes - bodies_at(count) + overhead_bytes * count - size_bytes
         while count and excess > 0:
             count -= 1
             excess -= len(self.bodies[count]) + overhead_bytes
@@ -197,68 +189,6 @@ class Rows:
 NO_ROWS: Final = Rows([], [], [], [])
 
 
-def pack_run(stream: str, rows: Rows) -> bytes:
-    """Rows of consecutive sequences as they are stored."""
-    count, times_ms = len(rows), rows.event_times_ms
-    offsets = accumulate(map(len, rows.bodies), initial=_bodies_at(count))
-    is_one_time = times_ms.count(times_ms[0]) == count  # as all have that came in one group
-    columns = (
-        struct.pack(f">qI{count + 1}I", rows.sequences[0], count, *offsets),
-        struct.pack(">q", times_ms[0]) * count if is_one_time else struct.pack(f">{count}q", *times_ms),
-        struct.pack(f">{count}H", *rows.packet_ids),
-    )
-    checked = b"".join([*columns, *rows.bodies])
-    return _checksum(stream, checked).to_bytes(4) + checked
-
-
-def _checksum(stream: str, checked: bytes | memoryview) -> int:
-    """Getting the interpreter lock back would take longer than the sum of a run does."""
-    return crc32c(checked, crc32c(stream.encode()), gil_release_mode=0)
-
-
-def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes]:
-    """First sequence, count and bytes of the run at `start`.
-
-    Raises:
-        Damage: there is none of this stream.
-    """
-    try:
-        crc, first, count = RUN_HEADER.unpack_from(data, start)
-        (size_bytes,) = _OFFSET.unpack_from(data, start + RUN_HEADER.size + _OFFSET.size * count)
-    except (struct.error, TypeError) as error:
-        raise Damage(f"a run of {stream} is cut short") from error
-    run = data[start : start + size_bytes]
-    if size_bytes < RUN_HEADER.size or crc != _checksum(stream, memoryview(run)[4:]):
-        raise Damage(f"the checksum of a run of {stream} is wrong")
-    return first, count, run
-
-
-def unpack_runs(stream: str, data: bytes) -> Rows:
-    """The events of runs that follow each other in `data`.
-
-    Raises:
-        Damage: they are not as they were written.
-    """
-    rows = Rows([], [], [], [])
-    start = 0
-    while start < len(data):
-        first, count, run = check_run(stream, data, start)
-        times_at = RUN_HEADER.size + _OFFSET.size * (count + 1)
-        offsets = struct.unpack_from(f">{count + 1}I", run, RUN_HEADER.size)
-        rows.sequences += range(first, first + count)
-        if run.startswith(run[times_at : times_at + 8] * count, times_at):  # as all have that came in one group
-            rows.event_times_ms += struct.unpack_from(">q", run, times_at) * count
-        else:
-            rows.event_times_ms += struct.unpack_from(f">{count}q", run, times_at)
-        rows.packet_ids += struct.unpack_from(f">{count}H", run, times_at + 8 * count)
-        bodies = BytesIO(run)  # read without a step of the interpreter for each
-        bodies.seek(offsets[0])
-        rows.bodies += map(bodies.read, map(sub, offsets[1:], offsets))
-        rows._size_bytes = (rows._size_bytes or _bodies_at(0)) + len(run) - _bodies_at(0)
-        start += len(run)
-    return rows
-
-
 class EventEncoder:
     """Makes record bodies of one edge's events, as `tidegate_wire.uplink.event` lays them out."""
 
@@ -278,11 +208,21 @@ class EventEncoder:
                 rows.packet_ids.append(one.packet_id)
             else:
                 first, count = rows.sequences[len(bodies)], len(one.payloads)
-                bodies += self._bodies(one, range(first, first + count))
+                bodies += self.bodies(one, range(first, first + count))
                 rows.event_times_ms += [one.event_time_ms] * count
                 rows.packet_ids += one.packet_ids
         assert len(bodies) == len(rows.sequences)
         return rows
+
+    def bodies(self, burst: EventBurst, sequences: range) -> Iterator[bytes]:
+        """Of a burst, without a step of the interpreter for any."""
+        leads = {}
+        for topic in set(burst.topics):
+            key, leads[topic] = self._template(burst.device, topic)
+        sizes = list(map(len, burst.payloads))
+        fronts = {size: key + encode_varint(size) for size in set(sizes)}
+        columns = (look_up(fronts, sizes), burst.payloads, look_up(leads, burst.topics), *_decimals(sequences))
+        return map(b"".join, zip(*columns, repeat(_received(burst.event_time_ms))))
 
     def _body(self, event: Event, sequence: int) -> bytes:
         key, lead = self._template(event.device, event.topic)
@@ -292,16 +232,6 @@ class EventEncoder:
             tail += b"".join([_texts(*header) for header in event.headers])
         length = encode_varint(len(event.payload))
         return b"".join((key, length, event.payload, lead, SMALL_VARINTS[len(digits)], digits, tail))
-
-    def _bodies(self, burst: EventBurst, sequences: range) -> Iterator[bytes]:
-        """What `_body` would make of each, without a step of the interpreter for any."""
-        leads = {}
-        for topic in set(burst.topics):
-            key, leads[topic] = self._template(burst.device, topic)
-        sizes = list(map(len, burst.payloads))
-        fronts = {size: key + encode_varint(size) for size in set(sizes)}
-        columns = (look_up(fronts, sizes), burst.payloads, look_up(leads, burst.topics), *_decimals(sequences))
-        return map(b"".join, zip(*columns, repeat(_received(burst.event_time_ms))))
 
     def _template(self, device: str, topic: str) -> tuple[bytes, bytes]:
         """What stands before the payload, and between it and the sequence."""
@@ -319,8 +249,21 @@ class EventEncoder:
         return key, lead
 
 
-def _bodies_at(count: int) -> int:
-    return RUN_HEADER.size + _OFFSET.size + _INDEX_BYTES * count
+def decode_body(body: bytes) -> list[bytes]:
+    """Key, value, and the value of each header: edge, topic, sequence, received, and those that follow."""
+    value_at = sum(decode_varint(body, 0))
+    count, at = decode_varint(body, sum(decode_varint(body, value_at)))
+    fields = [_field(body, 0), _field(body, value_at)]
+    for _ in range(count):
+        size, start = decode_varint(body, sum(decode_varint(body, at)))
+        at = start + size
+        fields.append(body[start:at])
+    return fields
+
+
+def bodies_at(count: int) -> int:
+    """Where they begin in a run of so many records."""
+    return _RUN_OVERHEAD_BYTES + _INDEX_BYTES * count
 
 
 def _texts(*texts: str) -> bytes:

@@ -33,7 +33,7 @@ _PAYLOAD: Final = 5
 
 
 def migrate(connection: sqlite3.Connection, edge: str) -> None:
-    """Make it a log of format 2, within the caller's transaction."""
+    """Make it a log of today's format, within the caller's transaction."""
     schema.create(connection, edge)
     connection.execute("DROP VIEW IF EXISTS all_events")
     for queue, (name,) in enumerate(connection.execute("SELECT name FROM streams").fetchall(), start=1):
@@ -117,7 +117,7 @@ def encode(encoder: EventEncoder, rows: Iterable[Sequence[Any]]) -> Rows:
         raise Damage(f"a row of format 1 is no event: {error}") from error
 
 
-def remove(connection: sqlite3.Connection, queue: int, first: int, last: int, but: Sequence[int] = ()) -> int:
+def remove(connection: sqlite3.Connection, queue: int, first: int, last: int, but: Sequence[int]) -> int:
     """Delete rows; returns how many there were."""
     return connection.execute(
         f"DELETE FROM format1_{queue} WHERE sequence BETWEEN ? AND ?"

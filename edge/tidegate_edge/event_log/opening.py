@@ -22,7 +22,8 @@ from tidegate_edge.event_log.changes import CutRows
 from tidegate_edge.event_log.committer import Committer, is_locked
 from tidegate_edge.event_log.database import read_only
 from tidegate_edge.event_log.epochs import begin_epochs
-from tidegate_edge.event_log.event import Damage, unpack_runs
+from tidegate_edge.event_log.event import Damage
+from tidegate_edge.event_log.packing import unpack_runs
 from tidegate_edge.event_log.salvage import salvage
 from tidegate_edge.event_log.schema import APPLICATION_ID, SCHEMA_VERSION
 from tidegate_edge.event_log.space import Reserve, drop_cached, finish_replacing, is_out_of_space
@@ -126,7 +127,7 @@ def open_log(
 
 
 def verify(connection: sqlite3.Connection) -> int:
-    """Read a log of either format through; returns how many events it has.
+    """Read a log of any format through; returns how many events it has.
 
     Raises:
         sqlite3.DatabaseError: it is damaged.
@@ -216,6 +217,8 @@ def _prepare(connection: sqlite3.Connection, edge: str, streams: Sequence[str]) 
             schema.create(connection, edge)
         elif version == 1:
             format1.migrate(connection, edge)
+        elif version == 2:  # its runs are all of records, and stay as they are
+            connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         queues = dict(connection.execute("SELECT stream, id FROM queues"))
         for queue in queues.values():
             if not format1.last_sequence(connection, queue):
@@ -225,7 +228,7 @@ def _prepare(connection: sqlite3.Connection, edge: str, streams: Sequence[str]) 
                 queues[name] = len(queues) + 1
                 schema.create_queue(connection, StreamState(queues[name], name).row())
         schema.create_views(connection)
-    if version == 1:
+    if 0 < version < SCHEMA_VERSION:
         log.info("event_log.migrated", format=SCHEMA_VERSION)
     _change_page_size(connection)
 

@@ -7,10 +7,13 @@ has a copy. Those below `first_kept` are gone, whether or not their run was dele
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Sequence
 from typing import Final
 
 from tidegate_edge.event_log import format1
-from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows, check_run, pack_run, unpack_runs
+from tidegate_edge.event_log.database import Statement
+from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
+from tidegate_edge.event_log.packing import Run, check_run, pack_again, unpack_runs
 from tidegate_edge.event_log.state import StreamState
 
 UNLIMITED: Final = 2**62
@@ -58,7 +61,7 @@ def read(
             end = stored_last
             wanted = {"first": first, "last": end, "events": rows_max - len(rows), "size": bytes_max}
             (data,) = connection.execute(_READ.format(stream.queue), wanted).fetchone()
-            more = unpack_runs(stream.name, data or b"").between(first, end)
+            more = unpack_runs(stream.name, data or b"", bytes_max).between(first, end)
         rows += more
         bytes_max -= more.size_bytes
         if rows and (len(rows) >= rows_max or bytes_max <= 0):
@@ -67,13 +70,22 @@ def read(
     return (rows + stream.head.between(first, last))[:rows_max]
 
 
-def insert(connection: sqlite3.Connection, stream: StreamState, rows: Rows, now_ms: int) -> None:
-    """Store events whose sequences no run has."""
-    runs = [(run.sequences[-1], stream.name, len(run), now_ms, pack_run(stream.name, run)) for run in rows.runs()]
+def inserting(stream: StreamState, runs: Sequence[Run], now_ms: int) -> list[Statement]:
+    """What stores runs whose sequences no other has."""
+    statements: list[Statement] = []
     for start in range(0, len(runs), _INSERT_RUNS_MAX):
-        some = runs[start : start + _INSERT_RUNS_MAX]
-        marks = ",".join(["(?,?,?,?,?)"] * len(some))
-        connection.execute(f"INSERT INTO runs_{stream.queue} VALUES {marks}", [value for run in some for value in run])
+        values: list[object] = []
+        for last, events, data in runs[start : start + _INSERT_RUNS_MAX]:
+            values += (last, stream.name, events, now_ms, data)
+        marks = ",".join(["(?,?,?,?,?)"] * (len(values) // 5))
+        statements.append((f"INSERT INTO runs_{stream.queue} VALUES {marks}", values))
+    return statements
+
+
+def put_back(connection: sqlite3.Connection, stream: StreamState, rows: Rows, stored_ms: int) -> None:
+    """Store events that were read, and whose sequences no run has."""
+    for statement in inserting(stream, pack_again(stream.name, rows), stored_ms):
+        connection.execute(*statement)
 
 
 def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last: int, but: Rows) -> int:
@@ -94,18 +106,19 @@ def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last
     for _, stored_ms, run in ends:
         rows = unpack_runs(stream.name, run)
         outside = rows.between(0, first - 1) + rows.between(last + 1, UNLIMITED)
-        insert(connection, stream, outside, stored_ms)
+        put_back(connection, stream, outside, stored_ms)
         count -= len(outside)
     but = but.between(stream.format1_last + 1, UNLIMITED)
-    insert(connection, stream, but, ends[-1][1])
+    put_back(connection, stream, but, ends[-1][1])
     return count - len(but)
 
 
-def sweep(connection: sqlite3.Connection, stream: StreamState) -> None:
-    """Delete the runs that lie wholly below `first_kept`."""
+def sweeping(stream: StreamState) -> list[Statement]:
+    """What deletes the runs that lie wholly below `first_kept`."""
+    statements: list[Statement] = [(f"DELETE FROM runs_{stream.queue} WHERE last_sequence < ?", (stream.first_kept,))]
     if stream.swept < stream.format1_last:
-        format1.remove(connection, stream.queue, 0, stream.first_kept - 1)
-    connection.execute(f"DELETE FROM runs_{stream.queue} WHERE last_sequence < ?", (stream.first_kept,))
+        statements.append((f"DELETE FROM format1_{stream.queue} WHERE sequence < ?", (stream.first_kept,)))
+    return statements
 
 
 def verify(connection: sqlite3.Connection, stream: StreamState) -> None:

@@ -21,7 +21,8 @@ from crc32c import crc32c
 from tidegate_edge.errors import EventLogDamaged
 from tidegate_edge.event_log import format1, runs, schema
 from tidegate_edge.event_log.database import read_only
-from tidegate_edge.event_log.event import NO_ROWS, Damage, EventEncoder, Rows, check_run, unpack_runs
+from tidegate_edge.event_log.event import NO_ROWS, Damage, EventEncoder, Rows
+from tidegate_edge.event_log.packing import check_run, unpack_runs
 from tidegate_edge.event_log.pages import Pages
 from tidegate_edge.event_log.space import replace_database
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
@@ -177,6 +178,7 @@ def _rebuild(remains: _Remains, new: sqlite3.Connection, edge: str) -> tuple[int
             reason = f"{REASON}; events from {stream.next_sequence} on, if there were any, are missing uncounted"
             transaction.add_loss(name, 0, 0, 0, why="damaged", reason=reason)
     transaction.finish(copies_states=True)
+    transaction.write(new)
     return state.events, transaction.state.lost_events - state.lost_events
 
 
@@ -191,7 +193,7 @@ def _refill(new: sqlite3.Connection, stream: StreamState, found: Iterable[Rows],
             for run in rows.between(following[span], span[1]).runs():
                 if run.sequences[0] > following[span]:
                     gaps.append((following[span], run.sequences[0] - 1))
-                runs.insert(new, stream, run, now_ms)
+                runs.put_back(new, stream, run, now_ms)
                 following[span] = run.sequences[-1] + 1
                 counts[span] += len(run)
     end = EventSequence(max(stream.next_sequence, *following.values()))

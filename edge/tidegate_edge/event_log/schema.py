@@ -11,12 +11,12 @@ import sqlite3
 from typing import Final
 
 from tidegate_edge.event_log.cuts import BATCH_FIELDS
-from tidegate_edge.event_log.event import RUN_HEADER
+from tidegate_edge.event_log.packing import BURST_HEADER, RUN_HEADER
 
 APPLICATION_ID: Final = 0x54474C31
 """`TGL1` in the file's header: how an event log is told from any other SQLite file."""
 
-SCHEMA_VERSION: Final = 2
+SCHEMA_VERSION: Final = 3
 
 PAGE_BYTES: Final = 2048
 """With its header in the write-ahead log, a page of this size touches 1.5 blocks of the disk; one of 4096 touches 2."""
@@ -133,14 +133,12 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
         f"SELECT stream, 0, {_number('data', '4', 8)}, {_number('data', '12', 4)}, data FROM head"
         " WHERE queue > 0 AND length(data) > 0"
     )
-    pairs = f"SELECT json_array(name, CAST(field AS TEXT)) AS pair FROM f WHERE n > 11 AND n % 2 AND {_WHOLE}"
-    events.append(
-        f"SELECT stream, sequence, CAST({_field(1)} AS TEXT) AS device, CAST({_field(7)} AS TEXT) AS topic,"
-        f" event_time_ms, CAST({_field(11)} AS INTEGER) AS receive_time_ms, {_field(2)} AS payload, packet_id,"
-        f" ({_fields('length(rest)')} SELECT '[' || group_concat(pair) || ']' FROM ({pairs})) AS headers FROM records"
+    # The LIMIT keeps SQLite from reading a run anew for each of its events.
+    each = (
+        f"FROM (SELECT *, substr(run, 13, 1) >= x'80' AS is_burst FROM ({' UNION ALL '.join(runs)}) LIMIT -1)"
+        " CROSS JOIN json_each('[' || replace(hex(zeroblob(events - 1)), '00', '0,') || '0]') WHERE first + key >= kept"
     )
-    index = RUN_HEADER.size
-    start, end = (_number("run", f"{at} + 4 * key", 4) for at in (index, index + 4))
+    events.append(f"SELECT stream, sequence, {_event_columns()} FROM records")
     states = "(SELECT q.stream, coalesce(h.state, q.state) AS state FROM queues q LEFT JOIN head h ON queue = id)"
     batch = [f"json_extract(value, '$[{at}]') AS {name}" for at, name in enumerate(BATCH_FIELDS)]
     batch.insert(2, "stream")
@@ -149,13 +147,7 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
         f" json_extract(state, '$.events') AS events, json_extract(state, '$.kept') AS first_sequence FROM {states}"
         " ORDER BY name",
         "batches": f"SELECT {', '.join(batch)} FROM {states}, json_each(state, '$.batches')",
-        # The LIMIT keeps SQLite from reading a run anew for each of its events.
-        "records": f"SELECT stream, first + key AS sequence, substr(run, {start} + 1, {end} - {start}) AS body,"
-        f" {_number('run', f'{index + 4} + 4 * events + 8 * key', 8)} AS event_time_ms,"
-        f" {_number('run', f'{index + 4} + 12 * events + 2 * key', 2)} AS packet_id"
-        f" FROM ({' UNION ALL '.join(runs)} LIMIT -1)"
-        " CROSS JOIN json_each('[' || replace(hex(zeroblob(events - 1)), '00', '0,') || '0]')"
-        " WHERE first + key >= kept",
+        "records": f"SELECT stream, first + key AS sequence, is_burst, {_record_columns()} {each}",
         "all_events": " UNION ALL ".join(events),
         **{
             f"stream_{name}": f"SELECT {EVENT_COLUMNS} FROM all_events WHERE stream = '{name}'"
@@ -165,6 +157,52 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
 
 
 _WHOLE: Final = "shift = 0"
+
+
+def _record_columns() -> str:
+    """Of the event number `key` in `run`. Of a burst, `body` is the payload alone."""
+
+    def of_burst(place: str) -> str:
+        return _number("run", f"{BURST_HEADER.size} + 2 * ({place})", 2)
+
+    def of_records(offset: str, size_bytes: int) -> str:
+        return _number("run", f"{RUN_HEADER.size} + {offset}", size_bytes)
+
+    def between(start: str, end: str) -> str:
+        return f"substr(run, {start} + 1, {end} - {start})"
+
+    return _by_kind(
+        body=(
+            between(of_burst("key"), of_burst("key + 1")),
+            between(of_records("4 * key", 4), of_records("4 * key + 4", 4)),
+        ),
+        event_time_ms=(_number("run", f"{BURST_HEADER.size - 8}", 8), of_records("4 + 4 * events + 8 * key", 8)),
+        packet_id=(of_burst("events + 1 + key"), of_records("4 + 12 * events + 2 * key", 2)),
+        names=(f"CAST(substr(run, {of_burst('events')} + 1) AS TEXT)", "NULL"),
+        topic_number=(of_burst("2 * events + 1 + key"), "NULL"),
+    )
+
+
+def _event_columns() -> str:
+    """`EVENT_COLUMNS` behind the sequence, of a row of `records`."""
+    pairs = f"SELECT json_array(name, CAST(field AS TEXT)) AS pair FROM f WHERE n > 11 AND n % 2 AND {_WHOLE}"
+    return _by_kind(
+        device=("json_extract(names, '$[1]')", f"CAST({_field(1)} AS TEXT)"),
+        topic=("json_extract(names, '$[2][' || topic_number || ']')", f"CAST({_field(7)} AS TEXT)"),
+        event_time_ms=("event_time_ms", "event_time_ms"),
+        receive_time_ms=("event_time_ms", f"CAST({_field(11)} AS INTEGER)"),
+        payload=("body", _field(2)),
+        packet_id=("packet_id", "packet_id"),
+        headers=("NULL", f"({_fields('length(rest)')} SELECT '[' || group_concat(pair) || ']' FROM ({pairs}))"),
+    )
+
+
+def _by_kind(**columns: tuple[str, str]) -> str:
+    """Each is given for a burst, and for records."""
+    return ", ".join(
+        f"{one if one == other else f'CASE WHEN is_burst THEN {one} ELSE {other} END'} AS {name}"
+        for name, (one, other) in columns.items()
+    )
 
 
 def _number(blob: str, offset: str, size_bytes: int) -> str:

@@ -127,7 +127,7 @@ class StreamState:
 
     def may_imply_cut(self) -> bool:
         """Whether a start could take the uncut events for the next cut."""
-        if self.plan is None or min(self.plan.bytes_left, self.plan.appends_left) < 0 or not self.uncut:
+        if self.plan is None or not self.plan.is_open or not self.uncut:
             return False
         return not self.batches or self.batches[0].cut in self.last_cuts
 

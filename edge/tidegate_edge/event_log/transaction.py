@@ -10,7 +10,9 @@ from typing import Final
 from crc32c import crc32c
 
 from tidegate_edge.event_log import runs
-from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventEncoder, Incoming, Rows, count_events, pack_run
+from tidegate_edge.event_log.database import Statement
+from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventBurst, EventEncoder, Incoming, Rows, count_events
+from tidegate_edge.event_log.packing import BURST_EVENTS_MIN, Run, pack_burst, pack_records, pack_run
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.state import LogLimits, LogState, LossReason, StreamState
 from tidegate_wire.identifiers import EventSequence
@@ -37,13 +39,25 @@ _ROW_OVERHEAD_BYTES: Final = 20
 """What SQLite needs of the head's page for itself and the row of notes, and for each further row."""
 
 
+class NeedsDatabase(Exception):  # noqa: N818  # says what it is
+    """A draft can't go on without reading. It has changed nothing."""
+
+
 class Transaction:
-    """Works on a copy of the log's state, which takes the original's place once COMMIT has succeeded."""
+    """Works on a copy of the log's state, which takes the original's place once COMMIT has succeeded.
+
+    Its statements wait until it reads, or until `write`. Most never read, and so can be drafted without a connection.
+    """
 
     def __init__(
-        self, connection: sqlite3.Connection, state: LogState, encoder: EventEncoder, limits: LogLimits, now_ms: int
+        self,
+        connection: sqlite3.Connection | None,
+        state: LogState,
+        encoder: EventEncoder,
+        limits: LogLimits,
+        now_ms: int,
     ) -> None:
-        self.connection = connection
+        self._connection = connection
         self.state = state.copy()
         self.limits = limits
         self.now_ms = now_ms
@@ -53,7 +67,21 @@ class Transaction:
         self._encoder = encoder
         self._appended_bytes = 0
         self._folds_from_bytes: int | None = None
-        self._measured_at = connection.total_changes
+        self._statements: list[Statement] = []
+        self._is_measured = True
+
+    @property
+    def connection(self) -> sqlite3.Connection:
+        """With all that the transaction has done so far.
+
+        Raises:
+            NeedsDatabase: it is a draft.
+        """
+        if self._connection is None:
+            raise NeedsDatabase
+        self._execute(self._connection)
+        self._is_measured = False
+        return self._connection
 
     def stream(self, name: str) -> StreamState:
         """The stream's state, to be changed."""
@@ -64,20 +92,29 @@ class Transaction:
         return stream
 
     def append(self, events: Sequence[Incoming]) -> None:
-        """Give the events their sequences, and encode them."""
+        """Give the events their sequences, and pack them: bursts as runs of their own, the others into the head."""
         names = {event[0] for event in events}
         for name in names:
             own = events if len(names) == 1 else [event for event in events if event[0] == name]
-            stream = self.stream(name)
-            following = EventSequence(stream.next_sequence + count_events(own))
-            rows = self._encoder.encode(range(stream.next_sequence, following), own)
-            size_bytes = rows.size_bytes
-            stream.head += rows
-            stream.next_sequence = following
-            stream.events += len(rows)
-            stream.plan = stream.plan and stream.plan.after_append(size_bytes)
+            stream, start = self.stream(name), 0
+            first = stream.next_sequence
+            packed: list[Run] = []
+            for at, one in enumerate(own):
+                if isinstance(one, EventBurst) and len(one.payloads) >= BURST_EVENTS_MIN:
+                    if start < at or stream.head.bodies:
+                        self._append_records(stream, own[start:at])
+                        packed += pack_records(name, stream.head)
+                        stream.head = NO_ROWS
+                    packed += self._append_burst(stream, one)
+                    start = at + 1
+            if packed:
+                self._store(stream, packed)
+            rows = self._append_records(stream, own[start:]) if start < len(own) else NO_ROWS
+            stream.events += stream.next_sequence - first
+            if stream.plan is not None and stream.plan.is_open:
+                rows = self._encoder.encode(range(first, stream.next_sequence), own) if packed else rows
+                stream.plan = stream.plan.after_append(rows.size_bytes)
             stream.planned = stream.planned + rows if stream.may_imply_cut() else NO_ROWS
-            self._appended_bytes += size_bytes
 
     def add_loss(
         self, stream: str, first: int, last: int, count: int, *, why: LossReason, reason: str, **facts: object
@@ -100,10 +137,8 @@ class Transaction:
         state.lost_events += count
         if not first:
             state.unstored_events += count
-        self.connection.execute(
-            "REPLACE INTO meta VALUES ('lost_events', ?), ('unstored_events', ?)",
-            (state.lost_events, state.unstored_events),
-        )
+        counts = (state.lost_events, state.unstored_events)
+        self._add(("REPLACE INTO meta VALUES ('lost_events', ?), ('unstored_events', ?)", counts))
 
     def add_note(self, note: bytes) -> None:
         """Keep bytes for the log's host. A small note costs no page of its own."""
@@ -156,7 +191,7 @@ class Transaction:
         return True
 
     def finish(self, *, copies_states: bool = False) -> None:
-        """Write the state; the last thing before COMMIT. With `copies_states` it goes to `queues` as well, from where
+        """Add the state; the last thing before `write`. With `copies_states` it goes to `queues` as well, from where
         a damaged head's loss can be told.
         """
         state = self.state
@@ -167,17 +202,44 @@ class Transaction:
             stream.is_cut_implied = state.implies_cuts and stream.may_imply_cut()
             state.head = {**state.head, name: stream.row()}
         if state.unwritten_meta and state.unwritten:
-            self.connection.executemany("REPLACE INTO meta VALUES (?, ?)", state.unwritten_meta.items())
+            self._add(*[("REPLACE INTO meta VALUES (?, ?)", row) for row in state.unwritten_meta.items()])
             state.unwritten_meta = {}
         if copies_states:
             self._copy_states()
-        is_changed = state.unwritten or state.notes != self._before.notes
-        if is_changed:
+        if state.unwritten or state.notes != self._before.notes:
             self._fit_head()
-        self._measure()
-        if is_changed:
             self._write_head()
         state.unwritten = frozenset()
+
+    def write(self, connection: sqlite3.Connection) -> None:
+        """Execute what waits, between the caller's BEGIN and COMMIT."""
+        self._connection = connection
+        self._execute(connection)
+        self._measure()
+
+    def _add(self, *statements: Statement) -> None:
+        self._statements += statements
+        self._is_measured = False
+
+    def _execute(self, connection: sqlite3.Connection) -> None:
+        for sql, values in self._statements:
+            connection.execute(sql, values)
+        self._statements.clear()
+
+    def _append_records(self, stream: StreamState, events: Sequence[Incoming]) -> Rows:
+        following = EventSequence(stream.next_sequence + count_events(events))
+        rows = self._encoder.encode(range(stream.next_sequence, following), events)
+        self._appended_bytes += rows.size_bytes
+        stream.head += rows
+        stream.next_sequence = following
+        return rows
+
+    def _append_burst(self, stream: StreamState, burst: EventBurst) -> list[Run]:
+        packed = pack_burst(self._encoder.edge, stream.next_sequence, burst)
+        for run in packed:
+            self._appended_bytes += len(run.data)
+        stream.next_sequence = EventSequence(packed[-1].last_sequence + 1)
+        return packed
 
     def _free(self, *, at_once: bool) -> None:
         for known in list(self.state.streams.values()):
@@ -192,7 +254,7 @@ class Transaction:
             gone = min(kept - 1, known.stored_last) - known.swept
             if gone > 0 and (at_once or gone >= SWEEP_EVENTS or kept > known.stored_last):
                 stream = self.stream(known.name)
-                runs.sweep(self.connection, stream)
+                self._add(*runs.sweeping(stream))
                 stream.swept = kept - 1
 
     def _fit_head(self) -> None:
@@ -219,7 +281,7 @@ class Transaction:
                 state.head, states = {}, 0
             if states + events + len(state.notes) <= room and len(state.notes) <= room // 2:
                 return
-        self.connection.execute("INSERT INTO notes (crc, data) VALUES (?, ?)", (crc32c(state.notes), state.notes))
+        self._add(("INSERT INTO notes (crc, data) VALUES (?, ?)", (crc32c(state.notes), state.notes)))
         self.spilled_bytes += len(state.notes)
         state.notes = b""
 
@@ -229,27 +291,34 @@ class Transaction:
         for name, row in state.head.items():
             rows = state.streams[name].head
             values += (*row, pack_run(name, rows) if rows else b"")
-        self.connection.execute("DELETE FROM head")  # first, or the page would split for a moment
-        self.connection.execute(f"INSERT INTO head VALUES (0,NULL,NULL,?,?){',(?,?,?,?,?)' * len(state.head)}", values)
+        self._statements += (
+            ("DELETE FROM head", ()),  # first, or the page would split for a moment
+            (f"INSERT INTO head VALUES (0,NULL,NULL,?,?){',(?,?,?,?,?)' * len(state.head)}", values),
+        )
 
     def _copy_states(self) -> None:
         for queue, _, text, crc in self.state.head.values():
-            self.connection.execute("UPDATE queues SET state = ?, crc = ? WHERE id = ?", (text, crc, queue))
+            self._add(("UPDATE queues SET state = ?, crc = ? WHERE id = ?", (text, crc, queue)))
 
     def _spill(self, stream: StreamState, count: int | None = None) -> None:
         """Move the head's events, or the oldest of them, to the stream's table."""
         rows, staying = (stream.head, NO_ROWS) if count is None else (stream.head[:count], stream.head[count:])
         if rows:
-            if stream.swept >= stream.stored_last:
-                stream.swept = stream.first_in_head - 1
-            runs.insert(self.connection, stream, rows, self.now_ms)
-            self.spilled_bytes += rows.size_bytes
-            stream.stored_last, stream.head = rows.sequences[-1], staying
+            self._store(stream, pack_records(stream.name, rows))
+            stream.head = staying
+
+    def _store(self, stream: StreamState, packed: Sequence[Run]) -> None:
+        if stream.swept >= stream.stored_last:
+            stream.swept = packed[0].last_sequence - packed[0].events
+        self._add(*runs.inserting(stream, packed, self.now_ms))
+        for run in packed:
+            self.spilled_bytes += len(run.data)
+        stream.stored_last = packed[-1].last_sequence
 
     def _measure(self) -> None:
-        if self._measured_at != self.connection.total_changes:
-            self._measured_at = self.connection.total_changes
+        if not self._is_measured:
             self.state.file_bytes, self.state.free_bytes = used_bytes(self.connection, self.state.page_bytes)
+            self._is_measured = True
 
     def _is_full(self) -> bool:
         events_max = self.limits.backlog_events_max

@@ -217,10 +217,10 @@ class Writer:
             if events >= EVENTS_PER_COMMIT_MAX:
                 break
         started_s = time.monotonic()
+        asked = [change for change, _ in changes]
+        draft = self._committer.draft(groups, asked)
         try:
-            committed = await self._database.run(
-                lambda _: self._committer.commit(groups, [change for change, _ in changes])
-            )
+            committed = await self._database.run(lambda _: self._committer.commit(groups, asked, draft))
         except DiskFull as error:
             self._changes.extendleft(reversed(changes))
             await self._without_space(error, has_changes=bool(changes), has_groups=bool(groups))

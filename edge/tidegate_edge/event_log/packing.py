@@ -1,0 +1,212 @@
+"""Runs: events of consecutive sequences as they are stored. Numbers are big-endian, which SQL reads through `hex`.
+
+A run of records holds any events, ready for a batch:
+
+    CRC-32C (4)   of the stream's name and all that follows
+    first sequence (8), count (4)
+    count + 1 offsets (4 each)   of the bodies within the run, and of its end
+    count event times (8 each), count packet identifiers (2 each), count bodies
+
+A run of a burst says once what its events share, which is half of a small record (ADR 0031):
+
+    CRC-32C (4), first sequence (8), count + 2**31 (4), size of the run (4), time (8)
+    count + 1 offsets (2 each)   of the payloads within the run, and of the names
+    count packet identifiers (2 each), count numbers of topics (2 each), count payloads
+    names   JSON: [edge, device, [topic, ...]]
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from io import BytesIO
+from itertools import accumulate, groupby
+from operator import sub
+from typing import Final, NamedTuple
+
+from crc32c import crc32c
+
+from tidegate_edge.event_log.event import RUN_BYTES, Damage, EventBurst, EventEncoder, Rows, bodies_at, decode_body
+
+BURST_EVENTS_MIN: Final = 16
+"""Fewer are kept as records: they may fit on the head's page, and share a run with others."""
+
+RUN_HEADER: Final = struct.Struct(">IqI")
+BURST_HEADER: Final = struct.Struct(">IqIIq")
+_IS_BURST: Final = 1 << 31
+_OFFSET: Final = struct.Struct(">I")
+_BURST_INDEX_BYTES: Final = 6
+_NAMES_REMEMBERED: Final = 128
+
+
+class Run(NamedTuple):
+    """One, packed."""
+
+    last_sequence: int
+    events: int
+    data: bytes
+
+
+def pack_records(stream: str, rows: Rows) -> list[Run]:
+    """Any rows, as runs of records."""
+    return [Run(run.sequences[-1], len(run), pack_run(stream, run)) for run in rows.runs()]
+
+
+def pack_run(stream: str, rows: Rows) -> bytes:
+    """Rows of consecutive sequences as a run of records."""
+    count, times_ms = len(rows), rows.event_times_ms
+    offsets = accumulate(map(len, rows.bodies), initial=bodies_at(count))
+    index = struct.pack(
+        f">qI{count + 1}I{count}q{count}H", rows.sequences[0], count, *offsets, *times_ms, *rows.packet_ids
+    )
+    return _sealed(stream, b"".join([index, *rows.bodies]))
+
+
+def pack_burst(edge: str, first: int, burst: EventBurst) -> list[Run]:
+    """A burst whose first event has that sequence."""
+    stream, device, topics, time_ms, payloads, packet_ids = burst
+    count, joined = len(payloads), b"".join(payloads)
+    distinct = (topics[0],) if topics.count(topics[0]) == count else tuple(dict.fromkeys(topics))
+    # The names count for each event, as they will in memory when the run is read.
+    weight_bytes = len(joined) + count * (_BURST_INDEX_BYTES + len(device) + max(map(len, distinct)))
+    if weight_bytes > RUN_BYTES:
+        step = -(-count // (weight_bytes // RUN_BYTES + 1))
+        if step < BURST_EVENTS_MIN:
+            return pack_records(stream, _encoder(edge).encode(range(first, first + count), [burst]))
+        return [run for at in range(0, count, step) for run in pack_burst(edge, first + at, burst.part(at, at + step))]
+    names, payloads_at = _encode_names(edge, device, distinct), BURST_HEADER.size + 2 + _BURST_INDEX_BYTES * count
+    header = BURST_HEADER.pack(0, first, count | _IS_BURST, payloads_at + len(joined) + len(names), time_ms)
+    offsets = accumulate(map(len, payloads), initial=payloads_at)
+    index = struct.pack(f">{2 * count + 1}H", *offsets, *packet_ids)
+    numbers = bytes(2 * count)
+    if len(distinct) > 1:
+        number_of = {topic: number for number, topic in enumerate(distinct)}
+        numbers = struct.pack(f">{count}H", *map(number_of.get, topics))
+    return [Run(first + count - 1, count, _sealed(stream, b"".join((header[4:], index, numbers, joined, names))))]
+
+
+def pack_again(stream: str, rows: Rows) -> list[Run]:
+    """Rows that were read, in about the room that they had: those that make a burst become one again."""
+    runs: list[Run] = []
+    packed = 0
+    for start, edge, burst in _bursts_in(stream, rows):
+        runs += pack_records(stream, rows[packed:start]) + pack_burst(edge, rows.sequences[start], burst)
+        packed = start + len(burst.payloads)
+    return runs + pack_records(stream, rows[packed:])
+
+
+def _bursts_in(stream: str, rows: Rows) -> Iterator[tuple[int, str, EventBurst]]:
+    """Position, edge and events of each stretch that a burst would give back byte for byte."""
+    for (time_ms, _), same in groupby(range(len(rows)), lambda at: (rows.event_times_ms[at], rows.sequences[at] - at)):
+        positions = list(same)
+        if len(positions) < BURST_EVENTS_MIN:
+            continue
+        end = positions[0]
+        for device, own in groupby((decode_body(rows.bodies[at]) for at in positions), lambda fields: fields[0]):
+            _, payloads, edges, topics, *_ = zip(*own, strict=False)
+            start, end = end, end + len(payloads)
+            if len(payloads) >= BURST_EVENTS_MIN:
+                some, edge, names = rows[start:end], edges[0].decode(), [topic.decode() for topic in topics]
+                burst = EventBurst(stream, device.decode(), names, time_ms, list(payloads), some.packet_ids)
+                if _encoder(edge).encode(some.sequences, [burst]) == some:
+                    yield start, edge, burst
+
+
+def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes]:
+    """First sequence, count and bytes of the run at `start`.
+
+    Raises:
+        Damage: there is none of this stream.
+    """
+    try:
+        crc, first, count = RUN_HEADER.unpack_from(data, start)
+        size_at = RUN_HEADER.size + (0 if count & _IS_BURST else _OFFSET.size * count)
+        (size_bytes,) = _OFFSET.unpack_from(data, start + size_at)
+    except (struct.error, TypeError) as error:
+        raise Damage(f"a run of {stream} is cut short") from error
+    run = data[start : start + size_bytes]
+    if size_bytes < RUN_HEADER.size or crc != _checksum(stream, memoryview(run)[4:]):
+        raise Damage(f"the checksum of a run of {stream} is wrong")
+    return first, count & ~_IS_BURST, run
+
+
+def unpack_runs(stream: str, data: bytes, bytes_max: int = 2**62) -> Rows:
+    """The events of runs that follow each other in `data`; of no further run once they take `bytes_max`.
+
+    Raises:
+        Damage: they are not as they were written.
+    """
+    sequences: list[int] = []
+    times_ms: list[int] = []
+    packet_ids: list[int] = []
+    bodies: list[bytes] = []
+    start = size_bytes = 0
+    while start < len(data) and (not start or bodies_at(len(bodies)) + size_bytes < bytes_max):
+        first, count, run = check_run(stream, data, start)
+        columns = _of_burst(run) if RUN_HEADER.unpack_from(run)[2] & _IS_BURST else _of_records(run, count)
+        sequences += range(first, first + count)
+        times_ms += columns.event_times_ms
+        packet_ids += columns.packet_ids
+        bodies += columns.bodies
+        size_bytes += columns.bodies_bytes
+        start += len(run)
+    return Rows(sequences, times_ms, packet_ids, bodies, size_bytes and bodies_at(len(bodies)) + size_bytes)
+
+
+class _Columns(NamedTuple):
+    event_times_ms: Sequence[int]
+    packet_ids: Sequence[int]
+    bodies: Sequence[bytes]
+    bodies_bytes: int
+
+
+def _of_records(run: bytes, count: int) -> _Columns:
+    times_at = RUN_HEADER.size + _OFFSET.size * (count + 1)
+    offsets = struct.unpack_from(f">{count + 1}I", run, RUN_HEADER.size)
+    if run.startswith(run[times_at : times_at + 8] * count, times_at):  # as all have that came in one group
+        times_ms = struct.unpack_from(">q", run, times_at) * count
+    else:
+        times_ms = struct.unpack_from(f">{count}q", run, times_at)
+    packet_ids = struct.unpack_from(f">{count}H", run, times_at + 8 * count)
+    return _Columns(times_ms, packet_ids, _cut_up(run, offsets), len(run) - offsets[0])
+
+
+def _of_burst(run: bytes) -> _Columns:
+    _, first, count, _, time_ms = BURST_HEADER.unpack_from(run)
+    count -= _IS_BURST
+    index = struct.unpack_from(f">{2 * count + 1}H", run, BURST_HEADER.size)
+    edge, device, distinct = _decode_names(run[index[count] :])
+    if len(distinct) > 1:
+        topics = [distinct[number] for number in struct.unpack_from(f">{count}H", run, index[0] - 2 * count)]
+    else:
+        topics = distinct * count
+    burst = EventBurst("", device, topics, time_ms, _cut_up(run, index[: count + 1]), [])
+    bodies = list(_encoder(edge).bodies(burst, range(first, first + count)))
+    return _Columns([time_ms] * count, index[count + 1 :], bodies, sum(map(len, bodies)))
+
+
+def _cut_up(run: bytes, offsets: Sequence[int]) -> list[bytes]:
+    """What lies between them, without a step of the interpreter for each."""
+    file = BytesIO(run)
+    file.seek(offsets[0])
+    return list(map(file.read, map(sub, offsets[1:], offsets)))
+
+
+@lru_cache(_NAMES_REMEMBERED)
+def _encode_names(edge: str, device: str, topics: tuple[str, ...]) -> bytes:
+    return json.dumps([edge, device, topics], ensure_ascii=False, separators=(",", ":")).encode()
+
+
+_decode_names: Final = lru_cache(_NAMES_REMEMBERED)(json.loads)
+_encoder: Final = lru_cache(1)(EventEncoder)
+
+
+def _sealed(stream: str, checked: bytes) -> bytes:
+    return _checksum(stream, checked).to_bytes(4) + checked
+
+
+def _checksum(stream: str, checked: bytes | memoryview) -> int:
+    """Getting the interpreter lock back would take longer than the sum of a run does."""
+    return crc32c(checked, crc32c(stream.encode()), gil_release_mode=0)
