@@ -60,6 +60,7 @@ class Group(NamedTuple):
 
     events: Sequence[Incoming]
     note: bytes
+    event_count: int
 
 
 class Committed(NamedTuple):
@@ -209,7 +210,7 @@ class Committer:
         transaction = self._begin(connection)
         results = [_apply(change, transaction) for change in changes]
         appended = 0
-        for events, note in groups:
+        for events, note, _ in groups:
             if events and not (has_space and transaction.has_room()):
                 blocked = "backlog_full" if has_space else "disk_full"
                 break

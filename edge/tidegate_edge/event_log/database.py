@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import sqlite3
+from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
 import aiosqlite
+
+from tidegate_edge.errors import EventLogClosed
 
 BUSY_TIMEOUT_S: Final = 1.0
 """How long a transaction waits for another process's lock, before the writer says so in the log and tries again."""
@@ -20,6 +25,8 @@ T = TypeVar("T")
 
 Statement = tuple[str, Sequence[object]]
 """SQL, and the values of its marks."""
+Done = Callable[[Any, Exception | None], None]
+"""Told what a function gave, or what it raised."""
 
 
 def read_only(path: Path) -> sqlite3.Connection:
@@ -33,8 +40,15 @@ class Database:
     Statement by statement, each hop could cost a switch interval of the interpreter lock while the event loop is busy.
     """
 
-    def __init__(self, connection: aiosqlite.Connection) -> None:
+    def __init__(self, connection: aiosqlite.Connection, bell: tuple[socket.socket, socket.socket]) -> None:
         self._connection = connection
+        # aiosqlite offers its thread one statement at a time only; these are what it runs each of them with.
+        self._jobs, self._sqlite = connection._tx, connection._conn
+        self._loop = asyncio.get_running_loop()
+        self._outcomes: deque[tuple[Done, Any, Exception | None]] = deque()
+        self._closing: asyncio.Task[None] | None = None
+        self._bell, self._button = bell
+        self._loop.add_reader(self._bell, self._deliver)
 
     @classmethod
     async def open(cls, path: Path, *, read_only: bool) -> Database:
@@ -50,15 +64,60 @@ class Database:
             isolation_level=None,
             cached_statements=_CACHED_STATEMENTS,
         )
-        return cls(await connecting)
+        bell = socket.socketpair()
+        try:
+            return cls(await connecting, bell)
+        except BaseException:
+            for end in bell:
+                end.close()
+            raise
+
+    def submit(self, function: Callable[[], object], done: Done) -> None:
+        """Run `function` on the connection's thread, then `done` on the event loop, as the first thing that it does."""
+
+        def job() -> None:
+            try:
+                self._outcomes.append((done, function(), None))
+            except Exception as error:
+                self._outcomes.append((done, None, error))
+            self._button.send(b"!")
+
+        if self._closing is not None:
+            raise EventLogClosed("the event log is closed")
+        self._jobs.put((None, job))
 
     async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Run `function` on the connection's thread, to its end even if the caller is cancelled."""
-        connection: Any = self._connection
-        # aiosqlite offers its thread one statement at a time only; this is how it runs each of them.
-        result: T = await connection._execute(function, connection._conn)
-        return result
+        outcome: asyncio.Future[T] = self._loop.create_future()
+        self.submit(lambda: function(self._sqlite), partial(resolve, outcome))
+        return await outcome
 
     async def close(self) -> None:
         """End the connection and its thread, which would otherwise keep the process from ending."""
-        await asyncio.shield(asyncio.ensure_future(self._connection.close()))
+        self._closing = self._closing or asyncio.create_task(self._close())
+        await asyncio.shield(self._closing)
+
+    async def _close(self) -> None:
+        try:
+            await self._connection.close()
+        finally:
+            while self._outcomes:
+                self._deliver()
+            self._loop.remove_reader(self._bell)
+            self._bell.close()
+            self._button.close()
+
+    def _deliver(self) -> None:
+        self._bell.recv(1)
+        done, result, error = self._outcomes.popleft()
+        done(result, error)
+
+
+def resolve(future: asyncio.Future[T], result: T, error: Exception | None = None) -> None:
+    """Tell whoever still waits."""
+    if future.done():
+        return
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)

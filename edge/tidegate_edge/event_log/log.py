@@ -16,7 +16,7 @@ from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
 from tidegate_edge.event_log.cuts import CutBatch
 from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import EventBurst, Incoming, Rows
+from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, suspect
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear
@@ -98,7 +98,7 @@ class EventLog:
         if clock := self.clock():
             singly = [event for one in events for event in (one.one_by_one() if isinstance(one, EventBurst) else [one])]
             events = [event._replace(headers=((HEADER_CLOCK, clock), *(event.headers or ()))) for event in singly]
-        await self._writer.append(Group(events, note))
+        await self._writer.append(Group(events, note, count_events(events)))
 
     async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:
         """Read tables that changes have made, as of the last commit.

@@ -1,12 +1,16 @@
-"""The task that owns the writer's connection: what waits together is committed together."""
+"""The owner of the writer's connection: what waits together is committed together.
+
+Its steps are a generator's, not a task's: each wake of a task takes a round of the event loop, which devices wait for.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import structlog
@@ -14,14 +18,10 @@ import structlog
 from tidegate_edge.errors import EventLogClosed, EventLogFailed
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.committer import Blocked, Committed, Committer, DiskFull, Group, Locked
-from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import count_events
+from tidegate_edge.event_log.database import Database, resolve
 from tidegate_edge.event_log.space import written_bytes
 from tidegate_edge.event_log.state import CommitStats, LogStats
 from tidegate_edge.event_log.wear import WearBudget
-
-GROUPS_WAITING_MAX: Final = 64
-"""Groups that may wait to be appended; further callers wait before theirs is taken. The endpoint has one or two."""
 
 EVENTS_PER_COMMIT_MAX: Final = 20_000
 """Events of one transaction, but for its last group: some 100 ms, so that a cut does not wait for longer."""
@@ -39,7 +39,32 @@ the disk does not know as stored, and Apache Kafka forgets a producer after a da
 
 T = TypeVar("T")
 
+Steps = Generator[Callable[[], object] | None, Any, None]
+"""Yields a function for the connection's thread, and is sent what that gave; or None, to wait until it is woken."""
+
 log = structlog.get_logger()
+
+
+class Turn:
+    """Whoever is within it is between two commits, and the next does not begin before the event loop's next round."""
+
+    def __init__(self, on_leave: Callable[[], None]) -> None:
+        self.holders = 0
+        self.between_commits = asyncio.Event()
+        self.between_commits.set()
+        self._on_leave = on_leave
+
+    async def __aenter__(self) -> None:
+        self.holders += 1
+        try:
+            await self.between_commits.wait()
+        except BaseException:
+            await self.__aexit__()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        self.holders -= 1
+        self._on_leave()
 
 
 class Writer:
@@ -64,7 +89,7 @@ class Writer:
         self._estimated_bytes = 0
         self._loop = asyncio.get_running_loop()
         self._is_idle = False
-        """The task waits, so that the committer may be used from this thread."""
+        """The steps wait to be woken, so that the committer may be used from this thread."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._unwritten_since_s: float | None = None
         self._database = database
@@ -73,17 +98,17 @@ class Writer:
         self._on_failure = on_failure
         self._groups: deque[tuple[Group, asyncio.Future[None]]] = deque()
         self._changes: deque[tuple[Change[Any], asyncio.Future[Any]]] = deque()
-        self._slots = asyncio.Semaphore(GROUPS_WAITING_MAX)
-        self._wake = asyncio.Event()
+        self._is_woken = False
         self._closing = False
         self._failure: EventLogFailed | None = None
         self._blocked: Blocked = ""
         self._is_locked = False
         self._wal_is_pinned = False
         self._retry_s = RETRY_FIRST_S
-        self.turn = asyncio.Lock()
-        """Held for each commit: whoever else holds it is between two."""
-        self._task = asyncio.create_task(self._run(), name="event-log-writer")
+        self.turn = Turn(self._wake_soon)
+        self._ended = asyncio.Event()
+        self._steps = self._run()
+        self._step()
 
     @property
     def blocked(self) -> Blocked:
@@ -97,8 +122,9 @@ class Writer:
             EventLogFailed: the log can't be written.
             EventLogClosed: it is closed, or was closed before there was room.
         """
-        async with self._slots:
-            await self._enqueue(self._groups, group)
+        stored = self._enqueue(self._groups, group)
+        self._wake()
+        await stored
 
     async def change(self, change: Change[T]) -> T:
         """Apply a change, in the next transaction unless it `can_wait`, and return what it gives.
@@ -112,16 +138,38 @@ class Writer:
         if self._is_idle and not (self._changes or self._closing) and self._can_wait(change):
             result = self._defer(change)
         else:
-            result = await self._enqueue(self._changes, change)
+            applied = self._enqueue(self._changes, change)
+            self._wake_soon()  # events of this round ride with it
+            result = await applied
         return result
 
     async def close(self) -> None:
-        """Commit what waits, as far as there is room, and end the task."""
+        """Commit what waits, as far as there is room, and end."""
         self._closing = True
         if self._flush_timer is not None:
             self._flush_timer.cancel()
-        self._wake.set()
-        await asyncio.wait([self._task])
+        self._wake()
+        await self._ended.wait()
+
+    def _step(self, result: object = None, error: Exception | None = None) -> None:
+        try:
+            function = self._steps.send(result) if error is None else self._steps.throw(error)
+        except StopIteration:
+            return
+        if function is None:
+            self._is_idle = True
+        else:
+            self._database.submit(function, self._step)
+
+    def _wake(self) -> None:
+        self._is_woken = True
+        if self._is_idle:
+            self._is_idle = False
+            self._step()
+
+    def _wake_soon(self) -> None:
+        if self._groups or self._changes:
+            self._loop.call_soon(self._wake)
 
     def _enqueue(self, queue: deque[Any], item: Any) -> asyncio.Future[Any]:
         if self._failure is not None:
@@ -130,7 +178,6 @@ class Writer:
             raise EventLogClosed("the event log is closed")
         done: asyncio.Future[Any] = self._loop.create_future()
         queue.append((item, done))
-        self._wake.set()
         return done
 
     def _can_wait(self, change: Change[Any]) -> bool:
@@ -154,29 +201,24 @@ class Writer:
             self._flush_timer = self._loop.call_later(left_s, self._flush_if_due)
         else:
             self._enqueue(self._changes, Flush()).cancel()  # nobody waits for it
+            self._wake_soon()
 
     def _defer_queued(self) -> None:
         """Those that came during a transaction need none of their own either."""
         while self._changes and self._can_wait(self._changes[0][0]):
             change, done = self._changes.popleft()
-            result = self._defer(change)
-            if not done.done():
-                done.set_result(result)
+            resolve(done, self._defer(change))
 
-    async def _run(self) -> None:
+    def _run(self) -> Steps:
         try:
             while not (self._closing and not self._changes and (not self._groups or self._blocked)):
-                await self._wait()
+                yield from self._wait()
                 is_retry = not self._closing  # blocked groups: is there room by now?
                 while self._changes or (self._groups and (is_retry or not self._blocked)):
                     is_retry = False
-                    async with self.turn:
-                        self._defer_queued()
-                        if self._changes or self._groups:
-                            await self._commit()
-                            self._defer_queued()
+                    yield from self._commit_in_turn()
             with suppress(DiskFull, Locked):  # then the next start is like one after a crash
-                await self._database.run(lambda _: self._committer.commit((), [Flush(is_last=True)]))
+                yield partial(self._committer.commit, (), [Flush(is_last=True)])
         except EventLogFailed as error:
             self._failure = error
             self._on_failure(error)
@@ -186,44 +228,55 @@ class Writer:
             raise
         finally:
             self._give_up(self._failure or EventLogClosed("the event log was closed before there was room"))
+            self.turn.between_commits.set()
+            self._ended.set()
 
-    async def _wait(self) -> None:
+    def _commit_in_turn(self) -> Steps:
+        while self.turn.holders:
+            yield None
+        self._defer_queued()
+        if self._changes or self._groups:
+            self.turn.between_commits.clear()
+            yield from self._commit()
+            self._defer_queued()
+            self.turn.between_commits.set()
+
+    def _wait(self) -> Steps:
         """Until there is something new to do, or blocked groups are to be tried again; maintain the log meanwhile."""
         if self._closing:
             return
         is_retry = bool(self._blocked and self._groups)
         needs_maintenance = self._committer.needs_maintenance(is_idle=True)
         pause_s = self._retry_s if is_retry else MAINTENANCE_PAUSE_S if needs_maintenance else None
-        timer = None if pause_s is None else self._loop.call_later(pause_s, self._wake.set)
-        self._is_idle = True
-        await self._wake.wait()
-        self._is_idle = False
-        self._wake.clear()
+        timer = None if pause_s is None else self._loop.call_later(pause_s, self._wake)
+        if not self._is_woken:
+            yield None
+        self._is_woken = False
         if timer is None:
             return
         timer.cancel()
         if is_retry and self._loop.time() >= timer.when():
             self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
         elif not (self._groups or self._changes):
-            await self._maintain(is_idle=True)
+            yield from self._maintain(is_idle=True)
 
-    async def _commit(self) -> None:
+    def _commit(self) -> Steps:
         changes, self._changes = self._changes, deque()
         groups = []
         events = 0
         for group, _ in self._groups:
             groups.append(group)
-            events += count_events(group.events)
+            events += group.event_count
             if events >= EVENTS_PER_COMMIT_MAX:
                 break
         started_s = time.monotonic()
         asked = [change for change, _ in changes]
-        draft = self._committer.draft(groups, asked)
         try:
-            committed = await self._database.run(lambda _: self._committer.commit(groups, asked, draft))
+            draft = self._committer.draft(groups, asked)
+            committed = yield partial(self._committer.commit, groups, asked, draft)
         except DiskFull as error:
             self._changes.extendleft(reversed(changes))
-            await self._without_space(error, has_changes=bool(changes), has_groups=bool(groups))
+            yield from self._without_space(error, has_changes=bool(changes), has_groups=bool(groups))
         except Locked as error:
             self._changes.extendleft(reversed(changes))
             if not self._is_locked:
@@ -231,7 +284,7 @@ class Writer:
             self._is_locked = True  # the busy timeout has passed: try again at once
             if self._closing:
                 self._give_up(EventLogClosed("the event log was closed while another process held a lock on it"))
-        except EventLogFailed:
+        except Exception:
             self._changes.extendleft(reversed(changes))
             raise
         else:
@@ -242,14 +295,14 @@ class Writer:
                 self._note_blocked(committed.blocked)
             self._answer(committed, changes)
             if self._committer.needs_maintenance(is_idle=bool(self._blocked)):
-                await self._maintain(is_idle=bool(self._blocked))
+                yield from self._maintain(is_idle=bool(self._blocked))
             elif committed.blocked == "disk_full":
-                await self._database.run(lambda _: self._committer.shrink())
+                yield self._committer.shrink
 
     def _count(self, stored: Sequence[Group], started_s: float) -> None:
         now_s = time.monotonic()
         self.commits.seconds.observe(now_s - started_s)
-        if events := sum(count_events(group.events) for group in stored):
+        if events := sum([group.event_count for group in stored]):
             self.commits.events.observe(events)
         if now_s - self._counted_s >= self.budget.count_interval_s:
             self.count_wear(now_s)
@@ -269,18 +322,11 @@ class Writer:
     def _answer(self, committed: Committed, changes: deque[tuple[Change[Any], asyncio.Future[Any]]]) -> None:
         self._on_commit(self._committer.state)
         for _ in range(committed.groups):
-            _, done = self._groups.popleft()
-            if not done.done():
-                done.set_result(None)
+            resolve(self._groups.popleft()[1], None)
         for (_, done), result in zip(changes, committed.results, strict=True):
-            if done.done():
-                continue
-            if isinstance(result, Exception):
-                done.set_exception(result)
-            else:
-                done.set_result(result)
+            resolve(done, result, result if isinstance(result, Exception) else None)
 
-    async def _without_space(self, error: DiskFull, *, has_changes: bool, has_groups: bool) -> None:
+    def _without_space(self, error: DiskFull, *, has_changes: bool, has_groups: bool) -> Steps:
         """Changes are tried again without the groups, then with the reserve; groups wait."""
         self._note_blocked("disk_full", str(error))
         if self._closing:
@@ -288,24 +334,24 @@ class Writer:
         if self._closing:
             return
         if not has_changes:
-            await self._database.run(lambda _: self._committer.shrink())
+            yield self._committer.shrink
             return
         if has_groups:
             groups, self._groups = self._groups, deque()
             try:
-                await self._commit()
+                yield from self._commit()
             finally:
                 groups.extend(self._groups)
                 self._groups = groups
-        elif await self._database.run(lambda _: self._committer.make_space()):
+        elif (yield self._committer.make_space):
             log.warning("event_log.reserve_released")
         else:
             self.out_of_space = True
-            await asyncio.sleep(self._retry_s)
+            yield partial(time.sleep, self._retry_s)
             self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
 
-    async def _maintain(self, *, is_idle: bool) -> None:
-        wal_bytes = await self._database.run(lambda _: self._committer.maintain(is_idle=is_idle))
+    def _maintain(self, *, is_idle: bool) -> Steps:
+        wal_bytes = yield partial(self._committer.maintain, is_idle=is_idle)
         self._on_commit(self._committer.state)
         if wal_bytes is not None:
             self._note_wal(wal_bytes)
@@ -330,8 +376,7 @@ class Writer:
 
     def _give_up(self, error: Exception) -> None:
         for _, done in (*self._groups, *self._changes):
-            if not done.done():
-                done.set_exception(error)
+            resolve(done, None, error)
         self._groups.clear()
         self._changes.clear()
 
