@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -78,7 +78,8 @@ class Backlog:
                 encoded = await self._encode(wanted, state.first_uncut)
         try:
             if isinstance(encoded, EncodedCut):
-                async with self._reading_ahead(wanted, encoded, state.uncut):
+                is_worth_it = _is_followed(wanted, encoded, state.uncut)
+                async with self._reading_ahead(wanted, encoded) if is_worth_it else nullcontext():
                     return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
             if isinstance(encoded, TooLarge):
                 await self._refuse_event(wanted, state.first_uncut, encoded, limit)
@@ -132,13 +133,8 @@ class Backlog:
         )
 
     @asynccontextmanager
-    async def _reading_ahead(self, wanted: CutWanted, cut: EncodedCut, uncut_rows: int) -> AsyncIterator[None]:
-        """While a cut is synced, encode the next: if a whole one waits, and the link takes the largest there are."""
-        if wanted.target_bytes < wanted.batch_bytes_max or uncut_rows < 2 * sum(
-            one.record_count for one in cut.batches
-        ):
-            yield
-            return
+    async def _reading_ahead(self, wanted: CutWanted, cut: EncodedCut) -> AsyncIterator[None]:
+        """While a cut is synced, encode the next."""
         bases = {
             one.partition: BatchSequence((one.base_sequence + one.record_count) & SEQUENCE_MAX) for one in cut.batches
         }
@@ -197,6 +193,12 @@ class Backlog:
                 refusal=Refusal(reason=f"too large: {reason}", record_batch=event.record_batch),
             )
         )
+
+
+def _is_followed(wanted: CutWanted, cut: EncodedCut, uncut_rows: int) -> bool:
+    """Whether another like it will be asked for: a whole one waits, and the link takes the largest there are."""
+    is_largest = wanted.target_bytes >= wanted.batch_bytes_max
+    return is_largest and uncut_rows >= 2 * sum(batch.record_count for batch in cut.batches)
 
 
 class Resumption:

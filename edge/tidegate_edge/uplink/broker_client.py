@@ -50,6 +50,7 @@ LOOK_INTERVAL_S: Final = 0.5
 INBOUND_BYTES_MAX: Final = 1024 * 1024
 """Of a packet to the edge; a welcome that refuses a thousand streams has half of it."""
 
+_READ_BYTES_MAX: Final = 65_536
 _TCP_INFO: Final = struct.Struct("=2xB21xI92xQQIII")
 """Of Linux's `tcp_info`: retransmits, unacked, bytes_acked, bytes_received, segs_out, segs_in, notsent_bytes."""
 _SEGMENT_OVERHEAD_BYTES: Final = 52
@@ -69,7 +70,7 @@ class NotUnderstood(BrokerUnreachable):
     """The other side took the connection, but not the CONNECT: it may want another version of MQTT, or TLS."""
 
 
-class BrokerClient(asyncio.Protocol):
+class BrokerClient(asyncio.BufferedProtocol):
     """A connection. `on_lost(reason)` is called once, and not after `close` or `abort`; `on_look(sent, received)` twice
     a second, with the bytes that the link carried since.
     """
@@ -104,6 +105,7 @@ class BrokerClient(asyncio.Protocol):
         self._is_open = False
         self._greeting: asyncio.Future[BrokerUnreachable | None] = self._loop.create_future()
         self._gone = asyncio.Event()
+        self._buffer = memoryview(bytearray(_READ_BYTES_MAX))
         self._packet_id = 0
         self._unanswered: dict[int, tuple[int, Answered | None]] = {}
         """By packet identifier, the oldest first: the packet's size, and who waits."""
@@ -177,17 +179,21 @@ class BrokerClient(asyncio.Protocol):
             self._read_tcp()
             transport.abort()
 
-    # asyncio.Protocol ------------------------------------------------------------------------------------------------
+    # asyncio.BufferedProtocol ----------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send CONNECT."""
         self._transport = cast("asyncio.Transport", transport)
         self._write(self.mqtt.greeting)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
+        """asyncio's own would be 256 KiB that are mapped and given back for each acknowledgement."""
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
         """Handle the packets that are whole."""
         try:
-            for packet in self.mqtt.receive(data):
+            for packet in self.mqtt.receive(bytes(self._buffer[:nbytes])):
                 self._handle(packet)
         except MqttError as error:
             self._fail(f"it does not answer in MQTT: {error}")

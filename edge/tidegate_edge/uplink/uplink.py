@@ -40,6 +40,7 @@ from tidegate_edge.uplink.outputs import (
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.mqtt.errors import ReasonCode
+from tidegate_wire.tasks import begin
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.presence import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
@@ -240,6 +241,8 @@ class Uplink:
         self._window.tick(now_ms)
         for output in self._window.take_outputs():
             await self._carry_out(output)
+        if self._wake.is_set():
+            return
         deadline_ms = self._window.next_deadline_ms() if until_ms is None else until_ms
         if deadline_ms is not None:
             self._wake_by(deadline_ms)
@@ -271,19 +274,26 @@ class Uplink:
             case SendHello():
                 self._send_hello(output)
             case CutWanted():
-                self._work(self._cut(output))
+                self._ask_log(self._cut(output))
             case Settle():
                 # Here, not in the task: the log has to get settlements in their order.
-                self._work(self._settle(output, await self._backlog.refusals(output)))
+                self._ask_log(self._settle(output, await self._backlog.refusals(output)))
             case TakeProducer():
-                self._work(self._take_producer(output))
+                self._ask_log(self._take_producer(output))
             case Reconnect() if self._client is not None:
                 self._lost(output.reason)
             case Notice():
                 log.warning(output.event, **output.facts)
 
+    def _ask_log(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """While the uplink keeps up, the log answers from memory, and no task is needed."""
+        if (task := begin(coroutine)) is not None:
+            self._watch(task)
+
     def _work(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(coroutine)
+        return self._watch(asyncio.create_task(coroutine))
+
+    def _watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         self._works.add(task)
         task.add_done_callback(self._worked)
         return task
