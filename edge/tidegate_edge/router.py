@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tidegate_edge.event_log.event import Event, EventBurst, Incoming
+from tidegate_wire.columns import distinct
 from tidegate_wire.mqtt.messages import Arrival, Burst
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 from tidegate_wire.uplink.event import device_headers
@@ -77,7 +78,7 @@ class Router:
         return events
 
     def _by_stream(self, burst: Burst, now_ms: int) -> Iterator[Incoming]:
-        streams = set(map(self.stream_of, set(burst.topics)))
+        streams = set(map(self.stream_of, distinct(burst.topics)))
         of_each = list(map(self.stream_of, burst.topics)) if len(streams) > 1 else []
         for stream in filter(None, streams):
             own = burst.where([name == stream for name in of_each]) if of_each else burst

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from functools import lru_cache
 from itertools import accumulate, repeat
 from typing import Final, NamedTuple
 
-from tidegate_wire.records.builder import look_up
+from tidegate_wire.columns import cut_evenly, distinct, look_up
 from tidegate_wire.records.varint import SMALL_VARINTS, decode_varint, encode_varint
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC, partition_for
 
@@ -61,8 +62,8 @@ class EventBurst(NamedTuple):
     topics: list[str]
     event_time_ms: int
     """And when they were received."""
-    payloads: list[bytes]
-    packet_ids: list[int]
+    payloads: Sequence[bytes]
+    packet_ids: Sequence[int]
 
     def part(self, start: int, end: int) -> EventBurst:
         """Those at these positions."""
@@ -94,7 +95,7 @@ class Rows:
 
     sequences: list[int]
     event_times_ms: list[int]
-    packet_ids: list[int]
+    packet_ids: array[int]
     bodies: list[bytes]
     _size_bytes: int = field(default=0, compare=False)
 
@@ -156,7 +157,7 @@ class Rows:
         return Rows(
             [self.sequences[at] for at in positions],
             [self.event_times_ms[at] for at in positions],
-            [self.packet_ids[at] for at in positions],
+            array("H", [self.packet_ids[at] for at in positions]),
             [self.bodies[at] for at in positions],
         )
 
@@ -186,7 +187,7 @@ class Rows:
             start = end
 
 
-NO_ROWS: Final = Rows([], [], [], [])
+NO_ROWS: Final = Rows([], [], array("H"), [])
 
 
 class EventEncoder:
@@ -199,7 +200,7 @@ class EventEncoder:
 
     def encode(self, sequences: Iterable[int], events: Sequence[Incoming]) -> Rows:
         """The events under these sequences, which are consecutive within a burst."""
-        rows = Rows(list(sequences), [], [], [])
+        rows = Rows(list(sequences), [], array("H"), [])
         bodies = rows.bodies
         for one in events:
             if isinstance(one, Event):
@@ -208,21 +209,32 @@ class EventEncoder:
                 rows.packet_ids.append(one.packet_id)
             else:
                 first, count = rows.sequences[len(bodies)], len(one.payloads)
-                bodies += self.bodies(one, range(first, first + count))
+                bodies += self.bodies(one, first, list(map(len, one.payloads)))
                 rows.event_times_ms += [one.event_time_ms] * count
-                rows.packet_ids += one.packet_ids
+                rows.packet_ids.extend(one.packet_ids)
         assert len(bodies) == len(rows.sequences)
         return rows
 
-    def bodies(self, burst: EventBurst, sequences: range) -> Iterator[bytes]:
-        """Of a burst, without a step of the interpreter for any."""
+    def bodies(self, burst: EventBurst, first: int, sizes: Sequence[int]) -> list[bytes]:
+        """Of a burst whose payloads have these sizes, without a step of the interpreter for any."""
         leads = {}
-        for topic in set(burst.topics):
+        for topic in distinct(burst.topics):
             key, leads[topic] = self._template(burst.device, topic)
-        sizes = list(map(len, burst.payloads))
-        fronts = {size: key + encode_varint(size) for size in set(sizes)}
-        columns = (look_up(fronts, sizes), burst.payloads, look_up(leads, burst.topics), *_decimals(sequences))
-        return map(b"".join, zip(*columns, repeat(_received(burst.event_time_ms))))
+        fronts = {size: key + encode_varint(size) for size in distinct(sizes)}
+        tail = _received(burst.event_time_ms)
+        bodies: list[bytes] = []
+        for thousands, rests in _decimals(range(first, first + len(sizes))):
+            some = slice(len(bodies), len(bodies) + len(rests))
+            if len(fronts) == len(leads) == 1:  # one join for all, and they are cut apart
+                parts = [fronts[sizes[0]], b"", leads[topic] + thousands, b"", tail] * len(rests)
+                parts[1::5], parts[3::5] = burst.payloads[some], rests
+                joined = b"".join(parts)
+                bodies += cut_evenly(joined, 0, len(rests), len(joined) // len(rests))
+            else:
+                middles = look_up({topic: lead + thousands for topic, lead in leads.items()}, burst.topics[some])
+                columns = (look_up(fronts, sizes[some]), burst.payloads[some], middles, rests, repeat(tail))
+                bodies += map(b"".join, zip(*columns, strict=False))
+        return bodies
 
     def _body(self, event: Event, sequence: int) -> bytes:
         key, lead = self._template(event.device, event.topic)
@@ -275,18 +287,14 @@ def _received(time_ms: int) -> bytes:
     return _texts(HEADER_RECEIVED, str(time_ms))
 
 
-def _decimals(sequences: range) -> tuple[list[bytes], list[bytes]]:
-    """Each as a header's value, in two parts: its length and its thousands, which many share, and the rest."""
-    fronts: list[bytes] = []
-    ends: list[bytes] = []
+def _decimals(sequences: range) -> Iterator[tuple[bytes, list[bytes]]]:
+    """As values of a header: length and thousands, and the further digits of each that shares them."""
     while sequences:
         thousands, rest = divmod(sequences[0], 1000)
         digits = b"%d" % sequences[0]
-        some = _THREE_DIGITS[rest : rest + len(sequences)] if thousands else [digits]
-        fronts += [SMALL_VARINTS[len(digits)] + digits[:-3]] * len(some)
-        ends += some
-        sequences = sequences[len(some) :]
-    return fronts, ends
+        rests = _THREE_DIGITS[rest : rest + len(sequences)] if thousands else [digits]
+        yield SMALL_VARINTS[len(digits)] + digits[:-3], rests
+        sequences = sequences[len(rests) :]
 
 
 def _field(body: bytes, at: int) -> bytes:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, groupby
@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from tidegate_edge.event_log.event import RUN_BYTES, Damage, EventBurst, EventEncoder, Rows, bodies_at, decode_body
+from tidegate_wire.columns import cut_evenly, decode_words, distinct, encode_words, look_up
 
 BURST_EVENTS_MIN: Final = 16
 """Fewer are kept as records: they may fit on the head's page, and share a run with others."""
@@ -38,7 +39,7 @@ BURST_HEADER: Final = struct.Struct(">IqIIq")
 _IS_BURST: Final = 1 << 31
 _OFFSET: Final = struct.Struct(">I")
 _BURST_INDEX_BYTES: Final = 6
-_NAMES_REMEMBERED: Final = 128
+_REMEMBERED: Final = 32
 
 
 class Run(NamedTuple):
@@ -68,22 +69,21 @@ def pack_burst(edge: str, first: int, burst: EventBurst) -> list[Run]:
     """A burst whose first event has that sequence."""
     stream, device, topics, time_ms, payloads, packet_ids = burst
     count, joined = len(payloads), b"".join(payloads)
-    distinct = (topics[0],) if topics.count(topics[0]) == count else tuple(dict.fromkeys(topics))
+    named = distinct(topics)
     # The names count for each event, as they will in memory when the run is read.
-    weight_bytes = len(joined) + count * (_BURST_INDEX_BYTES + len(device) + max(map(len, distinct)))
+    weight_bytes = len(joined) + count * (_BURST_INDEX_BYTES + len(device) + max(map(len, named)))
     if weight_bytes > RUN_BYTES:
         step = -(-count // (weight_bytes // RUN_BYTES + 1))
         if step < BURST_EVENTS_MIN:
             return pack_records(stream, _encoder(edge).encode(range(first, first + count), [burst]))
         return [run for at in range(0, count, step) for run in pack_burst(edge, first + at, burst.part(at, at + step))]
-    names, payloads_at = _encode_names(edge, device, distinct), BURST_HEADER.size + 2 + _BURST_INDEX_BYTES * count
+    names, payloads_at = _encode_names(edge, device, named), BURST_HEADER.size + 2 + _BURST_INDEX_BYTES * count
     header = BURST_HEADER.pack(0, first, count | _IS_BURST, payloads_at + len(joined) + len(names), time_ms)
-    offsets = accumulate(map(len, payloads), initial=payloads_at)
-    index = struct.pack(f">{2 * count + 1}H", *offsets, *packet_ids)
+    index = _offsets(payloads_at, tuple(map(len, payloads))) + encode_words(packet_ids)
     numbers = bytes(2 * count)
-    if len(distinct) > 1:
-        number_of = {topic: number for number, topic in enumerate(distinct)}
-        numbers = struct.pack(f">{count}H", *map(number_of.get, topics))
+    if len(named) > 1:
+        number_of = {topic: number for number, topic in enumerate(named)}
+        numbers = encode_words(look_up(number_of, topics))
     return [Run(first + count - 1, count, _sealed(stream, b"".join((header[4:], index, numbers, joined, names))))]
 
 
@@ -140,7 +140,7 @@ def unpack_runs(stream: str, data: bytes, bytes_max: int = 2**62) -> Rows:
     """
     sequences: list[int] = []
     times_ms: list[int] = []
-    packet_ids: list[int] = []
+    packet_ids = bytearray()
     bodies: list[bytes] = []
     start = size_bytes = 0
     while start < len(data) and (not start or bodies_at(len(bodies)) + size_bytes < bytes_max):
@@ -152,12 +152,14 @@ def unpack_runs(stream: str, data: bytes, bytes_max: int = 2**62) -> Rows:
         bodies += columns.bodies
         size_bytes += columns.bodies_bytes
         start += len(run)
-    return Rows(sequences, times_ms, packet_ids, bodies, size_bytes and bodies_at(len(bodies)) + size_bytes)
+    return Rows(
+        sequences, times_ms, decode_words(packet_ids), bodies, size_bytes and bodies_at(len(bodies)) + size_bytes
+    )
 
 
 class _Columns(NamedTuple):
     event_times_ms: Sequence[int]
-    packet_ids: Sequence[int]
+    packet_ids: bytes
     bodies: Sequence[bytes]
     bodies_bytes: int
 
@@ -169,37 +171,52 @@ def _of_records(run: bytes, count: int) -> _Columns:
         times_ms = struct.unpack_from(">q", run, times_at) * count
     else:
         times_ms = struct.unpack_from(f">{count}q", run, times_at)
-    packet_ids = struct.unpack_from(f">{count}H", run, times_at + 8 * count)
-    return _Columns(times_ms, packet_ids, _cut_up(run, offsets), len(run) - offsets[0])
+    packet_ids = run[times_at + 8 * count : offsets[0]]
+    return _Columns(
+        times_ms, packet_ids, _cut_up(run, offsets[0], map(sub, offsets[1:], offsets)), len(run) - offsets[0]
+    )
 
 
 def _of_burst(run: bytes) -> _Columns:
     _, first, count, _, time_ms = BURST_HEADER.unpack_from(run)
     count -= _IS_BURST
-    index = struct.unpack_from(f">{2 * count + 1}H", run, BURST_HEADER.size)
-    edge, device, distinct = _decode_names(run[index[count] :])
-    if len(distinct) > 1:
-        topics = [distinct[number] for number in struct.unpack_from(f">{count}H", run, index[0] - 2 * count)]
-    else:
-        topics = distinct * count
-    burst = EventBurst("", device, topics, time_ms, _cut_up(run, index[: count + 1]), [])
-    bodies = list(_encoder(edge).bodies(burst, range(first, first + count)))
-    return _Columns([time_ms] * count, index[count + 1 :], bodies, sum(map(len, bodies)))
+    ids_at = BURST_HEADER.size + 2 * (count + 1)
+    numbers_at, payloads_at = ids_at + 2 * count, ids_at + 4 * count
+    edge, device, named = _decode_names(run[int.from_bytes(run[ids_at - 2 : ids_at]) :])
+    topics = [named[at] for at in decode_words(run[numbers_at:payloads_at])] if len(named) > 1 else named * count
+    sizes = _sizes(run[BURST_HEADER.size : ids_at])
+    is_even = sizes.count(sizes[0]) == count
+    payloads = cut_evenly(run, payloads_at, count, sizes[0]) if is_even else _cut_up(run, payloads_at, sizes)
+    bodies = _encoder(edge).bodies(EventBurst("", device, topics, time_ms, payloads, ()), first, sizes)
+    return _Columns([time_ms] * count, run[ids_at:numbers_at], bodies, len(b"".join(bodies)))  # faster than a sum
 
 
-def _cut_up(run: bytes, offsets: Sequence[int]) -> list[bytes]:
-    """What lies between them, without a step of the interpreter for each."""
-    file = BytesIO(run)
-    file.seek(offsets[0])
-    return list(map(file.read, map(sub, offsets[1:], offsets)))
+def _cut_up(run: bytes, start: int, sizes: Iterable[int]) -> list[bytes]:
+    file = BytesIO(run)  # read without a step of the interpreter for each
+    file.seek(start)
+    return list(map(file.read, sizes))
 
 
-@lru_cache(_NAMES_REMEMBERED)
+# A device's bursts are often alike, so what follows is remembered.
+
+
+@lru_cache(_REMEMBERED)
+def _offsets(start: int, sizes: tuple[int, ...]) -> bytes:
+    return struct.pack(f">{len(sizes) + 1}H", *accumulate(sizes, initial=start))
+
+
+@lru_cache(_REMEMBERED)
+def _sizes(index: bytes) -> tuple[int, ...]:
+    """Offsets only rise, so one subtraction gives all their differences."""
+    return tuple(decode_words((int.from_bytes(index[2:]) - int.from_bytes(index[:-2])).to_bytes(len(index) - 2)))
+
+
+@lru_cache(_REMEMBERED)
 def _encode_names(edge: str, device: str, topics: tuple[str, ...]) -> bytes:
     return json.dumps([edge, device, topics], ensure_ascii=False, separators=(",", ":")).encode()
 
 
-_decode_names: Final = lru_cache(_NAMES_REMEMBERED)(json.loads)
+_decode_names: Final = lru_cache(_REMEMBERED)(json.loads)
 _encoder: Final = lru_cache(1)(EventEncoder)
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from tidegate_edge.event_log import format1
 from tidegate_edge.event_log.database import Statement
-from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
+from tidegate_edge.event_log.event import NO_ROWS, RUN_BYTES, Damage, Rows
 from tidegate_edge.event_log.packing import Run, check_run, pack_again, unpack_runs
 from tidegate_edge.event_log.state import StreamState
 
@@ -61,7 +61,7 @@ def read(
             end = stored_last
             wanted = {"first": first, "last": end, "events": rows_max - len(rows), "size": bytes_max}
             (data,) = connection.execute(_READ.format(stream.queue), wanted).fetchone()
-            more = unpack_runs(stream.name, data or b"", bytes_max).between(first, end)
+            more = unpack_runs(stream.name, data or b"", bytes_max + RUN_BYTES).between(first, end)
         rows += more
         bytes_max -= more.size_bytes
         if rows and (len(rows) >= rows_max or bytes_max <= 0):

@@ -98,12 +98,12 @@ class StreamState:
 
     def row(self) -> tuple[int, str, str, int]:
         """As the tables have it: queue, name, state, checksum."""
-        stored: dict[str, object] = {"next": self.next_sequence, "events": self.events, "kept": self.first_kept}
+        text = f'{{"next":{self.next_sequence},"events":{self.events},"kept":{self.first_kept}'
         if self.batches:
-            stored |= {"uncut": self.first_uncut, "batches": list(map(_batch_values, self.batches))}
+            text += f',"uncut":{self.first_uncut},"batches":{_numbers([*map(_batch_values, self.batches)])}'
         if self.plan is not None and self.is_cut_implied:
-            stored["plan"] = [*self.plan[:4], *self.plan.base_sequences.items()]
-        text = _to_json(stored)
+            text += f',"plan":{_numbers([*self.plan[:4], *self.plan.base_sequences.items()])}'
+        text += "}"
         return self.queue, self.name, text, crc32c(f"{self.name}{text}".encode())
 
     def copy(self) -> StreamState:
@@ -224,7 +224,11 @@ class LogState(LogStats):
         return [batch for stream in self.streams.values() for batch in stream.batches]
 
 
-_to_json: Final = json.JSONEncoder(separators=(",", ":")).encode
+def _numbers(values: list[object]) -> str:
+    """Integers and tuples of several, as JSON, without making an encoder for each commit."""
+    return str(values).replace("(", "[").replace(")", "]").replace(" ", "")
+
+
 _batch_values: Final = attrgetter(*BATCH_FIELDS)
 _stream_values: Final = attrgetter(*(one.name for one in fields(StreamState)))
 _log_values: Final = attrgetter(*(one.name for one in fields(LogState)))

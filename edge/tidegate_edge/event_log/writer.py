@@ -320,9 +320,9 @@ class Writer:
         self._counted_s, self._written_bytes, self._estimated_bytes = now_s, counted, estimated
 
     def _answer(self, committed: Committed, changes: deque[tuple[Change[Any], asyncio.Future[Any]]]) -> None:
-        self._on_commit(self._committer.state)
         for _ in range(committed.groups):
             resolve(self._groups.popleft()[1], None)
+        self._on_commit(self._committer.state)  # second, so that the PUBACKs leave before the uplink works
         for (_, done), result in zip(changes, committed.results, strict=True):
             resolve(done, result, result if isinstance(result, Exception) else None)
 

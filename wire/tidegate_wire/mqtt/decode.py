@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import re
 import struct
+from array import array
 from contextlib import suppress
-from functools import lru_cache
 from typing import Final
 
+from tidegate_wire.columns import cut_evenly, decode_words, has_zero
 from tidegate_wire.mqtt.access import PermittedTopics
 from tidegate_wire.mqtt.bodies import DECODERS, decode_connect, decode_packet_id, decode_protocol_level
 from tidegate_wire.mqtt.errors import (
@@ -393,22 +394,19 @@ class Decoder:
         return Oversized(head, end - reader.offset, str(excess), reason_code)
 
 
-def _cut_alike(data: bytes, head: bytes, between: bytes, stride: int) -> tuple[tuple[int, ...], tuple[bytes, ...]]:
+def _cut_alike(data: bytes, head: bytes, between: bytes, stride: int) -> tuple[array[int], tuple[bytes, ...]]:
     """Packet ids and payloads, if `data` is all packets of `stride` bytes with these bytes around the id; else none."""
     if data.startswith(head, len(data) - stride):
-        count, id_end = len(data) // stride, len(head) + 2
-        layout = f"{len(head)}sH{len(between)}x{stride - id_end - len(between)}s"
-        fields = _compiled(layout, count).unpack(data)
-        ids = fields[1::3]
-        if b"".join(fields[::3]) == head * count and all(ids) and data[id_end::stride].startswith(between * count):
-            return ids, fields[2::3]
-    return (), ()
-
-
-@lru_cache(8)
-def _compiled(layout: str, count: int) -> struct.Struct:
-    """Compiling takes as long as unpacking, and a device's reads are of few sizes."""
-    return struct.Struct(">" + layout * count)
+        count, id_at = len(data) // stride, len(head)
+        payload_at = id_at + 2 + len(between)
+        words = bytearray(2 * count)
+        words[::2], words[1::2] = data[id_at::stride], data[id_at + 1 :: stride]
+        ids = decode_words(words)
+        heads = cut_evenly(data, id_at, count - 1, id_at, stride - id_at)
+        is_alike = data.startswith(head) and b"".join(heads) == head * (count - 1)
+        if is_alike and not has_zero(ids) and data[id_at + 2 :: stride].startswith(between * count):
+            return ids, cut_evenly(data, 0, count, stride - payload_at, payload_at)
+    return array("H"), ()
 
 
 def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import sys
+from array import array
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from itertools import compress
 from typing import TYPE_CHECKING, Final, Protocol
+
+from tidegate_wire.columns import distinct, has_zero
 
 if TYPE_CHECKING:
     from tidegate_wire.mqtt.journal import Page, Row
@@ -69,11 +72,11 @@ class Burst:
 
     __slots__ = ("client_id", "packet_ids", "payloads", "topics")
 
-    def __init__(self, client_id: str, topics: list[str], payloads: list[bytes], packet_ids: list[int]) -> None:
+    def __init__(self, client_id: str, topics: list[str], payloads: list[bytes], packet_ids: Iterable[int]) -> None:
         self.client_id = client_id
         self.topics = topics
         self.payloads = payloads
-        self.packet_ids = packet_ids
+        self.packet_ids = array("H", packet_ids)
         """0 for QoS 0."""
 
     def __len__(self) -> int:
@@ -86,11 +89,15 @@ class Burst:
     def where(self, is_taken: Sequence[object]) -> Burst:
         """Those in whose place stands something true."""
         topics, payloads = list(compress(self.topics, is_taken)), list(compress(self.payloads, is_taken))
-        return Burst(self.client_id, topics, payloads, list(compress(self.packet_ids, is_taken)))
+        return Burst(self.client_id, topics, payloads, compress(self.packet_ids, is_taken))
+
+    def of_qos_1(self) -> Burst:
+        """Those that are acknowledged."""
+        return self.where(self.packet_ids) if has_zero(self.packet_ids) else self
 
     def on_topics(self, is_wanted: Callable[[str], bool]) -> Burst | None:
         """Those whose topic is wanted; None if there is none."""
-        verdicts = set(map(is_wanted, set(self.topics)))
+        verdicts = set(map(is_wanted, distinct(self.topics)))
         if len(verdicts) > 1:
             return self.where(list(map(is_wanted, self.topics)))
         return self if True in verdicts else None

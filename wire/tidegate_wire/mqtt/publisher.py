@@ -6,7 +6,7 @@ the group that appends the message, or, where the message stays local, for what 
 
 from __future__ import annotations
 
-import struct
+from array import array
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
+from tidegate_wire.columns import decode_words, encode_words
 from tidegate_wire.mqtt.access import PermittedTopics
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
@@ -138,7 +139,7 @@ class Publisher:
         if events is not burst and (own := burst.on_topics(self._is_own)) is not None:
             for message in own:
                 self._give_to_host(message)
-        if packet_ids := list(filter(None, burst.packet_ids)):
+        if packet_ids := burst.of_qos_1().packet_ids:
             is_owed = events is not None and any(events.packet_ids)
             self._answer(_pubacks(packet_ids), group if is_owed else None, writes, len(packet_ids))
         return True
@@ -452,10 +453,10 @@ def _ack(qos: int, packet_id: int) -> bytes:
     return (_PUBACK if qos == 1 else _PUBREC) + packet_id.to_bytes(2, "big")
 
 
-def _pubacks(packet_ids: list[int]) -> bytes:
-    words = [int.from_bytes(_PUBACK)] * (2 * len(packet_ids))
+def _pubacks(packet_ids: array[int]) -> bytes:
+    words = decode_words(_PUBACK) * (2 * len(packet_ids))
     words[1::2] = packet_ids
-    return struct.pack(f">{len(words)}H", *words)
+    return encode_words(words)
 
 
 def _crc(message: ReceivedMessage) -> int:

@@ -20,7 +20,6 @@ Positions count a device's entries and only rise: what forgets entries may reach
 
 from __future__ import annotations
 
-import struct
 import sys
 from array import array
 from collections import OrderedDict
@@ -47,8 +46,8 @@ FIRST_ID_MAX: Final = 8
 """An id so low may be the first of a wake even if it follows the last one: SUBSCRIBE and QoS 0 use up ids too."""
 
 _ENTRY_BYTES: Final = 8
-_LOW, _HIGH = (0, 1) if sys.byteorder == "little" else (1, 0)
-"""The places of an entry's halves in memory."""
+_ID_WORD: Final = 2 if sys.byteorder == "little" else 1
+"""The place of the packet id among the four words of an entry in memory."""
 
 Verdict = tuple[ReceivedMessage, bool]
 """A message, and whether it is a repeat."""
@@ -62,14 +61,14 @@ def _entries(arrival: Arrival) -> array[int]:
     """Of the messages that are acknowledged."""
     if not isinstance(arrival, Burst):
         return array("Q", [_entry(arrival.packet_id, arrival.topic, arrival.payload)] if arrival.qos else [])
-    burst = arrival if all(arrival.packet_ids) else arrival.where(arrival.packet_ids)
+    burst = arrival.of_qos_1()
     topics, count = burst.topics, len(burst.topics)
     if count < 2 or topics.count(topics[0]) < count:
         return array("Q", map(_entry, burst.packet_ids, topics, burst.payloads))
-    halves = [0] * (2 * count)
-    halves[_LOW::2] = map(crc32, burst.payloads, [crc32(topics[0].encode())] * count)
-    halves[_HIGH::2] = burst.packet_ids
-    return array("Q", struct.pack(f"={len(halves)}I", *halves))
+    sums = array("Q", [*map(crc32, burst.payloads, [crc32(topics[0].encode())] * count)])
+    words = array("H", sums.tobytes())
+    words[_ID_WORD::4] = burst.packet_ids
+    return array("Q", words.tobytes())
 
 
 class Window:

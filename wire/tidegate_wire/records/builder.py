@@ -7,12 +7,13 @@ All lengths are zigzag varints; -1 is null. What precedes the body (`RecordBatch
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from operator import itemgetter
-from typing import Final, TypeVar
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Final
 
 from crc32c import crc32c
 
+from tidegate_wire.columns import distinct, look_up
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records.compression import ZSTD_LEVEL_DEFAULT, compress_zstd
 from tidegate_wire.records.header import (
@@ -26,9 +27,6 @@ from tidegate_wire.records.header import (
     Compression,
 )
 from tidegate_wire.records.varint import SMALL_VARINTS, SMALL_VARINTS_COUNT, encode_varint
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 Header = tuple[bytes, bytes | None]
 
@@ -49,17 +47,16 @@ def encode_record_body(key: bytes | None, value: bytes | None, headers: bytes = 
     return b"".join((_nullable(key), _nullable(value), headers))
 
 
-def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
-    """The value of each key, from a table of just these keys: what many records share is worked out once."""
-    return [*table.values()] * len(keys) if len(table) < 2 else itemgetter(*keys)(table)
-
-
 def _nullable(value: bytes | None) -> bytes:
     return _NULL if value is None else encode_varint(len(value)) + value
 
 
 _ATTRIBUTES: Final = b"\0"
 """A record's own attributes: none are defined."""
+
+_ONE_BYTE_OFFSETS: Final = 64
+_STRETCH_MIN: Final = 8
+"""Fewer records of one time are added sooner one by one."""
 
 
 class RecordBatchBuilder:
@@ -131,26 +128,33 @@ class RecordBatchBuilder:
         self.size_bytes += size + len(length)
 
     def extend_encoded(self, timestamps_ms: Sequence[int], bodies: Sequence[bytes]) -> None:
-        """`append_encoded` for many records, column by column."""
-        if not bodies:
-            return
-        start, end = self.record_count, self.record_count + len(bodies)
-        if start == 0:
-            self._base_timestamp_ms = self._max_timestamp_ms = timestamps_ms[0]
-        deltas = {ms: _ATTRIBUTES + encode_varint(ms - self._base_timestamp_ms) for ms in set(timestamps_ms)}
-        times = look_up(deltas, timestamps_ms)
-        offsets = [*SMALL_VARINTS[start:end], *map(encode_varint, range(max(start, SMALL_VARINTS_COUNT), end))]
-        parts = [b""] * (4 * len(bodies))
-        parts[0::4] = [
-            SMALL_VARINTS[size] if size < SMALL_VARINTS_COUNT else encode_varint(size)
-            for time, offset, body in zip(times, offsets, bodies, strict=True)
-            for size in [len(time) + len(offset) + len(body)]
-        ]
-        parts[1::4], parts[2::4], parts[3::4] = times, offsets, bodies
+        """`append_encoded` for many records; column by column where they came together, and so have one time."""
+        end = 0
+        for timestamp_ms, same in groupby(timestamps_ms):
+            start, end = end, end + len([*same])
+            while start < end:
+                if end - start >= _STRETCH_MIN and self.record_count >= _ONE_BYTE_OFFSETS:
+                    start += self._extend(timestamp_ms, bodies[start:end])
+                else:
+                    self.append_encoded(timestamp_ms, bodies[start])
+                    start += 1
+
+    def _extend(self, timestamp_ms: int, bodies: Sequence[bytes]) -> int:
+        """Add as many as have offsets of one length; returns how many."""
+        start = self.record_count
+        offset_bytes = len(encode_varint(start))
+        end = min(start + len(bodies), 1 << 7 * offset_bytes - 1)
+        bodies = bodies[: end - start]
+        time, sizes = _ATTRIBUTES + encode_varint(timestamp_ms - self._base_timestamp_ms), list(map(len, bodies))
+        fronts = {size: encode_varint(len(time) + offset_bytes + size) + time for size in distinct(sizes)}
+        parts = [b""] * (3 * len(bodies))
+        parts[0::3], parts[2::3] = look_up(fronts, sizes), bodies
+        parts[1::3] = SMALL_VARINTS[start:end] if end <= SMALL_VARINTS_COUNT else map(encode_varint, range(start, end))
         self._parts.append(b"".join(parts))
-        self._max_timestamp_ms = max(self._max_timestamp_ms, *deltas)
+        self._max_timestamp_ms = max(self._max_timestamp_ms, timestamp_ms)
         self.record_count = end
         self.size_bytes += len(self._parts[-1])
+        return len(bodies)
 
     def build(self) -> bytes:
         """The batch, base offset 0 and no leader epoch: the log that takes it stamps both."""

@@ -1,0 +1,59 @@
+"""Work on a field of many messages at once, without a step of the interpreter or an object for each."""
+
+from __future__ import annotations
+
+import struct
+import sys
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from operator import itemgetter
+from typing import Final, TypeVar
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_IS_SWAPPED: Final = sys.byteorder == "little"
+
+
+def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
+    """The value of each key: what many share is worked out once."""
+    return [table[keys[0]]] * len(keys) if len(table) == 1 or len(keys) == 1 else itemgetter(*keys)(table)
+
+
+def distinct(column: Sequence[V]) -> tuple[V, ...]:
+    """Its values in the order of their coming; quickest where there is one."""
+    if column and column[0] == column[-1] and column.count(column[0]) == len(column):
+        return (column[0],)
+    return tuple(dict.fromkeys(column))
+
+
+def encode_words(words: Iterable[int]) -> bytes:
+    """Numbers of two bytes, big-endian."""
+    copy = array("H", words)
+    if _IS_SWAPPED:
+        copy.byteswap()
+    return copy.tobytes()
+
+
+def decode_words(data: bytes | bytearray) -> array[int]:
+    """What `encode_words` was given."""
+    words = array("H", data)
+    if _IS_SWAPPED:
+        words.byteswap()
+    return words
+
+
+def has_zero(words: array[int]) -> bool:
+    """As `0 in words`, which makes an object of each."""
+    return b"\0\0" in words.tobytes() and 0 in words
+
+
+def cut_evenly(data: bytes, start: int, count: int, size_bytes: int, gap_bytes: int = 0) -> tuple[bytes, ...]:
+    """So many pieces of one size, each behind a gap."""
+    return _layout(count, size_bytes, gap_bytes).unpack_from(data, start)
+
+
+@lru_cache(32)
+def _layout(count: int, size_bytes: int, gap_bytes: int) -> struct.Struct:
+    return struct.Struct((f"{gap_bytes}x{size_bytes}s" if gap_bytes else f"{size_bytes}s") * count)
