@@ -17,6 +17,7 @@ from typing import Any, Final, Literal, NamedTuple
 from tidegate_edge.errors import CutConflict, EventLogFailed
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.event import EventEncoder, Incoming
+from tidegate_edge.event_log.procedures import Procedures
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.space import Reserve, free_bytes, is_out_of_space
 from tidegate_edge.event_log.state import LogLimits, LogState
@@ -41,6 +42,13 @@ _LOOK_BYTES: Final = 256 * 1024
 
 _COMMIT_BYTES: Final = 7_000
 """What a small commit costs the disk, about."""
+
+_UNMEASURED_BYTES_MAX: Final = 1024 * 1024
+"""Stored between two questions to SQLite of how large the log is."""
+
+_PLENTY_BYTES: Final = 1024 * 1024 * 1024
+_PLENTY_S: Final = 0.25
+"""A disk that has so much to spare is not asked again for so long."""
 
 _TRUNCATE_WAL: Final = "PRAGMA wal_checkpoint(TRUNCATE)"
 
@@ -92,6 +100,9 @@ class Committer:
         self._path = path
         self._directory = path.parent
         self._encoder = EventEncoder(edge)
+        self._procedures = Procedures(connection)
+        self._has_space_until_s = 0.0
+        self._unmeasured_bytes = 0
         self._reserve = Reserve(path, limits.reserve_bytes)
         self._looked_at_bytes = 0
         self._pinned_bytes = 0
@@ -129,18 +140,23 @@ class Committer:
         """
         try:
             has_space = bool(groups) and self._has_space()
-            self._connection.execute("BEGIN IMMEDIATE")
             if draft is None or (groups and not has_space):
-                draft = self._work_out(self._connection, groups, changes, has_space=has_space)
-            transaction, committed = draft
-            transaction.write(self._connection)
-            self._connection.execute("COMMIT")
-            self.state = transaction.state
-            self.estimated_bytes += _COMMIT_BYTES + 2 * transaction.spilled_bytes
-            if changes or self.estimated_bytes - self._looked_at_bytes >= _LOOK_BYTES:
-                self._look_at_wal()
+                draft = None
+                self._connection.execute("BEGIN IMMEDIATE")
+                transaction, committed = self._work_out(self._connection, groups, changes, has_space=has_space)
+                transaction.write()
+                self._connection.execute("COMMIT")
+            else:
+                transaction, committed = draft
+                self._procedures.commit(transaction.statements)
         except (sqlite3.Error, OSError) as error:
             raise self._roll_back(error) from error
+        self.state = transaction.state
+        if draft is not None:
+            self._weigh(transaction)
+        self.estimated_bytes += _COMMIT_BYTES + 2 * transaction.spilled_bytes
+        if changes or self.estimated_bytes - self._looked_at_bytes >= _LOOK_BYTES:
+            self._look_at_wal()
         self._is_shrunk &= not has_space
         return committed
 
@@ -225,7 +241,26 @@ class Committer:
         return Transaction(connection, self.state, self._encoder, self.limits, time.time_ns() // 1_000_000)
 
     def _has_space(self) -> bool:
-        return free_bytes(self._directory) >= max(1, self.limits.disk_free_bytes_min) and self._reserve.hold()
+        if time.monotonic() >= self._has_space_until_s:
+            spare_bytes = free_bytes(self._directory) - max(1, self.limits.disk_free_bytes_min)
+            if spare_bytes < 0:
+                return False
+            if spare_bytes >= _PLENTY_BYTES:
+                self._has_space_until_s = time.monotonic() + _PLENTY_S
+        return self._reserve.hold()
+
+    def _weigh(self, draft: Transaction) -> None:
+        """Bring the sizes up to a committed draft: by estimate while the log only grows, far from its limit."""
+        state, grown_bytes = self.state, draft.spilled_bytes
+        if not (grown_bytes or draft.has_swept):
+            return
+        state.file_bytes, state.free_bytes = state.file_bytes + grown_bytes, max(0, state.free_bytes - grown_bytes)
+        self._unmeasured_bytes += grown_bytes
+        is_near_limit = state.used_bytes + 4 * _UNMEASURED_BYTES_MAX >= self.limits.backlog_bytes_max
+        if draft.has_swept or is_near_limit or self._unmeasured_bytes >= _UNMEASURED_BYTES_MAX:
+            with self._if_possible():
+                state.file_bytes, state.free_bytes = used_bytes(self._connection, state.page_bytes)
+                self._unmeasured_bytes = 0
 
     def _look_at_wal(self) -> None:
         self._looked_at_bytes = self.estimated_bytes
@@ -255,7 +290,7 @@ class Committer:
             transaction = self._begin(self._connection)
             self._connection.execute("BEGIN IMMEDIATE")
             transaction.finish(copies_states=True)
-            transaction.write(self._connection)
+            transaction.write()
             self._connection.execute("COMMIT")
             self.state = transaction.state
         _, frames, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()

@@ -178,7 +178,7 @@ def _rebuild(remains: _Remains, new: sqlite3.Connection, edge: str) -> tuple[int
             reason = f"{REASON}; events from {stream.next_sequence} on, if there were any, are missing uncounted"
             transaction.add_loss(name, 0, 0, 0, why="damaged", reason=reason)
     transaction.finish(copies_states=True)
-    transaction.write(new)
+    transaction.write()
     return state.events, transaction.state.lost_events - state.lost_events
 
 

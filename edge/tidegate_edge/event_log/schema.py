@@ -70,7 +70,7 @@ def configure(connection: sqlite3.Connection) -> None:
         "journal_mode = WAL",
         "synchronous = FULL",  # NORMAL lost acknowledged rows in 20 of 20 power cuts, FULL in none of 80
         "wal_autocheckpoint = 0",  # SQLite ignores errors of automatic checkpoints; committer.py makes its own
-        "cache_size = -1024",  # what is written is seldom read here, and more would only push the processor's cache out
+        "cache_size = -8192",  # holds what a batch frees: spilled, that would need room on a full disk
         "temp_store = MEMORY",
         "secure_delete = OFF",  # some builds zero what is freed, which would write every event a third time
     ):

@@ -67,7 +67,9 @@ class Transaction:
         self._encoder = encoder
         self._appended_bytes = 0
         self._folds_from_bytes: int | None = None
-        self._statements: list[Statement] = []
+        self.statements: list[Statement] = []
+        """Those that wait."""
+        self.has_swept = False
         self._is_measured = True
 
     @property
@@ -211,20 +213,20 @@ class Transaction:
             self._write_head()
         state.unwritten = frozenset()
 
-    def write(self, connection: sqlite3.Connection) -> None:
+    def write(self) -> None:
         """Execute what waits, between the caller's BEGIN and COMMIT."""
-        self._connection = connection
-        self._execute(connection)
+        assert self._connection is not None, "a draft's statements are for `Procedures`"
+        self._execute(self._connection)
         self._measure()
 
     def _add(self, *statements: Statement) -> None:
-        self._statements += statements
+        self.statements += statements
         self._is_measured = False
 
     def _execute(self, connection: sqlite3.Connection) -> None:
-        for sql, values in self._statements:
+        for sql, values in self.statements:
             connection.execute(sql, values)
-        self._statements.clear()
+        self.statements.clear()
 
     def _append_records(self, stream: StreamState, events: Sequence[Incoming]) -> Rows:
         following = EventSequence(stream.next_sequence + count_events(events))
@@ -255,7 +257,7 @@ class Transaction:
             if gone > 0 and (at_once or gone >= SWEEP_EVENTS or kept > known.stored_last):
                 stream = self.stream(known.name)
                 self._add(*runs.sweeping(stream))
-                stream.swept = kept - 1
+                stream.swept, self.has_swept = kept - 1, True
 
     def _fit_head(self) -> None:
         """Move out of the head what its page has no room for: notes, events, states, whichever helps."""
@@ -291,7 +293,7 @@ class Transaction:
         for name, row in state.head.items():
             rows = state.streams[name].head
             values += (*row, pack_run(name, rows) if rows else b"")
-        self._statements += (
+        self.statements += (
             ("DELETE FROM head", ()),  # first, or the page would split for a moment
             (f"INSERT INTO head VALUES (0,NULL,NULL,?,?){',(?,?,?,?,?)' * len(state.head)}", values),
         )

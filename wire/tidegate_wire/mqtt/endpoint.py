@@ -94,7 +94,7 @@ class MqttEndpoint:
         self._acceptors: list[TlsAcceptor] = []
         self._tick_handle: asyncio.TimerHandle | None = None
         self._read_buffer = bytearray(_READ_BYTES_MAX)
-        self._poller = _Poller(partial(self._end_turn, is_all_read=True))
+        self._poller = _Poller(partial(self._end_turn, at_once=True))
         self._logins: dict[ServerConnection, asyncio.Task[None]] = {}
         """Clients that `access` looks at, until it has decided or they are gone."""
         self._server = Server(
@@ -231,12 +231,12 @@ class MqttEndpoint:
 
     # A turn: something happened, then everyone writes once
 
-    def _end_turn(self, *, is_all_read: bool = False) -> None:
+    def _end_turn(self, *, at_once: bool = False) -> None:
         server = self._server
         server.flush()
         is_starting = self._start_handle is not None and not self._start_at_s
         if not is_starting and not (server.intake.is_empty and server.journal.is_empty):
-            self._schedule(is_all_read=is_all_read)
+            self._schedule(at_once=at_once)
 
     def _end_read(self, loop: asyncio.AbstractEventLoop) -> None:
         """The first socket of a round of the loop ends its turn at once; the others share one, so that a subscriber of
@@ -266,9 +266,9 @@ class MqttEndpoint:
 
     # Groups and pages
 
-    def _schedule(self, *, is_all_read: bool) -> None:
-        """Start when the group or the page has filled long enough; at the soonest when all sockets that are readable
-        now were read.
+    def _schedule(self, *, at_once: bool) -> None:
+        """Start when the group or the page has filled long enough; unless `at_once`, no sooner than all sockets that
+        are readable now were read.
         """
         loop, intake, journal = asyncio.get_running_loop(), self._server.intake, self._server.journal
         now_s, at_s = loop.time(), math.inf
@@ -284,7 +284,7 @@ class MqttEndpoint:
                 at_s = min(at_s, self._page_since_s + wait_s)
         if at_s == math.inf or (self._start_handle is not None and self._start_at_s <= max(at_s, now_s)):
             return
-        if is_all_read and at_s <= now_s:
+        if at_once and at_s <= now_s:
             self._start()
             return
         if self._start_handle is not None:
@@ -343,7 +343,7 @@ class MqttEndpoint:
             trace = None if isinstance(error, TidegateError | asyncio.CancelledError) else error
             log.error("mqtt_append_failed", messages=group.count, reason=str(error), exc_info=trace)
             server.failed(group, now_s)
-        self._end_turn()
+        self._end_turn(at_once=True)  # what has waited does not wait for further reads
 
     # Connections
 
