@@ -1,19 +1,21 @@
 """A blind MQTT load generator, in a process of its own: it sends bytes made beforehand and counts PUBACK bytes.
 
 `python -m bench.generator '{...}'` takes a JSON object with the fields of `Load` and prints one of `Outcome`. QoS 1
-PUBLISH packets of one size with cycling packet ids are made before it starts; each PUBACK (four bytes) lets one more
+PUBLISH packets with cycling packet ids are made before it starts; each PUBACK (four bytes) lets one more
 go. So what it measures is the server: it looks into nothing that it receives, but for its length.
 """
 
 from __future__ import annotations
 
 import json
+import random
 import selectors
 import socket
 import subprocess
 import sys
 import time
 from dataclasses import asdict, dataclass, field
+from itertools import accumulate
 
 from tidegate_wire.address import Address
 from tidegate_wire.mqtt.encode import encode
@@ -33,6 +35,8 @@ class Load:
     window: int
     """Unacknowledged packets of each client at most."""
     payload_bytes: int
+    is_varied: bool = False
+    """Payloads of random sizes, a fifth around `payload_bytes`, on eight topics; otherwise all packets are alike."""
     seconds: float = 0.0
     """How long to measure, after `warm_up_s`; 0 where `packets` says when it ends."""
     warm_up_s: float = 1.0
@@ -56,7 +60,7 @@ class Outcome:
 class _Client:
     socket: socket.socket
     packets: bytes
-    packet_bytes: int
+    offsets: list[int]
     next_packet: int = 0
     torn_bytes: int = 0
     unsent: memoryview = field(default_factory=lambda: memoryview(b""))
@@ -66,8 +70,7 @@ class _Client:
         parts = [bytes(self.unsent)]
         while count:
             run = min(count, PACKET_IDS - self.next_packet)
-            start = self.next_packet * self.packet_bytes
-            parts.append(self.packets[start : start + run * self.packet_bytes])
+            parts.append(self.packets[self.offsets[self.next_packet] : self.offsets[self.next_packet + run]])
             self.next_packet = (self.next_packet + run) % PACKET_IDS
             count -= run
         self.unsent = memoryview(b"".join(parts))
@@ -142,12 +145,15 @@ def _connect(load: Load, number: int) -> _Client:
     connack = connection.recv(CONNACK_BYTES, socket.MSG_WAITALL)
     assert connack == b"\x20\x02\x00\x00", connack
     connection.setblocking(False)
-    payload = b"x" * load.payload_bytes
-    packets = [
-        encode(Publish(topic=f"bench/{name}", payload=payload, qos=1, packet_id=packet_id), ProtocolVersion.V311)
-        for packet_id in range(1, PACKET_IDS + 1)
-    ]
-    return _Client(socket=connection, packets=b"".join(packets), packet_bytes=len(packets[0]))
+    chance, packets = random.Random(number), []
+    for packet_id in range(1, PACKET_IDS + 1):
+        topic, size_bytes = f"bench/{name}", load.payload_bytes
+        if load.is_varied:
+            topic, size_bytes = f"{topic}/{packet_id % 8}", round(size_bytes * chance.uniform(0.8, 1.2))
+        packets.append(
+            encode(Publish(topic=topic, payload=b"x" * size_bytes, qos=1, packet_id=packet_id), ProtocolVersion.V311)
+        )
+    return _Client(socket=connection, packets=b"".join(packets), offsets=[*accumulate(map(len, packets), initial=0)])
 
 
 def _host_port(text: str) -> tuple[str, int]:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.edge.support import event, open_log
+from tests.edge.support import event, open_log, until
 from tidegate_edge.event_log import Refusal, RefuseEvent
 from tidegate_edge.uplink.backlog import Backlog
 from tidegate_edge.uplink.encoder import BatchEncoder
@@ -38,7 +38,7 @@ async def test_the_next_cut_is_encoded_while_one_is_synced(tmp_path, monkeypatch
         backlog = Backlog(log, "e")
         (first,), _ = await backlog.cut(WANTED, LIMIT)
         following = first.last_sequence + 1
-        assert firsts == [1, following]
+        await until(lambda: firsts == [1, following], "the next cut is encoded")
         if dropped:
             refusal = Refusal(reason="a test", record_batch=b"")
             await log.change(

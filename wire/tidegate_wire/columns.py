@@ -18,14 +18,17 @@ _IS_SWAPPED: Final = sys.byteorder == "little"
 
 def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
     """The value of each key: what many share is worked out once."""
-    return [table[keys[0]]] * len(keys) if len(table) == 1 or len(keys) == 1 else itemgetter(*keys)(table)
+    if len(table) > 1 and len(keys) > 1:
+        values: Sequence[V] = itemgetter(*keys)(table)
+        return values
+    return [table[keys[0]]] * len(keys) if keys else []
 
 
 def distinct(column: Sequence[V]) -> tuple[V, ...]:
-    """Its values in the order of their coming; quickest where there is one."""
+    """Each of its values once; quickest where there is one."""
     if column and column[0] == column[-1] and column.count(column[0]) == len(column):
         return (column[0],)
-    return tuple(dict.fromkeys(column))
+    return tuple(set(column))
 
 
 def encode_words(words: Iterable[int]) -> bytes:

@@ -215,26 +215,26 @@ class EventEncoder:
         assert len(bodies) == len(rows.sequences)
         return rows
 
-    def bodies(self, burst: EventBurst, first: int, sizes: Sequence[int]) -> list[bytes]:
+    def bodies(self, burst: EventBurst, first: int, sizes: Sequence[int]) -> Sequence[bytes]:
         """Of a burst whose payloads have these sizes, without a step of the interpreter for any."""
         leads = {}
         for topic in distinct(burst.topics):
             key, leads[topic] = self._template(burst.device, topic)
         fronts = {size: key + encode_varint(size) for size in distinct(sizes)}
         tail = _received(burst.event_time_ms)
-        bodies: list[bytes] = []
-        for thousands, rests in _decimals(range(first, first + len(sizes))):
-            some = slice(len(bodies), len(bodies) + len(rests))
-            if len(fronts) == len(leads) == 1:  # one join for all, and they are cut apart
-                parts = [fronts[sizes[0]], b"", leads[topic] + thousands, b"", tail] * len(rests)
-                parts[1::5], parts[3::5] = burst.payloads[some], rests
-                joined = b"".join(parts)
-                bodies += cut_evenly(joined, 0, len(rests), len(joined) // len(rests))
-            else:
-                middles = look_up({topic: lead + thousands for topic, lead in leads.items()}, burst.topics[some])
-                columns = (look_up(fronts, sizes[some]), burst.payloads[some], middles, rests, repeat(tail))
-                bodies += map(b"".join, zip(*columns, strict=False))
-        return bodies
+        middles: list[bytes] = []
+        rests: list[bytes] = []
+        for thousands, some in _decimals(range(first, first + len(sizes))):
+            topics = burst.topics[len(rests) : len(rests) + len(some)]
+            middles += look_up({topic: lead + thousands for topic, lead in leads.items()}, topics)
+            rests += some
+        if len(fronts) == len(leads) == 1 and len(middles[0] + rests[0]) == len(middles[-1] + rests[-1]):
+            front = fronts[sizes[0]]  # all are of one size: one join for all, and they are cut apart
+            parts = [tail + front] * (4 * len(sizes) + 1)
+            parts[0], parts[1::4], parts[2::4], parts[3::4], parts[-1] = front, burst.payloads, middles, rests, tail
+            joined = b"".join(parts)
+            return cut_evenly(joined, 0, len(sizes), len(joined) // len(sizes))
+        return list(map(b"".join, zip(look_up(fronts, sizes), burst.payloads, middles, rests, repeat(tail))))
 
     def _body(self, event: Event, sequence: int) -> bytes:
         key, lead = self._template(event.device, event.topic)

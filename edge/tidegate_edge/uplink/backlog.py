@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -45,11 +44,11 @@ log = structlog.get_logger()
 
 
 class _Ahead(NamedTuple):
-    """A cut that was encoded before the window asked for it."""
+    """A cut that is encoded before the window asks for it."""
 
     wanted: CutWanted
     read_from: int
-    encoded: EncodedCut | TooLarge | None
+    encoding: asyncio.Task[EncodedCut | TooLarge | None]
 
     def fits(self, wanted: CutWanted, first_uncut: int) -> bool:
         """Whether it is what is asked for; `rows_max` is only a guess at how many fill it."""
@@ -73,14 +72,14 @@ class Backlog:
         async with self._log.cutting(wanted.stream):
             state = self._log.stats.streams[wanted.stream]
             if ahead is not None and ahead.fits(wanted, state.first_uncut):
-                encoded = ahead.encoded
+                encoded = await ahead.encoding
             else:
                 encoded = await self._encode(wanted, state.first_uncut)
         try:
             if isinstance(encoded, EncodedCut):
-                is_worth_it = _is_followed(wanted, encoded, state.uncut)
-                async with self._reading_ahead(wanted, encoded) if is_worth_it else nullcontext():
-                    return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
+                if _is_followed(wanted, encoded, state.uncut):
+                    self._encode_ahead(wanted, encoded)
+                return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
             if isinstance(encoded, TooLarge):
                 await self._refuse_event(wanted, state.first_uncut, encoded, limit)
         except CutConflict as conflict:
@@ -132,19 +131,16 @@ class Backlog:
             bytes_max=wanted.target_bytes * share,
         )
 
-    @asynccontextmanager
-    async def _reading_ahead(self, wanted: CutWanted, cut: EncodedCut) -> AsyncIterator[None]:
-        """While a cut is synced, encode the next."""
+    def _encode_ahead(self, wanted: CutWanted, cut: EncodedCut) -> None:
+        """While a cut is synced and sent, encode the next."""
         bases = {
             one.partition: BatchSequence((one.base_sequence + one.record_count) & SEQUENCE_MAX) for one in cut.batches
         }
         following, first = replace(wanted, base_sequences={**wanted.base_sequences, **bases}), cut.last_sequence + 1
-        reading = asyncio.create_task(self._encode(following, first))
-        try:
-            yield
-            self._ahead[wanted.stream] = _Ahead(following, first, await reading)
-        finally:
-            reading.cancel()
+        encoding = asyncio.create_task(self._encode(following, first))
+        # It may never be asked for, and a log that fails says so itself.
+        encoding.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self._ahead[wanted.stream] = _Ahead(following, first, encoding)
 
     async def _encode_again(self, batch: CutBatch, records_max: int | None = None) -> bytes:
         record_batch = await self._log.read(

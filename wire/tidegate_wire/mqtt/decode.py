@@ -276,7 +276,7 @@ class Decoder:
             end = body + length
             if end > size or length > length_max:
                 break
-            topic_end = body + 2 + (buffer[body] << 8 | buffer[body + 1])
+            topic_end = body + 2 + (buffer[body] * 256 + buffer[body + 1])
             if first_byte == 0x30:
                 payload_start = topic_end
                 packet_id = 0
@@ -284,7 +284,7 @@ class Decoder:
                 payload_start = topic_end + 2
                 if payload_start > end:
                     break
-                packet_id = buffer[topic_end] << 8 | buffer[topic_end + 1]
+                packet_id = buffer[topic_end] * 256 + buffer[topic_end + 1]
                 if not packet_id:
                     break
             if v5:  # an empty property section is one zero byte

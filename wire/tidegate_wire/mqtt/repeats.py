@@ -27,6 +27,7 @@ from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
+from tidegate_wire.columns import distinct, look_up
 from tidegate_wire.mqtt.journal import Journal, Row
 from tidegate_wire.mqtt.messages import Arrival, Burst, ReceivedMessage
 
@@ -62,10 +63,8 @@ def _entries(arrival: Arrival) -> array[int]:
     if not isinstance(arrival, Burst):
         return array("Q", [_entry(arrival.packet_id, arrival.topic, arrival.payload)] if arrival.qos else [])
     burst = arrival.of_qos_1()
-    topics, count = burst.topics, len(burst.topics)
-    if count < 2 or topics.count(topics[0]) < count:
-        return array("Q", map(_entry, burst.packet_ids, topics, burst.payloads))
-    sums = array("Q", [*map(crc32, burst.payloads, [crc32(topics[0].encode())] * count)])
+    of_topics = {topic: crc32(topic.encode()) for topic in distinct(burst.topics)}
+    sums = array("Q", [*map(crc32, burst.payloads, look_up(of_topics, burst.topics))])
     words = array("H", sums.tobytes())
     words[_ID_WORD::4] = burst.packet_ids
     return array("Q", words.tobytes())
