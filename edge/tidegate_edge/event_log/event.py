@@ -19,7 +19,7 @@ RUN_BYTES: Final = 32 * 1024
 """Of the bodies of a run, unless one alone is larger: what a damaged page costs, and a small cut has to read."""
 
 _RUN_OVERHEAD_BYTES: Final = 20
-_INDEX_BYTES: Final = 14
+INDEX_BYTES: Final = 14
 """What a run of records takes beside its bodies, and for each of them."""
 _THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 
@@ -109,7 +109,7 @@ class Rows:
         some = Rows(self.sequences[part], self.event_times_ms[part], self.packet_ids[part], self.bodies[part])
         if self._size_bytes and 2 * len(some) > len(self):  # what is left out is weighed sooner
             others = self.bodies[:start] + self.bodies[end:]
-            some._size_bytes = self._size_bytes - _INDEX_BYTES * len(others) - sum(map(len, others))
+            some._size_bytes = self._size_bytes - INDEX_BYTES * len(others) - sum(map(len, others))
         return some
 
     def __add__(self, later: Rows) -> Rows:
@@ -136,7 +136,7 @@ class Rows:
 
     def fitting(self, size_bytes: int) -> int:
         """How many of the oldest make a run of at most that size."""
-        return self.within(size_bytes - bodies_at(0), _INDEX_BYTES)
+        return self.within(size_bytes - bodies_at(0), INDEX_BYTES)
 
     def within(self, size_bytes: int, overhead_bytes: int) -> int:
         """How many of the oldest bodies take at most that size, with so much more for each. Quick if nearly all."""
@@ -275,7 +275,7 @@ def decode_body(body: bytes) -> list[bytes]:
 
 def bodies_at(count: int) -> int:
     """Where they begin in a run of so many records."""
-    return _RUN_OVERHEAD_BYTES + _INDEX_BYTES * count
+    return _RUN_OVERHEAD_BYTES + INDEX_BYTES * count
 
 
 def _texts(*texts: str) -> bytes:

@@ -28,7 +28,16 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from tidegate_edge.event_log.event import RUN_BYTES, Damage, EventBurst, EventEncoder, Rows, bodies_at, decode_body
+from tidegate_edge.event_log.event import (
+    INDEX_BYTES,
+    RUN_BYTES,
+    Damage,
+    EventBurst,
+    EventEncoder,
+    Rows,
+    bodies_at,
+    decode_body,
+)
 from tidegate_wire.columns import cut_evenly, decode_words, distinct, encode_words, look_up
 
 BURST_EVENTS_MIN: Final = 16
@@ -36,6 +45,8 @@ BURST_EVENTS_MIN: Final = 16
 
 RUN_HEADER: Final = struct.Struct(">IqI")
 BURST_HEADER: Final = struct.Struct(">IqIIq")
+KIND_AT: Final = 12
+"""The byte whose highest bit tells a burst."""
 _IS_BURST: Final = 1 << 31
 _OFFSET: Final = struct.Struct(">I")
 _BURST_INDEX_BYTES: Final = 6
@@ -142,26 +153,21 @@ def unpack_runs(stream: str, data: bytes, bytes_max: int = 2**62) -> Rows:
     times_ms: list[int] = []
     packet_ids = bytearray()
     bodies: list[bytes] = []
-    start = size_bytes = 0
-    while start < len(data) and (not start or bodies_at(len(bodies)) + size_bytes < bytes_max):
+    start, size_bytes = 0, bodies_at(0)
+    while start < len(data) and (not start or size_bytes < bytes_max):
         first, count, run = check_run(stream, data, start)
-        columns = _of_burst(run) if RUN_HEADER.unpack_from(run)[2] & _IS_BURST else _of_records(run, count)
+        times, ids, some, some_bytes = _of_burst(run) if run[KIND_AT] & 0x80 else _of_records(run, count)
         sequences += range(first, first + count)
-        times_ms += columns.event_times_ms
-        packet_ids += columns.packet_ids
-        bodies += columns.bodies
-        size_bytes += columns.bodies_bytes
+        times_ms += times
+        packet_ids += ids
+        bodies += some
+        size_bytes += some_bytes + INDEX_BYTES * count
         start += len(run)
-    return Rows(
-        sequences, times_ms, decode_words(packet_ids), bodies, size_bytes and bodies_at(len(bodies)) + size_bytes
-    )
+    return Rows(sequences, times_ms, decode_words(packet_ids), bodies, size_bytes if bodies else 0)
 
 
-class _Columns(NamedTuple):
-    event_times_ms: Sequence[int]
-    packet_ids: bytes
-    bodies: Sequence[bytes]
-    bodies_bytes: int
+_Columns = tuple[Sequence[int], bytes, Sequence[bytes], int]
+"""Of a run: event times, packet identifiers, bodies, and the size of these."""
 
 
 def _of_records(run: bytes, count: int) -> _Columns:
@@ -172,9 +178,7 @@ def _of_records(run: bytes, count: int) -> _Columns:
     else:
         times_ms = struct.unpack_from(f">{count}q", run, times_at)
     packet_ids = run[times_at + 8 * count : offsets[0]]
-    return _Columns(
-        times_ms, packet_ids, _cut_up(run, offsets[0], map(sub, offsets[1:], offsets)), len(run) - offsets[0]
-    )
+    return (times_ms, packet_ids, _cut_up(run, offsets[0], map(sub, offsets[1:], offsets)), len(run) - offsets[0])
 
 
 def _of_burst(run: bytes) -> _Columns:
@@ -188,7 +192,7 @@ def _of_burst(run: bytes) -> _Columns:
     is_even = sizes.count(sizes[0]) == count
     payloads = cut_evenly(run, payloads_at, count, sizes[0]) if is_even else _cut_up(run, payloads_at, sizes)
     bodies = _encoder(edge).bodies(EventBurst("", device, topics, time_ms, payloads, ()), first, sizes)
-    return _Columns([time_ms] * count, run[ids_at:numbers_at], bodies, len(b"".join(bodies)))  # faster than a sum
+    return ([time_ms] * count, run[ids_at:numbers_at], bodies, len(b"".join(bodies)))  # faster than a sum
 
 
 def _cut_up(run: bytes, start: int, sizes: Iterable[int]) -> list[bytes]:

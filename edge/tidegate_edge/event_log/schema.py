@@ -11,7 +11,7 @@ import sqlite3
 from typing import Final
 
 from tidegate_edge.event_log.cuts import BATCH_FIELDS
-from tidegate_edge.event_log.packing import BURST_HEADER, RUN_HEADER
+from tidegate_edge.event_log.packing import BURST_HEADER, KIND_AT, RUN_HEADER
 
 APPLICATION_ID: Final = 0x54474C31
 """`TGL1` in the file's header: how an event log is told from any other SQLite file."""
@@ -135,7 +135,8 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
     )
     # The LIMIT keeps SQLite from reading a run anew for each of its events.
     each = (
-        f"FROM (SELECT *, substr(run, 13, 1) >= x'80' AS is_burst FROM ({' UNION ALL '.join(runs)}) LIMIT -1)"
+        f"FROM (SELECT *, substr(run, {KIND_AT + 1}, 1) >= x'80' AS is_burst"
+        f" FROM ({' UNION ALL '.join(runs)}) LIMIT -1)"
         " CROSS JOIN json_each('[' || replace(hex(zeroblob(events - 1)), '00', '0,') || '0]') WHERE first + key >= kept"
     )
     events.append(f"SELECT stream, sequence, {_event_columns()} FROM records")

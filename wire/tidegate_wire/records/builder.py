@@ -8,7 +8,7 @@ All lengths are zigzag varints; -1 is null. What precedes the body (`RecordBatch
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import groupby
+from operator import add
 from typing import Final
 
 from crc32c import crc32c
@@ -54,9 +54,9 @@ def _nullable(value: bytes | None) -> bytes:
 _ATTRIBUTES: Final = b"\0"
 """A record's own attributes: none are defined."""
 
-_ONE_BYTE_OFFSETS: Final = 64
-_STRETCH_MIN: Final = 8
-"""Fewer records of one time are added sooner one by one."""
+_COLUMN_MIN: Final = 8
+_COLUMN_MAX: Final = 512
+"""Records that are added in one go: fewer are quicker one by one, and more leave the processor's cache."""
 
 
 class RecordBatchBuilder:
@@ -128,33 +128,35 @@ class RecordBatchBuilder:
         self.size_bytes += size + len(length)
 
     def extend_encoded(self, timestamps_ms: Sequence[int], bodies: Sequence[bytes]) -> None:
-        """`append_encoded` for many records; column by column where they came together, and so have one time."""
-        end = 0
-        for timestamp_ms, same in groupby(timestamps_ms):
-            start, end = end, end + len([*same])
-            while start < end:
-                if end - start >= _STRETCH_MIN and self.record_count >= _ONE_BYTE_OFFSETS:
-                    start += self._extend(timestamp_ms, bodies[start:end])
-                else:
-                    self.append_encoded(timestamp_ms, bodies[start])
-                    start += 1
+        """`append_encoded` for many records, column by column."""
+        at = 0
+        while at < len(bodies):
+            if self.record_count and len(bodies) - at >= _COLUMN_MIN:
+                longer_from = 1 << 7 * len(encode_varint(self.record_count)) - 1
+                count = min(_COLUMN_MAX, longer_from - self.record_count)
+                self._extend(timestamps_ms[at : at + count], bodies[at : at + count])
+                at += count
+            else:
+                self.append_encoded(timestamps_ms[at], bodies[at])
+                at += 1
 
-    def _extend(self, timestamp_ms: int, bodies: Sequence[bytes]) -> int:
-        """Add as many as have offsets of one length; returns how many."""
-        start = self.record_count
-        offset_bytes = len(encode_varint(start))
-        end = min(start + len(bodies), 1 << 7 * offset_bytes - 1)
-        bodies = bodies[: end - start]
-        time, sizes = _ATTRIBUTES + encode_varint(timestamp_ms - self._base_timestamp_ms), list(map(len, bodies))
-        fronts = {size: encode_varint(len(time) + offset_bytes + size) + time for size in distinct(sizes)}
-        parts = [b""] * (3 * len(bodies))
-        parts[0::3], parts[2::3] = look_up(fronts, sizes), bodies
-        parts[1::3] = SMALL_VARINTS[start:end] if end <= SMALL_VARINTS_COUNT else map(encode_varint, range(start, end))
+    def _extend(self, timestamps_ms: Sequence[int], bodies: Sequence[bytes]) -> None:
+        """Add records whose offsets are all of one length."""
+        start, end = self.record_count, self.record_count + len(bodies)
+        deltas = {ms: _ATTRIBUTES + encode_varint(ms - self._base_timestamp_ms) for ms in distinct(timestamps_ms)}
+        times, sizes, shared_bytes = look_up(deltas, timestamps_ms), list(map(len, bodies)), len(encode_varint(start))
+        if len(set(map(len, deltas.values()))) == 1:
+            shared_bytes += len(times[0])
+        else:
+            sizes = list(map(add, sizes, map(len, times)))
+        lengths = {size: encode_varint(shared_bytes + size) for size in distinct(sizes)}
+        offsets = SMALL_VARINTS[start:end] if end <= SMALL_VARINTS_COUNT else map(encode_varint, range(start, end))
+        parts = [b""] * (4 * len(bodies))
+        parts[0::4], parts[1::4], parts[2::4], parts[3::4] = look_up(lengths, sizes), times, offsets, bodies
         self._parts.append(b"".join(parts))
-        self._max_timestamp_ms = max(self._max_timestamp_ms, timestamp_ms)
+        self._max_timestamp_ms = max(self._max_timestamp_ms, *deltas)
         self.record_count = end
         self.size_bytes += len(self._parts[-1])
-        return len(bodies)
 
     def build(self) -> bytes:
         """The batch, base offset 0 and no leader epoch: the log that takes it stamps both."""
