@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tidegate_edge.event_log import Event, EventLog, LogLimits, Rows
+from tidegate_edge.event_log.event import EventBurst
 from tidegate_edge.event_log.opening import FILE_NAME
 
 EDGE = "edge-1"
@@ -29,6 +30,14 @@ def event(number: int, *, stream: str = "events", device: str = "d1", **fields: 
         "dup": False,
     }
     return Event(stream=stream, device=device, **(values | fields))
+
+
+def burst(numbers: range, *, stream: str = "events", device: str = "d1") -> EventBurst:
+    """The payloads of those events, as if they had come in one read."""
+    payloads, count = [event(number, device=device).payload for number in numbers], len(numbers)
+    return EventBurst(
+        stream, device, [f"sensors/{device}"] * count, 1_700_000_000_000 + numbers[0], payloads, [0] * count
+    )
 
 
 @asynccontextmanager

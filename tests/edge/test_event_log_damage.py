@@ -10,7 +10,7 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.format1 import write_format1
-from tests.edge.support import EDGE, event, open_log, stored
+from tests.edge.support import EDGE, burst, event, open_log, stored
 from tests.edge.test_event_log_format import TakeNotes
 from tests.support.seeds import seeded
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed, EventLogInUse
@@ -24,7 +24,8 @@ EVENTS = 603
 
 async def fill(log):
     for first in range(1, EVENTS + 1, 40):
-        await log.append([event(number) for number in range(first, min(first + 40, EVENTS + 1))], b"note")
+        numbers = range(first, min(first + 40, EVENTS + 1))
+        await log.append([burst(numbers)] if first % 120 == 1 else [event(number) for number in numbers], b"note")
 
 
 def flip(path, sequence):

@@ -1,4 +1,4 @@
-"""Format 2: what records and views show, implied cuts through crashes, and logs that began in format 1."""
+"""The format: what records and views show, implied cuts through crashes, and logs that began in format 1."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.format1 import write_format1
-from tests.edge.support import EDGE, event, open_log, query, small_disk, until
+from tests.edge.support import EDGE, burst, event, open_log, query, small_disk, until
 from tests.support import tmpfs
 from tests.support.seeds import seeded
 from tidegate_edge.event_log import SettleCut
@@ -140,7 +140,11 @@ async def live(courier, chance, appended):
         if roll < 0.3 and log.stats.events - stream.uncut < 600:
             count = chance.choice([1, 1, 1, 2, 5, 20, 400])
             numbers = range(appended[name] + 1, appended[name] + count + 1)
-            await log.append([event(number, stream=name, device=f"d{number % 7}") for number in numbers])
+            events = [event(number, stream=name, device=f"d{number % 7}") for number in numbers]
+            if count >= 20 and chance.random() < 0.5:
+                part = slice(chance.randrange(3), count - chance.randrange(3))
+                events[part] = [burst(numbers[part], stream=name)]
+            await log.append(events)
             appended[name] += count
         elif roll < 0.7 and may_cut:
             cuts[name].append((await courier.cut(name, chance.choice([400, 5_000, 90_000, 90_000])))[0].cut)
@@ -181,7 +185,7 @@ async def test_through_any_crash_each_event_is_in_the_core_once_or_in_a_loss_rec
         sequences = core.sequences(name)
         assert sequences == [json.loads(record.value)["sequence"] for record in core.records[name]]
         for device in range(7):
-            own = [sequence for sequence in sequences if sequence % 7 == device]
+            own = [n for n, record in zip(sequences, core.records[name], strict=True) if record.key == b"d%d" % device]
             assert own == sorted(set(own))
         losses = [json.loads(record.value) for record in core.records[LOSS_STREAM]]
         assert len(sequences) + sum(loss["count"] for loss in losses if loss["stream"] == name) == count

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import mmap
+import time
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
 from tests.support.power_cut import PowerCutDisks
 from tests.support.processes import wait_until
 from tests.support.seeds import seeded
+from tidegate_wire.mqtt.packets import Puback, Publish
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("mkfs.xfs")]
@@ -47,6 +49,36 @@ def test_power_cuts_under_load_lose_and_double_nothing(site):
             gateway.start("edge")
     fleet.terminate()
     gateway.assert_holds(60)
+    assert not list(gateway.data_dir("edge").glob("damaged*"))
+
+
+@pytest.mark.parametrize("has_uplink", [True, False])
+def test_power_cuts_amid_bursts_lose_and_double_nothing_that_was_acknowledged(site, has_uplink):
+    gateway, disks = site
+    chance, sent, acknowledged = seeded(), [], set()
+    gateway.start("core", "edge", *["bridge"] * has_uplink)
+
+    def send_burst():
+        numbers = range(len(sent) + 1, len(sent) + 1 + chance.choice([1, 20, 100, 400]))
+        sent.extend(numbers)
+        device.send(*(Publish(topic="plc", payload=b"%99d" % n, qos=1, packet_id=n) for n in numbers))
+        return numbers
+
+    with Device(gateway.ports["edge"], "plc-1") as device:
+        for _ in range(3):
+            device.connect()
+            for _ in range(chance.randrange(10, 40)):
+                acknowledged.update(device.receive(Puback).packet_id for _ in send_burst())
+            send_burst()
+            time.sleep(chance.uniform(0, 0.002))
+            cut_power(gateway, disks)
+            gateway.start("edge")
+    if not has_uplink:
+        gateway.start("bridge")
+    gateway.wait_drained(60)
+    read = [int(event.payload) for event in gateway.read(DEFAULT_STREAM)]
+    assert read == sorted(set(read))
+    assert acknowledged <= set(read) <= set(sent)
     assert not list(gateway.data_dir("edge").glob("damaged*"))
 
 

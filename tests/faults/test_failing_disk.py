@@ -11,7 +11,7 @@ from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.injection import failing_syncs, injected
 from tests.support.processes import wait_until
 from tests.support.seeds import seeded
-from tidegate_wire.mqtt.packets import Puback
+from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 
 
 @pytest.mark.slow
@@ -76,3 +76,26 @@ def test_a_used_up_quota_is_waited_out_like_a_full_disk(tmp_path: Path) -> None:
             wait_until(lambda: "disk_full" in edge.output(), 30, "the edge says that it has no room")
         assert device.receive(Puback).packet_id == 101
         assert gateway.query_edge("SELECT payload FROM all_events") == [(b"before",), (b"meanwhile",)]
+
+
+@pytest.mark.slow
+@pytest.mark.peer("strace")
+@pytest.mark.parametrize("call", ["pwrite64", "fdatasync"])
+def test_while_the_card_hangs_devices_hear_each_other_and_nothing_is_acknowledged(tmp_path: Path, call: str) -> None:
+    with (
+        Gateway(tmp_path) as gateway,
+        Device(gateway.ports["edge"], "switch") as switch,
+        Device(gateway.ports["edge"], "lamp") as lamp,
+    ):
+        gateway.start("edge")
+        switch.connect()
+        lamp.connect()
+        lamp.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter="light"),)))
+        lamp.receive(Suback)
+        with injected(gateway.part("edge").pid, tmp_path / "strace.log", [call], "delay_enter=600s"):
+            for number in (1, 2, 3):
+                switch.publish(b"%d" % number, number, topic="light")
+                assert lamp.receive(Publish).payload == b"%d" % number
+                with pytest.raises(TimeoutError):
+                    switch.receive(Puback, 0.1)
+        assert [switch.receive(Puback).packet_id for _ in range(3)] == [1, 2, 3]

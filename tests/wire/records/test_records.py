@@ -60,8 +60,9 @@ def test_a_batch_of_many_records_and_long_fields_leaves_the_fast_path_and_is_rea
 
 
 @pytest.mark.parametrize("split", [0, 5, 8_500])
-def test_records_added_by_column_make_the_same_batch_as_one_by_one(split: int) -> None:
-    times_ms = [BASE_TIME_MS + (-3) ** (number % 20) for number in range(9_000)]
+@pytest.mark.parametrize("together", [1, 100, 2_000])
+def test_records_added_by_column_make_the_same_batch_as_one_by_one(split: int, together: int) -> None:
+    times_ms = [BASE_TIME_MS + (-3) ** (number // together % 20) for number in range(9_000)]
     bodies = [encode_record_body(b"k", bytes(number % 90 if number % 999 else 9_000)) for number in range(9_000)]
     single, columns = RecordBatchBuilder(), RecordBatchBuilder()
     for time_ms, body in zip(times_ms, bodies, strict=True):
