@@ -10,8 +10,8 @@ from pathlib import Path
 
 from tests.support.processes import Process, wait_until
 
-from bench.generator import Load, generate_elsewhere
-from bench.parts import StreamEnd, bench_gateway
+from bench.generator import Load, Outcome, generate_elsewhere
+from bench.parts import BenchGateway, StreamEnd, bench_gateway
 from bench.report import Measurement
 
 EVENTS = 1_000_000
@@ -21,25 +21,17 @@ WINDOW = 1_000
 TIMEOUT_S = 300.0
 EVENTS_PER_S_IN_BACKUP = 1_000
 
-LIMIT = """The edge's processor is the limit. A record begins with its offset and time within its batch, so stored runs
-are taken apart and joined again; that, reading and zstd are two thirds of the edge's time. The next cut is encoded
-while one is synced.
+LIMIT = """The edge's processor is the limit: it reads runs, makes records of them, and compresses these. The next cut
+is encoded while one is synced and sent. Payloads of one size on one topic are cut apart in one go, *varied* ones not.
 """
 
 
 def run(directory: Path) -> list[Measurement]:
     with bench_gateway(directory) as gateway:
-        gateway.start("core")
-        gateway.start("edge")
-        load = Load(server=gateway.edge, clients=CLIENTS, window=WINDOW, payload_bytes=PAYLOAD_BYTES, packets=EVENTS)
-        filled = generate_elsewhere(load)
+        filled = _fill(gateway, is_varied=False)
         disk_bytes = sum(path.stat().st_size for path in (directory / "edge").rglob("*") if path.is_file())
         backup = _backup(directory, gateway.edge)
-        with closing(StreamEnd(gateway.core)) as end:
-            gateway.start("bridge")
-            start_s, cpu_before = time.perf_counter(), gateway.cpu_seconds()
-            seconds = end.wait_for(EVENTS, TIMEOUT_S) - start_s
-        cpu = {name: value - cpu_before[name] for name, value in gateway.cpu_seconds().items()}
+        seconds, cpu = _drain(gateway)
         resident = gateway.resident_mib()
     payload = f"{EVENTS:,} events of {PAYLOAD_BYTES} B"
     return [
@@ -52,12 +44,45 @@ def run(directory: Path) -> list[Measurement]:
             unit="events/s",
             note=f"{seconds:.1f} s from the bridge being ready to the last event committed",
         ),
+        _varied(directory / "varied"),
         *(Measurement(subject=f"CPU of {name} meanwhile", value=value, unit="s") for name, value in cpu.items()),
         *(
             Measurement(subject=f"RSS of {name} afterwards", value=value, unit="MiB")
             for name, value in resident.items()
         ),
     ]
+
+
+def _varied(directory: Path) -> Measurement:
+    directory.mkdir()
+    with bench_gateway(directory) as gateway:
+        _fill(gateway, is_varied=True)
+        seconds, _ = _drain(gateway)
+    note = "80 to 120 B, on eight topics of each device"
+    return Measurement(subject="edge -> bridge -> core, varied", value=EVENTS / seconds, unit="events/s", note=note)
+
+
+def _fill(gateway: BenchGateway, *, is_varied: bool) -> Outcome:
+    gateway.start("core")
+    gateway.start("edge")
+    load = Load(
+        server=gateway.edge,
+        clients=CLIENTS,
+        window=WINDOW,
+        payload_bytes=PAYLOAD_BYTES,
+        is_varied=is_varied,
+        packets=EVENTS,
+    )
+    return generate_elsewhere(load)
+
+
+def _drain(gateway: BenchGateway) -> tuple[float, dict[str, float]]:
+    """Seconds, and those of each part's CPU."""
+    with closing(StreamEnd(gateway.core)) as end:
+        gateway.start("bridge")
+        start_s, cpu_before = time.perf_counter(), gateway.cpu_seconds()
+        seconds = end.wait_for(EVENTS, TIMEOUT_S) - start_s
+    return seconds, {name: value - cpu_before[name] for name, value in gateway.cpu_seconds().items()}
 
 
 def _backup(directory: Path, server: str) -> Measurement:

@@ -1,4 +1,4 @@
-"""A blind MQTT load generator, in a process of its own: it sends bytes made beforehand and counts PUBACK bytes.
+"""A blind MQTT load generator: it sends bytes made beforehand and counts PUBACK bytes.
 
 `python -m bench.generator '{...}'` takes a JSON object with the fields of `Load` and prints one of `Outcome`. QoS 1
 PUBLISH packets with cycling packet ids are made before it starts; each PUBACK (four bytes) lets one more
@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from dataclasses import asdict, dataclass, field
+from functools import lru_cache
 from itertools import accumulate
 
 from tidegate_wire.address import Address
@@ -145,15 +146,21 @@ def _connect(load: Load, number: int) -> _Client:
     connack = connection.recv(CONNACK_BYTES, socket.MSG_WAITALL)
     assert connack == b"\x20\x02\x00\x00", connack
     connection.setblocking(False)
-    chance, packets = random.Random(number), []
+    return _Client(connection, *_packets(name, load.payload_bytes, is_varied=load.is_varied))
+
+
+@lru_cache(10)
+def _packets(name: str, payload_bytes: int, *, is_varied: bool) -> tuple[bytes, list[int]]:
+    """One with each packet id, and where they begin."""
+    chance, packets = random.Random(name), []
     for packet_id in range(1, PACKET_IDS + 1):
-        topic, size_bytes = f"bench/{name}", load.payload_bytes
-        if load.is_varied:
+        topic, size_bytes = f"bench/{name}", payload_bytes
+        if is_varied:
             topic, size_bytes = f"{topic}/{packet_id % 8}", round(size_bytes * chance.uniform(0.8, 1.2))
         packets.append(
             encode(Publish(topic=topic, payload=b"x" * size_bytes, qos=1, packet_id=packet_id), ProtocolVersion.V311)
         )
-    return _Client(socket=connection, packets=b"".join(packets), offsets=[*accumulate(map(len, packets), initial=0)])
+    return b"".join(packets), [*accumulate(map(len, packets), initial=0)]
 
 
 def _host_port(text: str) -> tuple[str, int]:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import shutil
 import socket
 import sqlite3
+import statistics
 import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, accepts_connections, mosquitto_broker, wait_until
 
-from bench.generator import Load, generate_elsewhere
+from bench.generator import Load, generate
 from bench.report import Measurement
 from tidegate_edge.event_log.committer import CHECKPOINT_BYTES
 from tidegate_edge.event_log.schema import PAGE_BYTES, configure
@@ -23,31 +25,56 @@ from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Subscribe, Subs
 CLIENTS = (1, 10)
 WINDOW = 100
 PAYLOAD_BYTES = 100
-SECONDS = 5.0
+TURNS = 7
+TURN_S = 1.0
+WARM_UP_S = 0.2
 
-LIMIT = """A lone client sends its window and waits, so its rate is 100 messages for each commit, and nothing overlaps.
-The row of SQLite alone is the ceiling: the same bytes and syncs, without MQTT, records or a second thread.
-Committing on the event loop would gain a third with one client and a seventh with ten, and stop the site's broker
-whenever the card is slow. Larger pages, more groups in flight and another switch interval gain under a tenth each.
+LIMIT = """Servers take turns of a second, and each row is the median of its turns. A client keeps 100 messages
+unacknowledged. They have 100 B and one topic; *varied* ones have 80 to 120 B and eight topics, and are parsed singly.
+
+A lone client waits for each commit, and nothing overlaps: the sync, two hops between threads and the interpreter's work
+add up. The row of SQLite alone has the same bytes and syncs and nothing else. Committing on the event loop would gain a
+quarter, and stop the site's broker whenever the card hangs. Larger pages, more groups in flight and another switch
+interval gain under a tenth each.
 """
-STORED_BYTES = 205
-"""Of one such event in the log."""
+STORED_BYTES = 115
+"""Of one such event in the log, with what tells its repeat."""
 
 MOSQUITTO_LIMITS = "max_inflight_messages 0\nmax_queued_messages 0"
 
 
 def run(directory: Path) -> list[Measurement]:
     rows = [_sqlite_alone(directory)]
-    for clients in CLIENTS:
-        folder = directory / f"{clients}"
-        folder.mkdir()
-        rows.append(_edge(folder, clients))
-        rows.append(_mosquitto(folder, clients, persistence=False))
-        rows.append(_mosquitto(folder, clients, persistence=True))
-        if shutil.which("nats-server"):
-            rows.append(_nats(folder, clients, "2m", "JetStream file, synced every 2 minutes (its default)"))
-            rows.append(_nats(folder, clients, "always", "JetStream file, synced before each PUBACK"))
+    for is_varied in (False, True):
+        for clients in CLIENTS:
+            folder = directory / "servers"
+            folder.mkdir()
+            rows += _in_turns(folder, clients, is_varied=is_varied)
+            shutil.rmtree(folder)
     return rows
+
+
+def _in_turns(directory: Path, clients: int, *, is_varied: bool) -> list[Measurement]:
+    """A machine's speed drifts: so all servers see the same of it."""
+    servers = {
+        ("tidegate edge, SQLite FULL", "on disk before each PUBACK; the uplink is down"): _edge(directory),
+        ("mosquitto, persistence off", "in memory"): _mosquitto(directory / "off", persistence=False),
+    }
+    if not is_varied:
+        servers["mosquitto, persistence on", "saves to disk now and then"] = _mosquitto(
+            directory / "on", persistence=True
+        )
+    if not is_varied and shutil.which("nats-server"):
+        for interval, note in (("2m", "every 2 minutes (its default)"), ("always", "before each PUBACK")):
+            servers[f"NATS, sync_interval {interval}", f"JetStream file, synced {note}"] = _nats(directory, interval)
+    with ExitStack() as stack:
+        addresses = [stack.enter_context(server) for server in servers.values()]
+        turns = [[_measure(address, clients, is_varied=is_varied) for address in addresses] for _ in range(TURNS)]
+    load = f"{clients} {'client' if clients == 1 else 'clients'}{', varied' if is_varied else ''}"
+    return [
+        Measurement(subject=f"{name}, {load}", value=statistics.median(rates), unit="PUBACK/s", note=note)
+        for (name, note), *rates in zip(servers, *turns, strict=True)
+    ]
 
 
 def _sqlite_alone(directory: Path) -> Measurement:
@@ -56,44 +83,44 @@ def _sqlite_alone(directory: Path) -> Measurement:
         connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_BYTES // PAGE_BYTES}")
         connection.execute("CREATE TABLE runs (run)")
         commits, start_s = 0, time.perf_counter()
-        while (seconds := time.perf_counter() - start_s) < SECONDS / 2:
+        while (seconds := time.perf_counter() - start_s) < 2 * TURN_S:
             connection.execute("INSERT INTO runs VALUES (?)", (b"x" * WINDOW * STORED_BYTES,))
             commits += 1
     note = f"one synced row for each {WINDOW} events, and no other work"
     return Measurement(subject="SQLite alone", value=commits * WINDOW / seconds, unit="events/s", note=note)
 
 
-def _edge(directory: Path, clients: int) -> Measurement:
+@contextmanager
+def _edge(directory: Path) -> Iterator[str]:
     arguments = ["edge", "--id", "bench", "--listen", "127.0.0.1:0", "--data-dir", str(directory / "edge")]
     arguments += ["--uplink", f"mqtt://127.0.0.1:{free_port()}"]
     with TidegatePart(arguments, directory, env={"TIDEGATE_EDGE_LOG_LEVEL": "error"}) as edge:
-        rate = _measure(edge.wait_ready()["listen"], clients)
-    return _row("tidegate edge, SQLite FULL", clients, rate, "on disk before each PUBACK; the uplink is down")
+        yield edge.wait_ready()["listen"]
 
 
-def _mosquitto(directory: Path, clients: int, *, persistence: bool) -> Measurement:
+@contextmanager
+def _mosquitto(directory: Path, *, persistence: bool) -> Iterator[str]:
+    directory.mkdir()
     config = MOSQUITTO_LIMITS
     if persistence:
         config += f"\nuser root\npersistence true\npersistence_location {directory}/"
     with mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config) as port:
-        rate = _measure(f"127.0.0.1:{port}", clients)
-    name = f"mosquitto, persistence {'on' if persistence else 'off'}"
-    return _row(name, clients, rate, "saves to disk now and then" if persistence else "in memory")
+        yield f"127.0.0.1:{port}"
 
 
-def _nats(directory: Path, clients: int, sync_interval: str, note: str) -> Measurement:
+@contextmanager
+def _nats(directory: Path, sync_interval: str) -> Iterator[str]:
     """NATS takes MQTT too, and keeps a QoS 1 message in JetStream if a session is subscribed to it."""
     port, store = free_port(), directory / f"nats-{sync_interval}"
-    config = directory / "nats.conf"
+    config = store.with_suffix(".conf")
     config.write_text(
         f'server_name: bench\nlisten: "127.0.0.1:{free_port()}"\nmqtt {{ listen: "127.0.0.1:{port}" }}\n'
         f'jetstream {{ store_dir: "{store}", sync_interval: {sync_interval} }}\n'
     )
-    with Process(["nats-server", "-c", str(config)], directory / "nats.log"):
+    with Process(["nats-server", "-c", str(config)], store.with_suffix(".log")):
         wait_until(lambda: accepts_connections(port), 10, "nats-server listens")
         _leave_a_subscription(port)
-        rate = _measure(f"127.0.0.1:{port}", clients)
-    return _row(f"NATS, sync_interval {sync_interval}", clients, rate, note)
+        yield f"127.0.0.1:{port}"
 
 
 def _leave_a_subscription(port: int) -> None:
@@ -106,11 +133,14 @@ def _leave_a_subscription(port: int) -> None:
         assert connection.recv(5, socket.MSG_WAITALL)[:1] == b"\x90", "SUBACK"
 
 
-def _measure(server: str, clients: int) -> float:
-    load = Load(server=server, clients=clients, window=WINDOW, payload_bytes=PAYLOAD_BYTES, seconds=SECONDS)
-    return generate_elsewhere(load).per_second
-
-
-def _row(name: str, clients: int, rate: float, note: str) -> Measurement:
-    plural = "client" if clients == 1 else "clients"
-    return Measurement(subject=f"{name}, {clients} {plural}", value=rate, unit="PUBACK/s", note=note)
+def _measure(server: str, clients: int, *, is_varied: bool) -> float:
+    load = Load(
+        server=server,
+        clients=clients,
+        window=WINDOW,
+        payload_bytes=PAYLOAD_BYTES,
+        is_varied=is_varied,
+        seconds=TURN_S,
+        warm_up_s=WARM_UP_S,
+    )
+    return generate(load).per_second

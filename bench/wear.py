@@ -18,8 +18,8 @@ EVENTS_PER_S = 40
 WARM_UP_S = 3
 SECONDS = 15
 
-LIMIT = """An event that comes alone pays for a whole commit, batch and acknowledgement: some thirteen rounds of the
-event loop and a hop to SQLite's thread. By thread CPU time the uplink takes two fifths, and the transaction one fifth.
+LIMIT = """An event that comes alone pays for a whole commit, batch and acknowledgement: seven rounds of the event loop
+and a hop to SQLite's thread. No function stands out, and the figure moves with the machine's speed by a third.
 Gathering shares all of it.
 """
 
