@@ -14,6 +14,7 @@ import pytest
 from tests.edge.support import event, open_log, small_disk, stored, until
 from tests.edge.test_event_log import cut
 from tests.support import tmpfs
+from tidegate_edge.broker_store import _Fold, encode_note
 from tidegate_edge.errors import EventLogClosed
 from tidegate_edge.event_log import Change, EventLog, SettleCut
 from tidegate_edge.event_log.opening import FILE_NAME
@@ -247,3 +248,13 @@ async def test_a_drained_backlog_that_never_left_the_write_ahead_log_makes_room(
             await log.change(SettleCut(cut=batch.cut))
             await asyncio.wait_for(waiting, 20)
             assert [item["sequence"] for item in await stored(log)] == [10_001]
+
+
+async def test_what_the_broker_folds_into_its_tables_takes_no_room_from_the_backlog(tmp_path: Path) -> None:
+    retained = [(("retained", f"t/{number}"), ("d1", 1, bytes(10_000), None, None)) for number in range(100)]
+    async with open_log(tmp_path) as log:
+        await log.append([], encode_note(retained))
+        assert await log.change(_Fold(log))
+    async with open_log(tmp_path) as log:
+        assert log.stats.host_bytes > 1_000_000
+        assert log.stats.used_bytes < 100_000

@@ -70,7 +70,6 @@ class Transaction:
         self.statements: list[Statement] = []
         """Those that wait."""
         self.has_swept = False
-        self._is_measured = True
 
     @property
     def connection(self) -> sqlite3.Connection:
@@ -81,8 +80,9 @@ class Transaction:
         """
         if self._connection is None:
             raise NeedsDatabase
-        self._execute(self._connection)
-        self._is_measured = False
+        for sql, values in self.statements:
+            self._connection.execute(sql, values)
+        self.statements.clear()
         return self._connection
 
     def stream(self, name: str) -> StreamState:
@@ -214,19 +214,12 @@ class Transaction:
         state.unwritten = frozenset()
 
     def write(self) -> None:
-        """Execute what waits, between the caller's BEGIN and COMMIT."""
+        """Execute what waits and take the sizes that result, between the caller's BEGIN and COMMIT."""
         assert self._connection is not None, "a draft's statements are for `Procedures`"
-        self._execute(self._connection)
         self._measure()
 
     def _add(self, *statements: Statement) -> None:
         self.statements += statements
-        self._is_measured = False
-
-    def _execute(self, connection: sqlite3.Connection) -> None:
-        for sql, values in self.statements:
-            connection.execute(sql, values)
-        self.statements.clear()
 
     def _append_records(self, stream: StreamState, events: Sequence[Incoming]) -> Rows:
         following = EventSequence(stream.next_sequence + count_events(events))
@@ -293,7 +286,7 @@ class Transaction:
         for name, row in state.head.items():
             rows = state.streams[name].head
             values += (*row, pack_run(name, rows) if rows else b"")
-        self.statements += (
+        self._add(
             ("DELETE FROM head", ()),  # first, or the page would split for a moment
             (f"INSERT INTO head VALUES (0,NULL,NULL,?,?){',(?,?,?,?,?)' * len(state.head)}", values),
         )
@@ -318,9 +311,9 @@ class Transaction:
         stream.stored_last = packed[-1].last_sequence
 
     def _measure(self) -> None:
-        if not self._is_measured:
+        """A draft goes by the sizes that it began with, for as long as it has no statement."""
+        if self._connection is not None or self.statements:
             self.state.file_bytes, self.state.free_bytes = used_bytes(self.connection, self.state.page_bytes)
-            self._is_measured = True
 
     def _is_full(self) -> bool:
         events_max = self.limits.backlog_events_max
