@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from tidegate_cli.commands import completion, parts
-from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage, write_data_whole
 
 HELP = """\b
 Examples:
@@ -73,6 +73,7 @@ PART_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
 
 def main() -> None:
     """Run the command with the process's arguments; ends the process."""
+    write_data_whole()
     gc.disable()  # loading makes no garbage
     try:
         command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import signal
 import sys
@@ -32,6 +33,16 @@ Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an e
 def say(line: str) -> None:
     """One line of talk, on stderr; stdout belongs to data."""
     typer.echo(line, err=True)
+
+
+def write_data_whole() -> None:
+    """Where PYTHONUNBUFFERED is set, as in many containers, Python drops the rest of a write that a signal interrupts:
+    Ctrl-Z on a full pipe would cost lines. A buffer that is emptied at each line writes as soon, and all of it.
+    """
+    stdout = sys.__stdout__
+    if stdout is not None and stdout is sys.stdout and isinstance(stdout.buffer, io.RawIOBase):
+        whole = io.BufferedWriter(io.FileIO(stdout.fileno(), "w", closefd=False))
+        sys.stdout = io.TextIOWrapper(whole, stdout.encoding, stdout.errors, line_buffering=True)
 
 
 @contextmanager

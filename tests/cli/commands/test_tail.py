@@ -145,6 +145,25 @@ def test_a_closed_pipe_ends_it_cleanly_while_nothing_comes(core: Core) -> None:
         assert process.wait(20) == 0
 
 
+@pytest.fixture(params=["", "1"], ids=["buffered", "unbuffered"])
+def either_buffering(request, monkeypatch):
+    monkeypatch.setenv("PYTHONUNBUFFERED", request.param)
+
+
+@pytest.mark.usefixtures("either_buffering")
+def test_no_line_is_lost_when_it_is_suspended_on_a_full_pipe(core: Core) -> None:
+    stream = core.new_stream(partitions=1)
+    core.produce(stream, 5000, partitions=1)
+    with tailing(core, stream, "--from", "earliest", "--count", "5000", "--json") as process:
+        wait_until(lambda: _blocked_in_write(process.pid), 20, "the pipe is full")
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        process.send_signal(signal.SIGCONT)
+        lines = process.communicate()[0].splitlines()
+    assert [json.loads(line)["offset"] for line in lines] == list(range(5000))
+
+
+@pytest.mark.usefixtures("either_buffering")
 def test_a_second_ctrl_c_ends_it_though_its_output_is_stuck(core: Core) -> None:
     stream = core.new_stream(partitions=1)
     core.produce(stream, 5000, partitions=1)
