@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import psutil
 import pytest
 
 from tests.support.peers import require_peer
@@ -57,7 +58,9 @@ def injected(pid: int, log_path: Path, calls: Sequence[str], action: str) -> Ite
 
 
 def _attached(command: Sequence[str], pid: int) -> subprocess.Popen[str]:
-    """A strace that traces every thread of a process; one that ended at once, without a word, is started again."""
+    """A strace that traces every thread of a process; one that ended at once, without a word, is started again, unless
+    the fault has ended the process that soon.
+    """
     for _ in range(_ATTEMPTS):
         tracer = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
         try:
@@ -66,7 +69,7 @@ def _attached(command: Sequence[str], pid: int) -> subprocess.Popen[str]:
             tracer.kill()
             tracer.communicate()
             raise
-        if tracer.poll() is None:
+        if tracer.poll() is None or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE:
             return tracer
         said = tracer.communicate()[1].strip()
         if "not permitted" in said:
