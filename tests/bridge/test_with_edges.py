@@ -288,7 +288,7 @@ def test_a_clock_that_is_off_is_said_once_and_a_slow_answer_is_not_taken_for_one
     assert [line["event"] for line in logs] == ["uplink.clock_off"] * bool(offset_ms)
 
 
-@pytest.mark.parametrize("sign", ["somebody waits", "the route is gone"])
+@pytest.mark.parametrize("sign", ["somebody waits", "a monitor looks", "the route is gone"])
 async def test_an_idle_edge_finds_a_cut_before_its_keep_alive(site, monkeypatch, sign):
     def shows():
         if sign == "somebody waits":
@@ -298,11 +298,15 @@ async def test_an_idle_edge_finds_a_cut_before_its_keep_alive(site, monkeypatch,
     monkeypatch.setattr(link, "STALL_S", 0.1)
     monkeypatch.setattr(broker_client, "QUICK_PING_S", 0.1)
     monkeypatch.setattr(broker_client, "LOOK_INTERVAL_S", 0.05)
-    monkeypatch.setattr(reports.ReportSchedule, "is_due", lambda *_: False)
+    monkeypatch.setattr(reports.ReportSchedule, "is_due", lambda schedule, *_: schedule._last_s < 0)  # the first
     await site.bridge()
     with Relay(site.port) as relay:
         async with site.edge(relay.port, keepalive_s=240) as edge:
+            await site.presence(lambda presence: presence.online)
             await until(lambda: edge.uplink.is_up)
+            if sign == "a monitor looks":
+                await site.write(WATCHES_STREAM, "a monitor", Watch(edges=(EDGE,), for_ms=600_000).encode())
+                await until(lambda: edge.uplink.attention.take_ping(time.monotonic()))
             relay.swallow(up=True, down=True)
             if sign == "the route is gone":
                 monkeypatch.setattr(broker_client, "_source_address", lambda _: "")

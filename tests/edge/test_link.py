@@ -148,6 +148,15 @@ def test_whoever_waits_for_news_gets_quick_pings_within_the_days_budget(every_s,
     assert (sum(at_s <= 480 for at_s in pings_s), sum(at_s >= DAY_S for at_s in pings_s)) == (at_first, a_day)
 
 
+def test_a_monitor_gets_quick_pings_while_it_looks_and_spends_none_of_the_days():
+    attention = Attention()
+    attention.watched(0, 3_600)
+    assert [now_s for now_s in range(0, 7_200, 4) if attention.take_ping(now_s)] == list(range(0, 3_600, 4))
+    attention.asked(7_200)
+    attention.asked(7_201)
+    assert attention.take_ping(7_204)
+
+
 def test_bytes_a_day_forget_what_is_older():
     meter = Meter(0)
     meter.add(1, 10**9)

@@ -188,10 +188,10 @@ class Liveness:
 
 
 class Attention:
-    """Whether somebody at the site waits to see how the uplink does, and the pings that are left for that."""
+    """Whether somebody waits to see how the uplink does, and the pings that are left for that."""
 
     def __init__(self) -> None:
-        self._asked_s = self._until_s = self._counted_s = -math.inf
+        self._asked_s = self._until_s = self._counted_s = self._watched_until_s = -math.inf
         self._pings = 0.0
 
     def asked(self, now_s: float) -> None:
@@ -200,8 +200,14 @@ class Attention:
             self._until_s = now_s + ATTENTION_S
         self._asked_s = now_s
 
+    def watched(self, now_s: float, for_s: float) -> None:
+        """A monitor looks. Beside the reports that it gets, pings are not worth counting."""
+        self._watched_until_s = max(self._watched_until_s, now_s + for_s)
+
     def take_ping(self, now_s: float) -> bool:
         """Whether to ping a connection that has been quiet for `QUICK_PING_S`."""
+        if now_s < self._watched_until_s:
+            return True
         earned = (now_s - self._counted_s) * QUICK_PINGS_DAY_MAX / _DAY_S
         self._pings, self._counted_s = min(QUICK_PINGS_DAY_MAX, self._pings + earned), now_s
         is_granted = now_s < self._until_s and self._pings >= 1

@@ -418,6 +418,7 @@ class Uplink:
                 self._input(partial(self._welcomed, Welcome.decode(payload)))
             else:
                 self._reporter.called(call)
+                self.attention.watched(time.monotonic(), call.watched_for_ms / 1000)
         except UplinkMessageError as error:
             log.warning("uplink.malformed_message", topic=name, reason=str(error))
 
