@@ -35,7 +35,8 @@ unacknowledged. They have 100 B and one topic; *varied* ones have 80 to 120 B an
 A lone client waits for each commit, and nothing overlaps: the sync, two hops between threads and the interpreter's work
 add up. The row of SQLite alone has the same bytes and syncs and nothing else. Committing on the event loop would gain a
 quarter, and stop the site's broker whenever the card hangs. Larger pages, more groups in flight and another switch
-interval gain under a tenth each.
+interval gain under a tenth each. So the edge's rate for one client is about the same on hosts where mosquitto's differs
+by half and more: the ratio of the two lies between 0.9 and 1.6.
 """
 STORED_BYTES = 115
 """Of one such event in the log, with what tells its repeat."""

@@ -19,8 +19,8 @@ WARM_UP_S = 3
 SECONDS = 15
 
 LIMIT = """An event that comes alone pays for a whole commit, batch and acknowledgement: seven rounds of the event loop
-and a hop to SQLite's thread. No function stands out, and the figure moves with the machine's speed by a third.
-Gathering shares all of it.
+and a hop to SQLite's thread. No function takes a twentieth of it, and the figure moves with the load on the host,
+between 1.8 and 3 ms. Gathering shares all of it.
 """
 
 
