@@ -19,7 +19,7 @@ WARM_UP_S = 3
 SECONDS = 15
 
 LIMIT = """An event that comes alone pays for a whole commit, batch and acknowledgement: seven rounds of the event loop
-and a hop to SQLite's thread. No function takes a twentieth of it, and the figure moves with the load on the host,
+and a hop to SQLite's thread. Beside the commit no function stands out. The figure moves with the load on the host,
 between 1.8 and 3 ms. Gathering shares all of it.
 """
 
