@@ -1,5 +1,5 @@
 # Two images, each Python and Tidegate and nothing else: `edge` (the default) and `server`, which is core and bridge too.
-# docs/containers.md
+# docs/how-to/containers.md
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM ${BASE} AS build-edge

@@ -30,7 +30,7 @@ dev: .venv/installed
 test: .venv/installed
 	$(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
-# Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/mqtt.md).
+# Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/reference/mqtt.md).
 site-programs: .venv/installed
 	$(BIN)/pytest tests/interop/site_programs.py
 
@@ -67,7 +67,7 @@ bench: .venv/installed
 
 # The pages that are made from the code: settings, commands, metrics.
 docs: .venv/installed
-	$(BIN)/python -m tidegate.cli.reference docs
+	$(BIN)/python -m tidegate.cli.reference docs/reference
 
 # The README's picture of the monitor, made anew; takes a minute and a half.
 picture: .venv/installed

@@ -1,4 +1,4 @@
-# The whole way on one machine: edge -> broker -> bridge -> core. docs/containers.md
+# The whole way on one machine: edge -> broker -> bridge -> core. docs/how-to/containers.md
 # Nothing here asks for a login, so ports are published on 127.0.0.1 only.
 x-part: &part
   read_only: true

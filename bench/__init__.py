@@ -2,5 +2,5 @@
 
 `python -m bench` runs all of them, `python -m bench puback latency` only some; each prints its rows and writes
 `bench/results/NAME.json` with the machine's facts beside the numbers, from which `python -m bench.page` makes
-docs/performance.md. A peer that is not installed (nats-server) is left out.
+docs/reference/performance.md. A peer that is not installed (nats-server) is left out.
 """

@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster
 from bench.parts import bench_gateway
 from bench.report import Measurement
 from tidegate import Gateway
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 COMMANDS = 150
 BURST = 1_000

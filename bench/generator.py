@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from itertools import accumulate
 
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Publish
 

@@ -16,7 +16,7 @@ from bench.parts import STREAM, bench_gateway
 from bench.report import Measurement
 from tidegate import Consumer
 from tidegate.errors import UnknownStreamError
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Publish
 

@@ -22,7 +22,7 @@ from tests.support.relay import Relay
 from bench.parts import EAGER, BenchGateway, StreamEnd, bench_gateway
 from bench.report import Measurement
 from tidegate_cli.local import topology
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 DAY_S = 86_400
 SEGMENT_BYTES = 52

@@ -1,4 +1,4 @@
-"""`python -m bench.page`: writes docs/performance.md from what the last `make bench` measured."""
+"""`python -m bench.page`: writes docs/reference/performance.md from what the last `make bench` measured."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench import facts
 from bench.report import number_text
 from bench.suite import BENCHMARKS, RESULTS
 
-PAGE: Final = Path(__file__).parent.parent / "docs" / "performance.md"
+PAGE: Final = Path(__file__).parent.parent / "docs" / "reference" / "performance.md"
 
 HEAD: Final = """\
 # How fast it is, and beside whom

@@ -24,7 +24,7 @@ WAITING = {
     "tests/edge/test_uplink.py",
     "tests/faults/test_broker_between.py",
     "tests/faults/test_cluster_backup.py",
-    "tests/faults/test_cluster_past.py",
+    "tests/faults/test_cluster_rollback.py",
     "tests/faults/test_cluster_refusals.py",
     "tests/faults/test_frozen_parts.py",
     "tests/faults/test_history.py",

@@ -13,6 +13,8 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGES = (
     "wire/tidegate_wire",
+    "runtime/tidegate_runtime",
+    "broker/tidegate_broker",
     "core/tidegate_core",
     "edge/tidegate_edge",
     "bridge/tidegate_bridge",
@@ -24,12 +26,12 @@ PACKAGES = (
 
 SANS_IO = (
     "bridge/tidegate_bridge/errors.py",
-    "bridge/tidegate_bridge/batch_checks.py",
-    "bridge/tidegate_bridge/command_ledger.py",
+    "bridge/tidegate_bridge/uplink/batch_checks.py",
+    "bridge/tidegate_bridge/commands/ledger.py",
     "bridge/tidegate_bridge/kafka/api.py",
     "bridge/tidegate_bridge/kafka/produce.py",
-    "bridge/tidegate_bridge/lane.py",
-    "bridge/tidegate_bridge/progress.py",
+    "bridge/tidegate_bridge/kafka/send_queue.py",
+    "bridge/tidegate_bridge/uplink/producer_progress.py",
     "cli/tidegate_cli/dev/control.py",
     "cli/tidegate_cli/dev/state.py",
     "core/tidegate_core/cluster/groups/coordinator.py",
@@ -39,18 +41,18 @@ SANS_IO = (
     "core/tidegate_core/cluster/metadata/assignments.py",
     "core/tidegate_core/cluster/metadata/image.py",
     "core/tidegate_core/cluster/metadata/topic_settings.py",
-    "core/tidegate_core/cluster/replication/codec.py",
-    "core/tidegate_core/cluster/replication/fields.py",
-    "core/tidegate_core/cluster/replication/messages.py",
+    "core/tidegate_core/cluster/replication/transport/codec.py",
+    "core/tidegate_core/cluster/replication/transport/fields.py",
+    "core/tidegate_core/cluster/replication/transport/messages.py",
     "core/tidegate_core/front/access/*.py",
     "core/tidegate_core/log/client_offsets.py",
     "core/tidegate_core/log/control.py",
     "core/tidegate_core/log/producers.py",
     "core/tidegate_core/protocol/*.py",
     "core/tidegate_core/raft/*.py",
-    "edge/tidegate_edge/acl_file.py",
-    "edge/tidegate_edge/mailbox.py",
-    "edge/tidegate_edge/uplink/flights.py",
+    "edge/tidegate_edge/devices/acl_file.py",
+    "edge/tidegate_edge/commands/mailbox.py",
+    "edge/tidegate_edge/uplink/in_flight.py",
     "edge/tidegate_edge/uplink/reports.py",
     "edge/tidegate_edge/uplink/sender.py",
     "edge/tidegate_edge/uplink/window.py",
@@ -65,23 +67,23 @@ SANS_IO = (
     "tui/tidegate_tui/feed/reports.py",
     "tui/tidegate_tui/model.py",
     "wire/tidegate_wire/kafka/acls.py",
-    "wire/tidegate_wire/kafka/conversation.py",
+    "runtime/tidegate_runtime/kafka_client/conversation.py",
     "wire/tidegate_wire/kafka/scram.py",
-    "wire/tidegate_wire/mqtt/access.py",
-    "wire/tidegate_wire/mqtt/agreement.py",
-    "wire/tidegate_wire/mqtt/bodies.py",
-    "wire/tidegate_wire/mqtt/broker.py",
-    "wire/tidegate_wire/mqtt/connection.py",
+    "broker/tidegate_broker/access.py",
+    "broker/tidegate_broker/connections/negotiation.py",
+    "wire/tidegate_wire/mqtt/packet_decoders.py",
+    "broker/tidegate_broker/sessions/broker.py",
+    "broker/tidegate_broker/connections/connection.py",
     "wire/tidegate_wire/mqtt/decode.py",
     "wire/tidegate_wire/mqtt/encode.py",
-    "wire/tidegate_wire/mqtt/journal.py",
-    "wire/tidegate_wire/mqtt/password_file.py",
-    "wire/tidegate_wire/mqtt/publisher.py",
-    "wire/tidegate_wire/mqtt/repeats.py",
-    "wire/tidegate_wire/mqtt/session.py",
+    "broker/tidegate_broker/storage/journal.py",
+    "broker/tidegate_broker/password_file.py",
+    "broker/tidegate_broker/connections/publisher.py",
+    "broker/tidegate_broker/connections/retransmissions.py",
+    "broker/tidegate_broker/sessions/session.py",
     "wire/tidegate_wire/mqtt/states.py",
     "wire/tidegate_wire/mqtt/topics.py",
-    "wire/tidegate_wire/observability/metric.py",
+    "runtime/tidegate_runtime/observability/metric.py",
     "wire/tidegate_wire/records/**/*.py",
     "wire/tidegate_wire/uplink/*.py",
 )
@@ -121,7 +123,10 @@ def test_every_module_says_what_it_is() -> None:
 def test_every_file_that_a_page_names_is_there() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/**/*.md")))
     named = set(
-        re.findall(r"`((?:wire|core|edge|bridge|sdk|cli|tui|firmware-sim|tests|docs|bench)/[\w./-]*[./]\w*)`", text)
+        re.findall(
+            r"`((?:wire|runtime|broker|sinks|core|edge|bridge|sdk|cli|tui|firmware-sim|tests|docs|bench)/[\w./-]*[./]\w*)`",
+            text,
+        )
     )
     assert named
     assert sorted(name for name in named if not (ROOT / name).exists()) == []

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from tidegate_runtime.kafka_client.connection import CoreUnreachable
 from tidegate_wire.errors import ConfigError, RefusedError
-from tidegate_wire.kafka.connection import CoreUnreachable
 from tidegate_wire.kafka.messages import ErrorCode
 
 __all__ = ["Backoff", "BridgeConfigError", "Chance", "CoreRefused", "CoreTooOld", "CoreUnreachable", "refused"]

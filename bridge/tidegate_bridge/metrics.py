@@ -1,4 +1,4 @@
-"""What a bridge shows of itself: metrics for Prometheus, and whether it can carry events (docs/metrics.md).
+"""What a bridge shows of itself: metrics for Prometheus, and whether it can carry events (docs/reference/metrics.md).
 
 Everything is read from where it is kept anyway, when somebody asks.
 """
@@ -11,12 +11,12 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final, Protocol
 
-from tidegate_bridge.edge_roster import EdgeRoster
-from tidegate_bridge.uplink_service import UplinkService
+from tidegate_bridge.status.edge_roster import EdgeRoster
+from tidegate_bridge.uplink.service import UplinkService
+from tidegate_runtime.observability.metric import Metric, Readiness, Reading, counter, gauge, histogram
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.observability.metric import Metric, Readiness, Reading, counter, gauge, histogram
 from tidegate_wire.uplink.commands import Status
-from tidegate_wire.uplink.presence import Presence
+from tidegate_wire.uplink.status_report import StatusReport
 
 EDGES_SHOWN_MAX: Final = 1_000
 """Edges with time series of their own, 15 each: a Prometheus server takes millions, but the names come from outside.
@@ -74,7 +74,7 @@ EDGES_LEFT_OUT: Final = gauge(
     "tidegate_bridge_edges_left_out", f"Edges beyond the {EDGES_SHOWN_MAX} that are shown one by one."
 )
 
-EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[Presence], float | None]], ...]] = (
+EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]], ...]] = (
     (
         gauge("tidegate_bridge_edge_backlog_bytes_max", "Where the edge's log is full.", "edge"),
         lambda edge: edge.backlog_bytes_max,

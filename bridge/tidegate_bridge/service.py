@@ -10,15 +10,15 @@ from random import SystemRandom
 
 import structlog
 
-from tidegate_bridge.broker_transport import BrokerTransport
-from tidegate_bridge.endpoint_transport import EndpointTransport
 from tidegate_bridge.errors import BridgeConfigError, Chance
 from tidegate_bridge.metrics import BridgeMetrics
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.uplink_service import UplinkService
-from tidegate_wire.address import Address, MqttUrl
-from tidegate_wire.observability.serving import observable
-from tidegate_wire.readiness import announce_ready
+from tidegate_bridge.uplink.broker_transport import BrokerTransport
+from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
+from tidegate_bridge.uplink.service import UplinkService
+from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.observability.serving import observable
+from tidegate_runtime.readiness import announce_ready
 
 _log = structlog.get_logger()
 
@@ -114,7 +114,7 @@ async def _sites(
         knows_revoked.set()
         yield {}
         return
-    from tidegate_bridge.sites import Sites  # noqa: PLC0415 # other bridges need not load cryptography
+    from tidegate_bridge.sites.enrolment import Sites  # noqa: PLC0415 # other bridges need not load cryptography
 
     service.forget = forget
     async with Sites(settings, service, knows_revoked).serving() as listening:

@@ -8,10 +8,10 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from tidegate_wire.address import Address, MqttUrl
+from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.kafka_client.login import Login, bootstrap_servers
+from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.kafka.login import Login, bootstrap_servers
-from tidegate_wire.tls import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink import commands
 
 

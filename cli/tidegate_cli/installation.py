@@ -19,11 +19,10 @@ from typing import Final
 
 from pydantic import BaseModel
 
-import tidegate_wire
 from tidegate_cli.configuration.loading import load_settings, read_toml, variable_for
+from tidegate_runtime.enrolment.renewal import successors_in
+from tidegate_runtime.files import read_text, replace_file
 from tidegate_wire.errors import ConfigError, RefusedError
-from tidegate_wire.files import read_text, replace_file
-from tidegate_wire.sites.renewal import successors_in
 
 HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")
 """By the units' ProtectHome and PrivateTmp."""
@@ -35,7 +34,7 @@ _IN_CHECKOUT: Final = {"systemd": "packaging", "prometheus": "docs", "grafana": 
 
 def shipped(name: str) -> Path:
     """The folder `systemd`, `prometheus` or `grafana`: inside the package in a wheel, beside it in a checkout."""
-    package = Path(tidegate_wire.__file__).parent
+    package = Path(__file__).parent
     in_wheel = package / "shipped" / name
     return in_wheel if in_wheel.is_dir() else package.parents[1] / _IN_CHECKOUT[name] / name
 
@@ -123,7 +122,9 @@ class Installation:
         needed = (program, Path(sys.executable).resolve(), Path(__file__))
         hidden = [path for path in needed if any(map(path.is_relative_to, HIDDEN_FROM_SERVICES))]
         if hidden and self.root == Path("/") and self.has_systemd:
-            raise ConfigError(f"a service can't see {hidden[0]}", hint="install into /opt/tidegate (docs/install.md)")
+            raise ConfigError(
+                f"a service can't see {hidden[0]}", hint="install into /opt/tidegate (docs/how-to/install.md)"
+            )
         for directory in (self.config.parent, self.unit.parent):
             directory.mkdir(parents=True, exist_ok=True)
         replace_file(self.config, settings_text.encode(), mode=0o600 if "@" in settings_text else 0o644)  # a login

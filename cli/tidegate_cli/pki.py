@@ -17,10 +17,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from tidegate_wire.certificates import ROLES, SUCCESSOR, Certificate, pem_block, pem_blocks
+from tidegate_runtime.enrolment.signing import Signer, hosts_of, new_key, pem, read_pem
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.tls.certificates import ROLES, SUCCESSOR, Certificate, pem_block, pem_blocks
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.files import replace_file
-from tidegate_wire.sites.signing import Signer, hosts_of, new_key, pem, read_pem
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3_650

@@ -23,9 +23,9 @@ from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, Place
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.requests import check, read_settings
+from tidegate_runtime.enrolment.erasure import ERASED, ERASES, Erasure, site_of
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.records import Record, TornBatch, check_batch, iter_batches, read_records
-from tidegate_wire.sites.erasure import ERASED, ERASES, Erasure, site_of
 
 _FETCH_BYTES_MAX: Final = 1024 * 1024
 _TOPIC, _APPEND, _SUBTRACT = 2, 2, 3

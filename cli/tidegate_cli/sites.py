@@ -25,14 +25,14 @@ from typing import Any, Final
 from cryptography import x509
 
 from tidegate_cli.pki import AUTHORITY, CLOCK_SLACK, check_name, read_authority, site_authority
-from tidegate_wire.address import Address, AddressError, MqttUrl
-from tidegate_wire.certificates import Revocations
+from tidegate_runtime.address import Address, AddressError, MqttUrl
+from tidegate_runtime.csv_tables import read_rows
+from tidegate_runtime.enrolment import EST_PATH, ask
+from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, new_key, pem, read_key
+from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.tls.certificates import Revocations
+from tidegate_runtime.tls.identity import TlsTrust, read_certificate
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
-from tidegate_wire.files import read_text, replace_file
-from tidegate_wire.sites import EST_PATH, ask
-from tidegate_wire.sites.signing import Statement, fingerprint, host_name, new_key, pem, read_key
-from tidegate_wire.tables import read_rows
-from tidegate_wire.tls import TlsTrust, read_certificate
 
 _ORDER_S: Final = 3_600
 """How long a bridge acts on an order; as far as clocks may differ."""

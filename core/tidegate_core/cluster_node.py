@@ -20,8 +20,14 @@ from tidegate_core.cluster.metadata.controller import Controller, ControllerRule
 from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
 from tidegate_core.cluster.metadata.image import NodeInfo
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
-from tidegate_core.cluster.replication.caretaker import Caretaker, leave_politely
-from tidegate_core.cluster.replication.messages import (
+from tidegate_core.cluster.replication.election.vote_store import VoteStore
+from tidegate_core.cluster.replication.placement.leader_balancer import LeaderBalancer, leave_politely
+from tidegate_core.cluster.replication.placement.node_health import Room
+from tidegate_core.cluster.replication.placement.quorum import VoterChanges
+from tidegate_core.cluster.replication.placement.reconciler import Reconciler
+from tidegate_core.cluster.replication.replicas import Change, ReplicaManager, ReplicationRules
+from tidegate_core.cluster.replication.rollback.marker import RollbackMarker
+from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
     Done,
     ElectPreferred,
@@ -34,13 +40,7 @@ from tidegate_core.cluster.replication.messages import (
     Refused,
     Register,
 )
-from tidegate_core.cluster.replication.peers import PeerNetwork
-from tidegate_core.cluster.replication.quorum import VoterChanges
-from tidegate_core.cluster.replication.reconciler import Reconciler
-from tidegate_core.cluster.replication.replicas import Change, ReplicaManager, ReplicationRules
-from tidegate_core.cluster.replication.seal import Seal
-from tidegate_core.cluster.replication.vote_store import VoteStore
-from tidegate_core.cluster.replication.watch import Room
+from tidegate_core.cluster.replication.transport.peers import PeerNetwork
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.front.access.rights import RefusalLog
 from tidegate_core.front.dispatch import Dispatcher
@@ -53,7 +53,7 @@ from tidegate_core.partition.scrubber import Scrubber
 from tidegate_core.protocol.error_codes import refusal_of
 from tidegate_core.raft.messages import Timing, VoteState
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 from tidegate_wire.kafka.messages import ErrorCode, decode_request_header
 
@@ -110,7 +110,7 @@ class ClusterNode:
                 network,
                 rules=_rules(settings),
                 room=Room(data_dir.path, settings.disk_free_bytes_min, asyncio.get_running_loop().time),
-                seal=Seal(data_dir.path),
+                seal=RollbackMarker(data_dir.path),
                 random=random,
                 wall_clock_ms=clock_ms,
                 address=peer,
@@ -149,7 +149,7 @@ class ClusterNode:
                 metadata.image.is_deleted,
             )
             stack.push_async_callback(groups.close)
-            caretaker = Caretaker(replicas, network, target=membership.move_target, moved=membership.moved)
+            caretaker = LeaderBalancer(replicas, network, target=membership.move_target, moved=membership.moved)
             stack.push_async_callback(caretaker.close)
             passing_on = asyncio.create_task(_pass_on(replicas, membership, groups), name="changes of replicas")
             stack.callback(passing_on.cancel)

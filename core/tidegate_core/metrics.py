@@ -1,4 +1,4 @@
-"""What a core node shows of itself: metrics for Prometheus, and whether it can serve (docs/metrics.md).
+"""What a core node shows of itself: metrics for Prometheus, and whether it can serve (docs/reference/metrics.md).
 
 Everything is read from where it is kept anyway, when somebody asks.
 """
@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_core.cluster.groups.shard import ShardState
-from tidegate_core.cluster.replication.hosted import HostedReplica
+from tidegate_core.cluster.replication.hosted_replica import HostedReplica
 from tidegate_core.front.node import Node
 from tidegate_core.front.server import KafkaServer
 from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.messages import Role
+from tidegate_runtime.observability.metric import Metric, Readiness, Reading, Sample, counter, gauge, histogram
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.observability.metric import Metric, Readiness, Reading, Sample, counter, gauge, histogram
 
 GROUP_OFFSETS_MAX: Final = 2_000
 """Committed offsets that are shown, one time series each; any client can make groups, and Prometheus keeps every name

@@ -12,7 +12,7 @@ import structlog
 
 from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
-from tidegate_core.cluster.replication.peers import PeerName, TcpPeerNetwork
+from tidegate_core.cluster.replication.transport.peers import PeerName, TcpPeerNetwork
 from tidegate_core.cluster_node import ClusterNode
 from tidegate_core.front.handlers.peer import PeerServer
 from tidegate_core.front.revocations import credentials_kept
@@ -21,10 +21,10 @@ from tidegate_core.metrics import CoreMetrics
 from tidegate_core.partition.data_dir import DataDir, new_cluster_id
 from tidegate_core.partition.log_manager import wall_clock_ms
 from tidegate_core.settings import CoreSettings, parse_voters
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.observability.serving import observable
+from tidegate_runtime.readiness import announce_ready
 from tidegate_wire.identifiers import NodeId
-from tidegate_wire.observability.serving import observable
-from tidegate_wire.readiness import announce_ready
 
 _log = structlog.get_logger()
 

@@ -12,8 +12,8 @@ from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field,
 
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_core.log.config import LogConfig
-from tidegate_wire.address import Address
-from tidegate_wire.tls import TlsIdentity, read_certificate
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
 
 MIB = 1024 * 1024
 

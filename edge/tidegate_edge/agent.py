@@ -10,19 +10,19 @@ from functools import partial
 
 import structlog
 
-from tidegate_edge.access import DeviceAccess
-from tidegate_edge.broker_store import BrokerStore
-from tidegate_edge.devices import DeviceTable
-from tidegate_edge.downlink import Downlink, Handler
+from tidegate_broker import MqttEndpoint
+from tidegate_edge.commands.downlink import Downlink, Handler
+from tidegate_edge.devices.access import DeviceAccess
+from tidegate_edge.devices.broker_store import BrokerStore
+from tidegate_edge.devices.sys_topics import publish_sys_topics
+from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings, ListenerSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
-from tidegate_edge.sys_topics import publish_sys_topics
 from tidegate_edge.uplink import Uplink, UplinkOptions
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import ServerTls
 from tidegate_wire.errors import ConfigError, UnreachableError
-from tidegate_wire.mqtt import MqttEndpoint
-from tidegate_wire.tls import ServerTls
 from tidegate_wire.uplink.commands import COMMAND_TOPICS
 
 log = structlog.get_logger()

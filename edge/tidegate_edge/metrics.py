@@ -1,4 +1,4 @@
-"""What an edge shows of itself: metrics for Prometheus, and whether it can take events (docs/metrics.md).
+"""What an edge shows of itself: metrics for Prometheus, and whether it can take events (docs/reference/metrics.md).
 
 Everything is read from where it is kept anyway, when somebody asks. Nothing is told apart by device: there may be
 thousands, and their names are their owners'.
@@ -9,13 +9,13 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from tidegate_broker import EndpointStats
 from tidegate_edge.agent import Agent
 from tidegate_edge.event_log import metrics as log_metrics
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.uplink import Uplink
-from tidegate_wire.address import MqttUrl
-from tidegate_wire.mqtt import EndpointStats
-from tidegate_wire.observability.metric import Readiness, Reading, counter, gauge
+from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.observability.metric import Readiness, Reading, counter, gauge
 from tidegate_wire.uplink.commands import Status
 
 RECEIVED: Final = counter("tidegate_edge_received_messages_total", "PUBLISH packets that devices sent.")

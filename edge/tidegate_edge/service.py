@@ -9,16 +9,16 @@ from typing import Final
 import structlog
 
 from tidegate_edge.agent import Agent
-from tidegate_edge.credentials import credentials_kept
+from tidegate_edge.certificate_renewal import credentials_kept
+from tidegate_edge.configuration.desired import DesiredConfiguration
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
-from tidegate_edge.wanted import WantedSettings
-from tidegate_wire.address import MqttUrl
+from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.observability.serving import observable
+from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.tasks import first_of
 from tidegate_wire.errors import ConfigError, UnreachableError
-from tidegate_wire.observability.serving import observable
-from tidegate_wire.readiness import announce_ready
-from tidegate_wire.tasks import first_of
-from tidegate_wire.uplink.wanted import SETTINGS_HANDLER
+from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER
 
 SWITCH_INTERVAL_S: Final = 50e-6
 """How long a thread waits for the interpreter lock before it asks for it; CPython's default is 5 ms.
@@ -40,7 +40,7 @@ async def run(settings: EdgeSettings) -> None:
         TidegateError: the edge can't start or go on; see `errors`.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    wanted = WantedSettings(settings)
+    wanted = DesiredConfiguration(settings)
     try:
         while True:
             try:
@@ -53,7 +53,7 @@ async def run(settings: EdgeSettings) -> None:
         log.info("edge.stopped", edge=settings.id)
 
 
-async def _serve(wanted: WantedSettings) -> None:
+async def _serve(wanted: DesiredConfiguration) -> None:
     """One agent's life; returns when other settings are due."""
     settings = wanted.settings
     agent = Agent(settings, handlers={SETTINGS_HANDLER: wanted.handle})

@@ -9,17 +9,17 @@ from typing import Final, Literal, Self
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, field_validator, model_validator
 
+from tidegate_broker.limits import EndpointLimits
 from tidegate_edge.event_log.schema import STREAMS_MAX
 from tidegate_edge.event_log.settings import LogSettings
 from tidegate_edge.uplink.settings import UplinkSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import ServerTls, TlsCertificate, TlsIdentity
 from tidegate_wire.mqtt.errors import MqttError
-from tidegate_wire.mqtt.limits import EndpointLimits
 from tidegate_wire.mqtt.topics import check_topic_filter
-from tidegate_wire.tls import ServerTls, TlsCertificate, TlsIdentity
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
-from tidegate_wire.uplink.presence import WATCHES_STREAM
+from tidegate_wire.uplink.status_report import WATCHES_STREAM
 
 PartitionBy = Literal["edge", "device"]
 

@@ -10,12 +10,12 @@ from dataclasses import replace
 from importlib.metadata import version
 from typing import Final
 
-from tidegate_edge.devices import DeviceTable
+from tidegate_broker import MqttEndpoint
+from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.mqtt import MqttEndpoint
-from tidegate_wire.uplink.presence import DEVICES_MAX, Presence, StreamPresence
+from tidegate_wire.uplink.status_report import DEVICES_MAX, StatusReport, StreamStatus
 
 SOFTWARE: Final = f"tidegate-edge {version('tidegate')}"
 TROUBLE_LENGTH_MAX: Final = 500
@@ -39,7 +39,7 @@ class EdgeStatus:
         self._devices = devices
         self._started_ms = _now_ms()
 
-    async def online(self, session: str) -> Presence:
+    async def online(self, session: str) -> StatusReport:
         """How it does now, but for what the uplink knows.
 
         Raises:
@@ -64,10 +64,10 @@ class EdgeStatus:
             devices=self._devices.latest(DEVICES_MAX, self._endpoint.connected),
         )
 
-    def offline(self, session: str) -> Presence:
+    def offline(self, session: str) -> StatusReport:
         """The last word of an edge that stops."""
         stats = self._log.stats
-        return Presence(
+        return StatusReport(
             edge=self._settings.id,
             online=False,
             session=session,
@@ -85,9 +85,9 @@ class EdgeStatus:
             streams=self._streams(),
         )
 
-    def will(self, session: str) -> Presence:
+    def will(self, session: str) -> StatusReport:
         """What the broker says for an edge that is gone without a word."""
-        return Presence(edge=self._settings.id, online=False, session=session, software=SOFTWARE)
+        return StatusReport(edge=self._settings.id, online=False, session=session, software=SOFTWARE)
 
     def _certificate_ends_ms(self) -> int | None:
         identity = self._settings.tls_identity
@@ -96,9 +96,9 @@ class EdgeStatus:
         except ConfigError:  # whoever uses the file next says so
             return None
 
-    def _streams(self) -> tuple[StreamPresence, ...]:
+    def _streams(self) -> tuple[StreamStatus, ...]:
         return tuple(
-            StreamPresence(
+            StreamStatus(
                 name=stream.name, stored=stream.next_sequence - 1, freed=stream.next_sequence - 1 - stream.events
             )
             for stream in self._log.stats.streams.values()

@@ -13,9 +13,11 @@ from dataclasses import astuple
 from random import Random
 from typing import Final, Protocol, cast
 
+from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.tasks import closing_timeout
+from tidegate_runtime.tls.identity import tls_failure
 from tidegate_sim.device import Transmission
 from tidegate_sim.errors import UnexpectedAcknowledgementError
-from tidegate_wire.address import MqttUrl
 from tidegate_wire.mqtt.encode import PINGREQ, encode, publish_parts
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.packets import (
@@ -32,8 +34,6 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 from tidegate_wire.mqtt.states import ClientConnection
-from tidegate_wire.tasks import closing_timeout
-from tidegate_wire.tls import tls_failure
 
 CONNECT_TIMEOUT_S: Final = 10.0
 """From the TCP SYN to the CONNACK."""

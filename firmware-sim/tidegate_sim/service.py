@@ -11,6 +11,9 @@ from typing import Final
 
 import structlog
 
+from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.files import allow_open_files
+from tidegate_runtime.readiness import announce_ready
 from tidegate_sim.connection import DeviceLink, Network
 from tidegate_sim.errors import FleetFilesError, NoTargetAnsweredError
 from tidegate_sim.flash import Flash
@@ -18,11 +21,8 @@ from tidegate_sim.fleet import DeviceSetup, Fleet, FleetStatus, set_up_devices, 
 from tidegate_sim.ledger_file import LedgerFile
 from tidegate_sim.settings import SimSettings
 from tidegate_sim.signals import Trace, bundled_traces, read_trace
-from tidegate_wire.address import MqttUrl
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.files import allow_open_files
 from tidegate_wire.mqtt.packets import ProtocolVersion
-from tidegate_wire.readiness import announce_ready
 
 CYCLE_S: Final = 0.005
 """How often what happened is committed: each time one write to ledger and flash for all devices. An event waits for at

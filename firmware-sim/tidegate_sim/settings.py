@@ -8,10 +8,10 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, model_validator
 
+from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_sim.device import FLASH_EVENTS_LIMIT
 from tidegate_sim.signals import SignalKind
-from tidegate_wire.address import MqttUrl
-from tidegate_wire.tls import TlsIdentity
 
 DEVICES_MAX: Final = 20_000
 """Each device has a socket of its own, and one address has some 28,000 outgoing ports."""

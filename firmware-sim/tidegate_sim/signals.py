@@ -17,9 +17,9 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from tidegate_runtime.csv_tables import Row, is_number, read_numbers, read_rows
 from tidegate_sim.errors import TraceError
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tables import Row, is_number, read_numbers, read_rows
 
 CLOCK_DRIFT_PPM_MAX: Final = 100.0
 """Cheap crystals are good to about 100 ppm over temperature: 8.6 s a day."""

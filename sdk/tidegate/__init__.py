@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tidegate.gateway import Gateway
     from tidegate.kafka_settings import ConsumerLimits
     from tidegate.table import Table
-    from tidegate_wire.kafka.login import Login
+    from tidegate_runtime.kafka_client.login import Login
     from tidegate_wire.uplink.commands import Outcome
 
 __all__ = ["Consumer", "ConsumerLimits", "Event", "Gateway", "Login", "Outcome", "StreamPartition", "Table"]
@@ -23,7 +23,7 @@ _MODULES = {
     "ConsumerLimits": "tidegate.kafka_settings",
     "Event": "tidegate.event",
     "Gateway": "tidegate.gateway",
-    "Login": "tidegate_wire.kafka.login",
+    "Login": "tidegate_runtime.kafka_client.login",
     "Outcome": "tidegate_wire.uplink.commands",
     "StreamPartition": "tidegate.event",
     "Table": "tidegate.table",

@@ -23,9 +23,9 @@ from tidegate.event import Event, StreamPartition
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, ReaderOptions, Start
 from tidegate.progress import Progress, lost_partition
-from tidegate_wire.address import Address, AddressError
-from tidegate_wire.kafka.login import Login
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.identity import TlsIdentity
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""What the nodes of a core say of damage on their disks (docs/damage.md). Other Kafka clusters say nothing."""
+"""What the nodes of a core say of damage on their disks (docs/how-to/damage.md). Other Kafka clusters say nothing."""
 
 from __future__ import annotations
 

@@ -21,8 +21,8 @@ from tidegate.errors import ConfigError, RefusedError, UnknownStreamError, Unrea
 from tidegate.event import Event
 from tidegate.kafka_errors import translated
 from tidegate.kafka_settings import login_settings
-from tidegate_wire.kafka.login import Login
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.uplink.commands import (
     ALL,
     EXPIRES_S,

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal
 
-from tidegate_wire.kafka.login import Login
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.identity import TlsIdentity
 
 Start = Literal["earliest", "latest"] | datetime | Mapping[int, int]
 """Where a partition begins: its first event, what comes from now on, a time, or an offset by partition."""

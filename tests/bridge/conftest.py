@@ -19,7 +19,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_core import service as core_service
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import Record, iter_batches, read_records
 

@@ -12,9 +12,9 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
 from tests.bridge.batches import SENT_MS
 from tests.bridge.waiting import TIMEOUT_S, eventually
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.uplink.messages import Ack, Batch, Hello, Welcome
-from tidegate_wire.uplink.presence import Presence
+from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import UplinkKind, client_id, parse_topic, topic
 
 
@@ -90,8 +90,8 @@ class FakeEdge:
         await self.wait_for_acks(count + 1)
         return self.acks[-1]
 
-    def be_present(self, **fields: Any) -> Presence:
-        presence = Presence(edge=self.edge, **fields)
+    def be_present(self, **fields: Any) -> StatusReport:
+        presence = StatusReport(edge=self.edge, **fields)
         self.client.publish(topic(self.edge, UplinkKind.PRESENCE), presence.encode(), 1, retain=True)
         return presence
 

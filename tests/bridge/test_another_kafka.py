@@ -16,7 +16,7 @@ from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
 from tidegate_bridge.kafka import api
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.records import Compression
 
 CREATE_TOPICS = 19

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.bridge.batches import SENT_MS, cut
-from tidegate_bridge.batch_checks import (
+from tidegate_bridge.uplink.batch_checks import (
     CheckedBatch,
     StreamPolicy,
     check_form,

@@ -15,7 +15,7 @@ from tests.bridge.test_with_edges import EDGE, TIMEOUT_S, Site, mosquitto, until
 from tests.support.tmpfs import small_disk
 from tidegate import Gateway
 from tidegate.errors import ConfigError
-from tidegate_bridge import command_ledger, downlink
+from tidegate_bridge.commands import downlink, ledger
 from tidegate_core.cluster import backup
 from tidegate_edge.event_log.space import Reserve
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Outcome
@@ -23,10 +23,10 @@ from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Outc
 
 @pytest.fixture
 async def site(stage, monkeypatch):
-    monkeypatch.setattr(command_ledger, "SKEW_MS", 0)
+    monkeypatch.setattr(ledger, "SKEW_MS", 0)
     monkeypatch.setattr(downlink, "TICK_S", 0.1)
-    monkeypatch.setattr("tidegate_edge.downlink.TICK_S", 0.1)
-    monkeypatch.setattr("tidegate_edge.downlink.ASK_FIRST_S", TIMEOUT_S)
+    monkeypatch.setattr("tidegate_edge.commands.downlink.TICK_S", 0.1)
+    monkeypatch.setattr("tidegate_edge.commands.downlink.ASK_FIRST_S", TIMEOUT_S)
     with capture_logs() as logs:
         site = Site(stage, logs)
         await site.start_core()
@@ -214,7 +214,7 @@ async def test_core_and_edge_from_backups_give_up_what_must_not_come_twice(site,
 
 async def test_commands_and_answers_need_not_one_free_byte(site, tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate_edge.event_log.writer.RETRY_MAX_S", 0.1)
-    monkeypatch.setattr("tidegate_wire.mqtt.endpoint._CLOSE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("tidegate_broker.listeners.endpoint._CLOSE_TIMEOUT_S", 0.5)
     await site.bridge()
     with small_disk(tmp_path, 64 * 2**20) as disk:
         release = Reserve.release

@@ -13,7 +13,7 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 
 class Gate:

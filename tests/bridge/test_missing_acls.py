@@ -13,8 +13,8 @@ from tests.bridge.waiting import eventually
 from tests.core.server.harness import RawClient
 from tests.core.server.test_access import acl, grant, tls_settings
 from tests.support.certificates import Authority
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.acls import Operation, ResourceType
-from tidegate_wire.tls import TlsIdentity
 
 BRIDGE = "bridge-1"
 

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.bridge.conftest import Stage
-from tidegate_bridge.compacted import fetched_records
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.producers import Producers, ProducerTable
+from tidegate_bridge.kafka.internal_streams import fetched_records
+from tidegate_bridge.uplink.producers import Producers, ProducerTable
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchError, RecordBatchBuilder, stamp
 

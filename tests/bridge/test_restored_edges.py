@@ -16,12 +16,12 @@ from tests.bridge.test_with_edges import stop, until
 from tests.edge.support import event
 from tests.support.ports import free_port
 from tidegate import Event
-from tidegate_bridge.batch_checks import StreamPolicy
 from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.uplink.batch_checks import StreamPolicy
 from tidegate_edge.event_log.backup import back_up, restore
-from tidegate_edge.uplink import condition
+from tidegate_edge.uplink import health
 from tidegate_wire.kafka.messages import ErrorCode
 
 site = test_with_edges.site
@@ -189,8 +189,8 @@ async def test_twins_at_two_bridges_are_named_by_both_edges_and_both_bridges(sit
 
 async def test_events_say_how_good_their_time_is(site, tmp_path, monkeypatch):
     clock = SimpleNamespace(time=lambda: time.time() - 3_600, monotonic=time.monotonic)
-    monkeypatch.setattr(condition, "time", clock)
-    monkeypatch.setattr(condition, "TIME_SYNCHRONIZED", tmp_path / "synchronized")
+    monkeypatch.setattr(health, "time", clock)
+    monkeypatch.setattr(health, "TIME_SYNCHRONIZED", tmp_path / "synchronized")
     async with site.edge() as edge:
         await edge.log.append([event(0)])
         await site.bridge()

@@ -15,19 +15,19 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
 from tidegate_bridge import service as bridge_service
 from tidegate_bridge.errors import BridgeConfigError
-from tidegate_bridge.journeys import JOURNEYS_MAX, Journeys, quantile_ms
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.status.batch_traces import JOURNEYS_MAX, BatchTraces, quantile_ms
+from tidegate_runtime.observability.metric import Histogram
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.observability.metric import Histogram
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM
 
 
 async def test_a_busy_bridge_writes_some_journeys_of_a_second_and_says_so(stage: Stage) -> None:
     core = await stage.core()
     client = KafkaClient([core], request_timeout_ms=5_000, chance=Random(1).random)
-    journeys = Journeys(client, "bridge-a")
+    journeys = BatchTraces(client, "bridge-a")
     for number in range(JOURNEYS_MAX + 50):
         journeys.note(checked(1, number), number, received_ms=1, produced_ms=2, acked_ms=3)
     running = asyncio.create_task(journeys.run())

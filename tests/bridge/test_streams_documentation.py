@@ -1,4 +1,4 @@
-"""docs/streams.md names every field of the gateway's own streams, in order and with its type, and nothing else."""
+"""docs/reference/streams.md lists exactly the fields of Tidegate's own streams, in order and with their types."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ import pytest
 
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
-from tidegate_bridge import batch_checks as streams
-from tidegate_bridge import compacted, downlink, journeys, presences, producers
-from tidegate_bridge.journeys import BridgeReport, Journey
+from tidegate_bridge.commands import downlink
+from tidegate_bridge.kafka import internal_streams
+from tidegate_bridge.status import batch_traces, edge_reports
+from tidegate_bridge.status.batch_traces import BatchTrace, BridgeReport
+from tidegate_bridge.uplink import batch_checks as streams
+from tidegate_bridge.uplink import producers
 from tidegate_edge.event_log import EventLog, LogLimits, Rows
 from tidegate_edge.event_log.event import Event
 from tidegate_wire.uplink.event import (
@@ -25,9 +28,9 @@ from tidegate_wire.uplink.event import (
     LOSS_STREAM,
     PRODUCERS_STREAM,
 )
-from tidegate_wire.uplink.presence import WATCHES_STREAM, DevicePresence, Presence, StreamPresence, Watch
+from tidegate_wire.uplink.status_report import WATCHES_STREAM, DeviceStatus, StatusReport, StreamStatus, Watch
 
-TEXT = (Path(__file__).parents[2] / "docs" / "streams.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs" / "reference" / "streams.md").read_text(encoding="utf-8")
 
 _FIELD = re.compile(r"^\| `(\w+)` \| ([\w ]+) \| .+ \|$", re.MULTILINE)
 _STREAM = re.compile(r"^\| `(tidegate\.\w+)` \| .+? \| .+? \| (.+) \|$", re.MULTILINE)
@@ -64,10 +67,10 @@ def of_json(value: Mapping[str, Any]) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("stream", "kinds"),
     [
-        (EDGES_STREAM, [Presence, StreamPresence, DevicePresence]),
+        (EDGES_STREAM, [StatusReport, StreamStatus, DeviceStatus]),
         (BRIDGES_STREAM, [BridgeReport]),
         (WATCHES_STREAM, [Watch]),
-        (BATCHES_STREAM, [Journey]),
+        (BATCHES_STREAM, [BatchTrace]),
     ],
 )
 def test_the_tables_have_the_fields_that_are_written(stream: str, kinds: list[type]) -> None:
@@ -102,13 +105,13 @@ async def test_the_table_of_producers_has_the_fields_that_a_bridge_writes(stage:
 
 def test_the_topic_settings_are_those_that_topics_are_created_with() -> None:
     created = {
-        EDGES_STREAM: compacted.TOPIC,
-        BRIDGES_STREAM: compacted.TOPIC,
-        BATCHES_STREAM: journeys.TOPIC,
+        EDGES_STREAM: internal_streams.TOPIC,
+        BRIDGES_STREAM: internal_streams.TOPIC,
+        BATCHES_STREAM: batch_traces.TOPIC,
         LOSS_STREAM: streams.StreamPolicy((), partitions=7).spec(LOSS_STREAM),
         "tidegate.commands": downlink.COMMANDS_TOPIC,
         "tidegate.outcomes": downlink.OUTCOMES_TOPIC,
-        WATCHES_STREAM: presences.WATCHES_TOPIC,
+        WATCHES_STREAM: edge_reports.WATCHES_TOPIC,
         PRODUCERS_STREAM: producers.TOPIC,
     }
     written = {

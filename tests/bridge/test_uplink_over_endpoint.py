@@ -14,11 +14,11 @@ from tests.bridge.conftest import Stage, stop
 from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
-from tidegate_bridge.endpoint_transport import _EdgesAlone
+from tidegate_bridge.uplink.endpoint_transport import _EdgesAlone
+from tidegate_broker.access import Client
 from tidegate_core.log.producers import GAP_PATIENCE_MS
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.mqtt import ProtocolVersion, encode
-from tidegate_wire.mqtt.access import Client
 from tidegate_wire.mqtt.packets import Connect, Publish
 from tidegate_wire.records import Compression, check_batch, read_records
 from tidegate_wire.uplink.event import EDGES_STREAM, PRODUCERS_STREAM

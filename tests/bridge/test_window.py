@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tidegate_bridge.window import EDGE_SHARE, WINDOWS_PER_EDGE, InFlightWindow
+from tidegate_bridge.uplink.in_flight_window import EDGE_SHARE, WINDOWS_PER_EDGE, InFlightWindow
 
 
 async def test_an_edge_may_hold_two_windows_and_then_has_to_wait_while_others_go_on() -> None:

@@ -23,22 +23,23 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
 from tests.support.relay import Relay
-from tidegate_bridge import lane, presences
-from tidegate_bridge.endpoint_transport import EndpointTransport
 from tidegate_bridge.errors import refused
+from tidegate_bridge.kafka import send_queue
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.status import edge_reports
+from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
+from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.agent import Agent
 from tidegate_edge.metrics import uplink_details
 from tidegate_edge.settings import EdgeSettings
-from tidegate_edge.uplink import broker_client, condition, connector, link, reports, uplink, window
-from tidegate_wire.address import Address
+from tidegate_edge.uplink import broker_client, connector, health, link, reports, uplink, window
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.mqtt.packets import ProtocolVersion
-from tidegate_wire.mqtt.password_file import PasswordHash
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.messages import Welcome
-from tidegate_wire.uplink.presence import WATCHES_STREAM, Presence, Watch
+from tidegate_wire.uplink.status_report import WATCHES_STREAM, StatusReport, Watch
 
 TIMEOUT_S = 90
 EDGE = "plant-7"
@@ -94,15 +95,15 @@ class Site:
         return values
 
     async def presence(self, holds):
-        values = await self.until_read(EDGES_STREAM, lambda values: values and holds(Presence.decode(values[-1])))
-        return Presence.decode(values[-1])
+        values = await self.until_read(EDGES_STREAM, lambda values: values and holds(StatusReport.decode(values[-1])))
+        return StatusReport.decode(values[-1])
 
     async def write(self, stream, key, value):
         client = KafkaClient([self.core], request_timeout_ms=30_000, chance=self._chance.random)
         builder = RecordBatchBuilder()
         builder.append(time.time_ns() // 1_000_000, key.encode(), value)
         try:
-            await client.ensure_topics({WATCHES_STREAM: presences.WATCHES_TOPIC})
+            await client.ensure_topics({WATCHES_STREAM: edge_reports.WATCHES_TOPIC})
             await client.produce(stream, 0, builder.build())
         finally:
             await client.close()
@@ -120,9 +121,9 @@ async def until(holds):
 
 @pytest.fixture
 async def site(stage, monkeypatch):
-    monkeypatch.setattr(presences, "POLL_S", 0.1)
-    monkeypatch.setattr(lane, "OUT_OF_ORDER_MS", 200)
-    monkeypatch.setattr("tidegate_edge.uplink.flights.OUT_OF_ORDER_MS", 300)
+    monkeypatch.setattr(edge_reports, "POLL_S", 0.1)
+    monkeypatch.setattr(send_queue, "OUT_OF_ORDER_MS", 200)
+    monkeypatch.setattr("tidegate_edge.uplink.in_flight.OUT_OF_ORDER_MS", 300)
     monkeypatch.setattr(reports, "LOOK_INTERVAL_S", 0.2)
     with capture_logs() as logs:
         site = Site(stage, logs)
@@ -157,7 +158,7 @@ async def test_a_will_that_another_bridge_writes_late_does_not_stay_the_last_wor
     await site.bridge()
     async with site.edge():
         await site.presence(lambda presence: presence.online)
-        await site.write(EDGES_STREAM, EDGE, Presence(edge=EDGE, online=False, session="an earlier one").encode())
+        await site.write(EDGES_STREAM, EDGE, StatusReport(edge=EDGE, online=False, session="an earlier one").encode())
         await site.presence(lambda presence: presence.online)
 
 
@@ -215,7 +216,7 @@ async def test_through_a_broker_with_small_packets_only_an_event_that_is_larger_
 
 async def test_through_a_broker_without_mqtt_5(site, monkeypatch):
     monkeypatch.setattr("tidegate_edge.uplink.broker_client.GREETING_TIMEOUT_S", 2)
-    monkeypatch.setattr("tidegate_bridge.broker_transport.HANDSHAKE_TIMEOUT_S", 2)
+    monkeypatch.setattr("tidegate_bridge.uplink.broker_transport.HANDSHAKE_TIMEOUT_S", 2)
     async with amqtt_broker() as broker:
         bridge = await site.bridge(broker, shared_subscription=False)
         async with site.edge(broker) as edge:
@@ -255,7 +256,7 @@ async def test_what_a_broker_retains_tells_of_a_missed_will_but_brings_no_remove
         await site.write(EDGES_STREAM, "removed", None)
         await site.bridge(broker, shared_subscription=shared)
         values = await site.until_read(EDGES_STREAM, lambda values: values[-1])
-        since = [Presence.decode(value) for value in values[values.index(None) + 1 :]]
+        since = [StatusReport.decode(value) for value in values[values.index(None) + 1 :]]
         assert [(presence.edge, presence.online) for presence in since] == [(EDGE, False)]
         assert await site.metric("edge_removed", edge="removed") == 1
 
@@ -268,7 +269,7 @@ async def test_two_edges_with_one_id_are_named_everywhere_and_a_restart_is_not(s
     assert site.said("edge_twin") == []
     async with site.edge(), site.edge(card="copy"):
         await until(lambda: len(site.said("uplink.twin")) == 2)
-        await site.until_read(EDGES_STREAM, lambda values: any(Presence.decode(v).twin_address for v in values))
+        await site.until_read(EDGES_STREAM, lambda values: any(StatusReport.decode(v).twin_address for v in values))
     (said,) = site.said("edge_twin")
     assert re.fullmatch(r"another edge has this id: .*127.0.0.1:\d+.* and .*127.0.0.1:\d+.*", said["reason"])
     assert all(line["address"] != line["twin_address"] for line in site.said("uplink.twin"))
@@ -276,7 +277,7 @@ async def test_two_edges_with_one_id_are_named_everywhere_and_a_restart_is_not(s
 
 @pytest.mark.parametrize("offset_ms", [-3_600_000, 0, 3_600_000])
 def test_a_clock_that_is_off_is_said_once_and_a_slow_answer_is_not_taken_for_one(offset_ms):
-    state = condition.Condition(Address("bridge", 1884))
+    state = health.Condition(Address("bridge", 1884))
     fields = {"producer_id": None, "producer_epoch": 0, "streams": (), "batch_bytes_max": 1, "window_batches_max": 1}
     welcome = Welcome(session="", time_ms=int(time.time() * 1000) - 30_000 - offset_ms, **fields)
     now_ms = time.monotonic() * 1000
@@ -293,7 +294,7 @@ async def test_an_idle_edge_finds_a_cut_before_its_keep_alive(site, monkeypatch,
     def shows():
         if sign == "somebody waits":
             edge.uplink.attention.asked(time.monotonic())
-        return edge.uplink.condition.trouble == condition.STALLED
+        return edge.uplink.condition.trouble == health.STALLED
 
     monkeypatch.setattr(link, "STALL_S", 0.1)
     monkeypatch.setattr(broker_client, "QUICK_PING_S", 0.1)
@@ -323,7 +324,7 @@ async def test_each_new_reason_why_the_uplink_is_down_is_said(site, monkeypatch)
             await until(lambda: edge.uplink.is_up)
             relay.swallow(up=True, down=True)
             await site.publish(edge, 1)
-            await until(lambda: edge.uplink.condition.trouble == condition.STALLED)
+            await until(lambda: edge.uplink.condition.trouble == health.STALLED)
             relay.cut()
             await until(lambda: site.said("uplink.unreachable"))
         await until(lambda: edge.uplink.condition.trouble == "Connection refused")
@@ -389,7 +390,7 @@ async def test_behind_a_bridge_that_may_not_read_watches_edges_report_often(site
         return await fetch(self, stream, *place)
 
     monkeypatch.setattr(KafkaClient, "fetch", refuse_watches)
-    monkeypatch.setattr(presences, "WATCH_RENEWAL_MS", 10)
+    monkeypatch.setattr(edge_reports, "WATCH_RENEWAL_MS", 10)
     await site.bridge()
     async with site.edge():
         await site.presence(lambda presence: presence.watched)

@@ -8,7 +8,7 @@ import pytest
 from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, model_validator
 
 from tidegate_cli.configuration.loading import LoadedSettings, Origin, Provenance, load_settings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.errors import ConfigError
 
 

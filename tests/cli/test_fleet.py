@@ -7,11 +7,11 @@ import pytest
 
 from tidegate_cli.configuration.fleet import FleetFile, differences
 from tidegate_cli.configuration.loading import read_toml
-from tidegate_edge.wanted import mistake_in
+from tidegate_edge.configuration.desired import mistake_in
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.uplink.wanted import Document
+from tidegate_wire.uplink.desired_config import Document
 
-PAGE = Path(__file__).parents[2] / "docs" / "wanted-settings.md"
+PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "desired-configuration.md"
 
 
 def fleet(directory, text):

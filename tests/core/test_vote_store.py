@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_core.cluster.replication.vote_store import SLOT_BYTES, SLOTS_MIN, VoteJournal, VoteStore
+from tidegate_core.cluster.replication.election.vote_store import SLOT_BYTES, SLOTS_MIN, VoteJournal, VoteStore
 from tidegate_core.errors import DiskFull, PartitionClosed, StorageFailed
 from tidegate_core.raft.messages import ReplicaKey, VoteState
 from tidegate_wire.identifiers import LeaderEpoch, NodeId

@@ -29,7 +29,7 @@ from tidegate_wire.uplink.event import EDGES_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-PAGE = (Path(__file__).parents[2] / "docs/commands.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/how-to/commands.md").read_text(encoding="utf-8")
 TIMEOUT_S = 120
 
 

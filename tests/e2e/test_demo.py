@@ -17,7 +17,7 @@ import pytest
 from tests.support.processes import wait_until
 from tidegate_cli.demo.counts import GroupCounts, Proof
 from tidegate_cli.local.relay import Relay
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 SHORT = ["--seconds", "6", "--devices", "10", "--outage", "2"]
 SIX_COUNTS = {"published", "acknowledged", "read", "lost", "duplicated", "out_of_order"}

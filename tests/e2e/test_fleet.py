@@ -1,4 +1,4 @@
-"""docs/sites.md is typed, from nothing, while the sites take events; none is lost, doubled or out of order."""
+"""docs/how-to/sites.md is typed, from nothing, while the sites take events; none is lost, doubled or out of order."""
 
 import json
 import re
@@ -21,9 +21,9 @@ from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import programs_of
 from tests.support.peers import require_peer
 from tests.support.tmpfs import small_disk
-from tidegate_wire.tls import read_certificate
+from tidegate_runtime.tls.identity import read_certificate
 
-PAGE = (Path(__file__).parents[2] / "docs" / "sites.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "sites.md").read_text(encoding="utf-8")
 MACHINES = {
     f"{kind}-{number}": f"10.0.{network}.{number}"
     for network, (kind, count) in enumerate({"core": 4, "plant": 10, "bridge": 2}.items())

@@ -20,8 +20,8 @@ from tidegate_edge.event_log.schema import PAGE_BYTES
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
-    name: (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
-    for name in ("sizing", "install", "everyday", "removal", "cluster", "upgrade", "edge-disk", "alerts")
+    name: next(ROOT.glob(f"docs/*/{name}.md")).read_text(encoding="utf-8")
+    for name in ("sizing", "install", "streams-and-groups", "removal", "cluster", "upgrade", "edge-disk", "alerts")
 }
 TEXT = "\n".join(PAGES.values())
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -169,7 +169,7 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
 
 
 def test_settings_metrics_and_tables_that_are_named_are_there() -> None:
-    known = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    known = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
     known += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("*/tidegate*/**/*.py"))
     named = {
         name

@@ -1,4 +1,4 @@
-"""A gateway of the released version becomes today's, part by part as docs/upgrade.md says, while a device publishes."""
+"""Upgrades a released gateway as docs/how-to/upgrade.md describes, while a device publishes."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""docs/security.md: what it tells people to type is typed, in its order, and prints what it says."""
+"""docs/how-to/tls.md: what it tells people to type is typed, in its order, and prints what it says."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.markdown import blocks_of
 from tests.support.peers import require_peer
 
 ROOT = Path(__file__).parents[2]
-TEXT = (ROOT / "docs" / "security.md").read_text(encoding="utf-8")
+TEXT = (ROOT / "docs" / "how-to" / "tls.md").read_text(encoding="utf-8")
 
 _FILE = re.compile(r"# (?:(?P<machine>[\w-]+): )?(?P<path>[\w/.-]+)(?P<appended>, appended)?\n")
 
@@ -47,10 +47,10 @@ def test_what_the_page_shows_is_what_happens(tmp_path: Path) -> None:
 
 def test_reasons_that_the_page_explains_are_those_that_are_logged() -> None:
     files = (
-        "wire/tidegate_wire/tls.py",
-        "wire/tidegate_wire/mqtt/access.py",
-        "edge/tidegate_edge/access.py",
-        "bridge/tidegate_bridge/endpoint_transport.py",
+        "runtime/tidegate_runtime/tls/identity.py",
+        "wire/tidegate_wire/mqtt/topics.py",
+        "edge/tidegate_edge/devices/access.py",
+        "bridge/tidegate_bridge/uplink/endpoint_transport.py",
     )
     sources = "".join((ROOT / file).read_text(encoding="utf-8") for file in files)
     rows = TEXT[TEXT.index("| it says |") :].split("\n\n")[0].splitlines()[2:]

@@ -26,11 +26,11 @@ from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tidegate import Consumer
 from tidegate_cli.sites import SiteOffice, enrol
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment.renewal import successors_in
+from tidegate_runtime.enrolment.signing import Signer, new_key, pem, read_key
+from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import RefusedError
-from tidegate_wire.sites.renewal import successors_in
-from tidegate_wire.sites.signing import Signer, new_key, pem, read_key
-from tidegate_wire.tls import TlsIdentity, TlsTrust
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -10,11 +10,11 @@ from typing import Any
 from tests.edge.support import EDGE, until
 from tidegate_edge.uplink.broker_client import BrokerClient
 from tidegate_edge.uplink.link import Attention
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.packets import Connect
 from tidegate_wire.records import BatchHeader, Record, check_batch, read_records
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Hello, StreamInfo, Welcome
-from tidegate_wire.uplink.presence import Presence
+from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import FROM_EDGE, UplinkKind, filter_for, parse_topic, topic
 
 Rule = Callable[[Batch, BatchHeader], AckError | None]
@@ -34,7 +34,7 @@ class ScriptedBridge:
     hellos: list[Hello] = field(default_factory=list)
     received: list[bytes] = field(default_factory=list)
     """Every batch message as it came."""
-    presences: list[Presence] = field(default_factory=list)
+    presences: list[StatusReport] = field(default_factory=list)
     stored: dict[tuple[str, int], list[Record]] = field(default_factory=dict)
     next_producer_id: int = 1000
     _ends: dict[tuple[str, int, int], int] = field(default_factory=dict)
@@ -70,7 +70,7 @@ class ScriptedBridge:
         parsed = parse_topic(name)
         assert parsed is not None
         if parsed[1] is UplinkKind.PRESENCE:
-            self.presences.append(Presence.decode(payload))
+            self.presences.append(StatusReport.decode(payload))
         elif parsed[1] is UplinkKind.HELLO:
             self._hello(Hello.decode(payload))
         else:

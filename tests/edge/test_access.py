@@ -10,12 +10,12 @@ import pytest
 import structlog
 
 from tests.edge.support import until
-from tidegate_edge import access as access_module
-from tidegate_edge.access import DeviceAccess
+from tidegate_broker.access import Client, Login
+from tidegate_broker.password_file import ITERATIONS_MAX, PasswordHash, with_password
+from tidegate_edge.devices import access as access_module
+from tidegate_edge.devices.access import DeviceAccess
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.mqtt.access import Client, Login
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
-from tidegate_wire.mqtt.password_file import ITERATIONS_MAX, PasswordHash, with_password
 
 SALT = bytes(12)
 ANN = PasswordHash.of(b"ann's", SALT, 2)

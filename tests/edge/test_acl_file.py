@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_edge.acl_file import Right, parse_acl
+from tidegate_broker.access import Client
+from tidegate_edge.devices.acl_file import Right, parse_acl
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.mqtt.access import Client
 
 FILE = """\
 # for those without a name

@@ -11,11 +11,11 @@ from tests.support.device import Device
 from tests.support.processes import wait_until
 from tests.support.site import DEADLINE_S, Site
 from tests.support.tmpfs import small_disk
+from tidegate_broker import EndpointStats
+from tidegate_broker.password_file import PasswordHash
+from tidegate_edge.devices.sys_topics import SysTopics
 from tidegate_edge.settings import EdgeSettings
-from tidegate_edge.sys_topics import SysTopics
-from tidegate_wire.mqtt import EndpointStats
 from tidegate_wire.mqtt.packets import Puback
-from tidegate_wire.mqtt.password_file import PasswordHash
 
 
 def test_sessions_retained_messages_wills_and_the_names_of_devices_survive_a_kill_9(tmp_path):

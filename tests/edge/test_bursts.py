@@ -3,13 +3,13 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_edge.devices import DeviceTable
+from tidegate_broker.connections.retransmissions import Retransmissions
+from tidegate_broker.storage.journal import Journal
+from tidegate_edge.devices.router import Route, Router
+from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log.event import EventEncoder, count_events
 from tidegate_edge.event_log.packing import pack_run, unpack_runs
-from tidegate_edge.router import Route, Router
-from tidegate_wire.mqtt.journal import Journal
 from tidegate_wire.mqtt.messages import Burst, messages_of
-from tidegate_wire.mqtt.repeats import Repeats
 
 NOW_MS = 1_800_000_000_000
 
@@ -39,7 +39,7 @@ def test_they_become_the_same_records(arrivals, first):
 
 @given(bursts())
 def test_they_leave_the_same_window_of_repeats(burst):
-    together, singly = (Repeats(Journal(is_durable=True)).open("pump") for _ in range(2))
+    together, singly = (Retransmissions(Journal(is_durable=True)).open("pump") for _ in range(2))
     together.add(burst, 0.0, 100)
     for message in burst:
         singly.add(message, 0.0, 100)

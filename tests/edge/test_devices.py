@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.edge.support import event
-from tidegate_edge.devices import DEVICES_MAX, DeviceTable
+from tidegate_edge.devices.table import DEVICES_MAX, DeviceTable
 
 
 def test_devices_are_counted_and_the_one_heard_last_comes_first() -> None:

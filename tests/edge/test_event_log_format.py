@@ -14,10 +14,10 @@ from tests.edge.format1 import write_format1
 from tests.edge.support import EDGE, burst, event, open_log, query, small_disk, until
 from tests.support import tmpfs
 from tests.support.seeds import seeded
+from tidegate_edge.devices.router import Router
 from tidegate_edge.event_log import SettleCut
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.opening import FILE_NAME
-from tidegate_edge.router import Router
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.uplink.event import LOSS_STREAM, batch_bytes, property_name
 

@@ -14,7 +14,7 @@ import pytest
 from tests.edge.support import event, open_log, small_disk, stored, until
 from tests.edge.test_event_log import cut
 from tests.support import tmpfs
-from tidegate_edge.broker_store import _Fold, encode_note
+from tidegate_edge.devices.broker_store import _Fold, encode_note
 from tidegate_edge.errors import EventLogClosed
 from tidegate_edge.event_log import Change, EventLog, SettleCut
 from tidegate_edge.event_log.opening import FILE_NAME

@@ -15,18 +15,18 @@ from tidegate_edge.uplink.link import (
     TcpState,
 )
 from tidegate_edge.uplink.reports import ReportSchedule
-from tidegate_wire.uplink.presence import DevicePresence, Presence
+from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport
 from tidegate_wire.uplink.topics import client_id
 
 DAY_S = 86_400
-IDLE = Presence(
+IDLE = StatusReport(
     edge="plant-7",
     online=True,
     watched=False,
     disk_free_bytes=500,
     disk_total_bytes=1_000,
     devices=tuple(
-        DevicePresence(name=f"sensor-{n:04}", connected=True, events=1, last_event_time_ms=10**12) for n in range(200)
+        DeviceStatus(name=f"sensor-{n:04}", connected=True, events=1, last_event_time_ms=10**12) for n in range(200)
     ),
 )
 

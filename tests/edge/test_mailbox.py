@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tidegate_bridge.command_ledger import CommandLedger
-from tidegate_edge import mailbox
+from tidegate_bridge.commands.ledger import CommandLedger
+from tidegate_edge.commands import mailbox
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, MESSAGE_BYTES_MAX, Command, Poll, Reply, Status
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from tidegate_edge.mosquitto_conf import convert
+from tidegate_edge.mosquitto_import.converter import convert
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.errors import ConfigError
 
 
 @pytest.fixture(autouse=True)
 def _without_ipv6(monkeypatch):
-    monkeypatch.setattr("tidegate_edge.mosquitto_conf.has_ipv6", lambda: False)
+    monkeypatch.setattr("tidegate_edge.mosquitto_import.converter.has_ipv6", lambda: False)
 
 
 def imported(directory, text):
@@ -55,7 +55,7 @@ def test_an_empty_file_is_a_broker_for_this_machine(tmp_path):
 
 
 def test_a_listener_without_a_host_is_in_ipv6_too_under_the_same_rules(tmp_path, monkeypatch):
-    monkeypatch.setattr("tidegate_edge.mosquitto_conf.has_ipv6", lambda: True)
+    monkeypatch.setattr("tidegate_edge.mosquitto_import.converter.has_ipv6", lambda: True)
     assert [(one.listen, one.own_rules) for one in imported(tmp_path, "")[0].listeners] == [("[::1]:1883", False)]
     settings, _ = imported(
         tmp_path,

@@ -10,10 +10,10 @@ import pytest
 
 from tests.edge.format1 import write_format1
 from tests.edge.support import event, open_log
-from tidegate_bridge.batch_checks import CheckedBatch
-from tidegate_bridge.progress import ProducerRecord, Progress
+from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
 from tidegate_edge.event_log import CutRows, Event, EventLog, LogLimits, SettleCut, epochs
-from tidegate_edge.event_log.cuts import CutPlan
+from tidegate_edge.event_log.batches import CutPlan
 from tidegate_edge.uplink.backlog import Resumption
 from tidegate_wire.records import BatchHeader, read_records
 from tidegate_wire.uplink.messages import Hello, UplinkMessageError, Welcome

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.event_log import Event
-from tidegate_edge.router import Route, Router
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import MqttError
 
@@ -88,7 +88,7 @@ def test_what_the_log_needs_to_know_a_repeat_is_kept() -> None:
 
 
 def test_topics_without_end_do_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tidegate_edge.router.TOPICS_REMEMBERED", 10)
+    monkeypatch.setattr("tidegate_edge.devices.router.TOPICS_REMEMBERED", 10)
     routes = router()
     for number in range(100):
         assert routes.stream_of(f"site/{number}") == "telemetry"

@@ -22,13 +22,13 @@ from tests.edge.support import EDGE, query, until
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
+from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.errors import EventLogDamaged
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.service import run
 from tidegate_edge.settings import EdgeSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.errors import UnreachableError
-from tidegate_wire.mqtt.password_file import PasswordHash
 
 
 @pytest.fixture

@@ -16,14 +16,14 @@ from tests.edge.support import EDGE, event, open_log, query, small_disk, until
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, mosquitto_broker
-from tidegate_edge.devices import DeviceTable
+from tidegate_broker import MqttEndpoint
+from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
 from tidegate_edge.uplink.broker_client import BrokerUnreachable
-from tidegate_wire.address import Address
-from tidegate_wire.mqtt import MqttEndpoint
+from tidegate_runtime.address import Address
 from tidegate_wire.records import BatchHeader
 from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.messages import AckError, Batch

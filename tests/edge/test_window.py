@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tidegate_edge.event_log import CutBatch
-from tidegate_edge.uplink.flights import OUT_OF_ORDER_MS
+from tidegate_edge.uplink.in_flight import OUT_OF_ORDER_MS
 from tidegate_edge.uplink.link import MAX_MS, MIN_MS, START_MS, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import (
     CutWanted,

@@ -1,4 +1,4 @@
-"""A cluster is copied node by node while it runs, lost, and put back by the commands of docs/backup.md."""
+"""A cluster is copied node by node while it runs, lost, and put back by the commands of docs/how-to/backup.md."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster, NodePlan
 from tests.support.ports import free_ports
 from tests.support.processes import TidegatePart
 from tidegate_core.partition.data_dir import DataDir
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 
 USAGE = 2

@@ -13,10 +13,11 @@ import pytest
 
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
-from tidegate_edge.access import DeviceAccess
-from tidegate_wire.address import Address
-from tidegate_wire.mqtt import Decoder, MqttEndpoint, ProtocolVersion, ReceivedMessage, encode
-from tidegate_wire.mqtt.access import Client, Login
+from tidegate_broker import MqttEndpoint
+from tidegate_broker.access import Client, Login
+from tidegate_edge.devices.access import DeviceAccess
+from tidegate_runtime.address import Address
+from tidegate_wire.mqtt import Decoder, ProtocolVersion, ReceivedMessage, encode
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.packets import (
     Connack,

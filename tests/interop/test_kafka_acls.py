@@ -26,7 +26,7 @@ from tests.support.apache_kafka import KafkaTools
 from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster
 from tests.support.processes import TidegatePart, wait_until
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.tls.identity import TlsIdentity
 
 TIMEOUT_S = 60.0
 GROUP = "readers"

@@ -27,11 +27,11 @@ from tidegate.kafka_admin.access import add_acls, list_acls, list_users, remove_
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_core.protocol.translate import compose
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.conversation import CoreUnreachable, LoginRefused
+from tidegate_runtime.kafka_client.login import MECHANISMS, PROTOCOLS, Login
 from tidegate_tui.feed import KafkaFeed
-from tidegate_wire.address import Address
 from tidegate_wire.kafka.acls import Acl, AclFilter
-from tidegate_wire.kafka.conversation import CoreUnreachable, LoginRefused
-from tidegate_wire.kafka.login import MECHANISMS, PROTOCOLS, Login
 from tidegate_wire.kafka.messages import ErrorCode
 
 pytestmark = pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + 120)
@@ -173,7 +173,7 @@ async def test_other_mistakes_are_named(hosted):
 async def test_a_busy_connection_and_a_consumer_outlive_their_tokens(hosted, producer, monkeypatch):
     monkeypatch.setattr(hosted.tokens, "life_s", SESSION_S)
     for share in ("connection.SESSION_SHARE", "oauth.FRESH_SHARE"):  # early, so that a stall has most of a session
-        monkeypatch.setattr(f"tidegate_wire.kafka.{share}", 0.1)
+        monkeypatch.setattr(f"tidegate_runtime.kafka_client.{share}", 0.1)
     address, login = hosted.way("OAUTHBEARER")
     connection, sent = await first_record(producer(address, login), "long", b"0"), []
     async with Consumer("long", core=str(address), login=login, timeout_s=60) as consumer:

@@ -23,8 +23,8 @@ from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
-from tidegate_wire.address import Address
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import TlsIdentity
 
 COUNT = 900
 KILL_AT = 300

@@ -19,8 +19,9 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
-from tidegate_wire.address import Address
-from tidegate_wire.mqtt import EndpointLimits, MqttEndpoint, ReceivedMessage
+from tidegate_broker import EndpointLimits, MqttEndpoint
+from tidegate_runtime.address import Address
+from tidegate_wire.mqtt import ReceivedMessage
 
 V311, V5 = MQTTProtocolVersion.MQTTv311, MQTTProtocolVersion.MQTTv5
 BOTH = pytest.mark.parametrize("version", [V311, V5], ids=["3.1.1", "5"])

@@ -23,7 +23,7 @@ from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
 from tidegate_cli.local import topology
 from tidegate_cli.pki import issue
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.tls.identity import TlsIdentity
 
 pytestmark = [pytest.mark.peer("promtool"), pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -1,4 +1,4 @@
-"""docs/metrics.md, the alert rules and the dashboard name what the parts really serve, and nothing else."""
+"""docs/reference/metrics.md, the alert rules and the dashboard name what the parts really serve, and nothing else."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import tidegate_core.metrics
 import tidegate_edge.metrics
 from tests.observability.conftest import ObservedGateway
 from tests.observability.scrape import ScrapedMetric, metrics_in
-from tidegate_wire.observability.metric import Metric
+from tidegate_runtime.observability.metric import Metric
 
 DOCS = Path(__file__).parents[2] / "docs"
 DASHBOARD = DOCS / "grafana" / "tidegate.json"
@@ -33,7 +33,7 @@ _OF_HISTOGRAMS = re.compile(r"_(bucket|count|sum)$")
 
 def documented() -> dict[str, dict[str, tuple[str, frozenset[str], str, str]]]:
     """By section and name: type, labels, unit and meaning."""
-    text = (DOCS / "metrics.md").read_text(encoding="utf-8")
+    text = (DOCS / "reference" / "metrics.md").read_text(encoding="utf-8")
     sections = re.split(r"^## ", text, flags=re.MULTILINE)[1:]
     found: dict[str, dict[str, tuple[str, frozenset[str], str, str]]] = {}
     for section in sections:

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.observability.scrape import metrics_in, values_in
-from tidegate_wire.observability.endpoint import render, wants_openmetrics
-from tidegate_wire.observability.metric import LATENCY_BOUNDS_S, Histogram, gauge, histogram
+from tidegate_runtime.observability.endpoint import render, wants_openmetrics
+from tidegate_runtime.observability.metric import LATENCY_BOUNDS_S, Histogram, gauge, histogram
 
 SECONDS = histogram("tidegate_test_seconds", "Of a test.")
 

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tidegate_wire.address import Address
-from tidegate_wire.observability.endpoint import ObservabilityEndpoint
-from tidegate_wire.observability.http import HttpLimits, HttpServer, Request, Response
-from tidegate_wire.observability.metric import Readiness, Reading, counter
+from tidegate_runtime.address import Address
+from tidegate_runtime.observability.endpoint import ObservabilityEndpoint
+from tidegate_runtime.observability.http import HttpLimits, HttpServer, Request, Response
+from tidegate_runtime.observability.metric import Readiness, Reading, counter
 
 BODY = b"x" * 1_000
 GET = b"GET /page HTTP/1.1\r\nHost: h\r\n\r\n"

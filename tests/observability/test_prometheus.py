@@ -93,7 +93,7 @@ def test_every_panel_of_the_dashboard_can_be_drawn(prometheus: Prometheus) -> No
 
 
 def test_the_lag_of_a_group_is_as_the_documentation_asks_for_it(prometheus: Prometheus) -> None:
-    text = (DOCS / "metrics.md").read_text(encoding="utf-8")
+    text = (DOCS / "reference" / "metrics.md").read_text(encoding="utf-8")
     found = re.search(r"^    sum by \(group, topic\) \($.*?^    \)$", text, re.MULTILINE | re.DOTALL)
     assert found is not None
     (lag,) = prometheus.query(found[0])

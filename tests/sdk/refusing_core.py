@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 from tidegate_core.protocol.translate import lower
 from tidegate_core.protocol.versions import Api
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode, decode_request_header, encode_response
 
 

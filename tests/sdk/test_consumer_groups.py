@@ -20,7 +20,7 @@ from tidegate import Consumer, ConsumerLimits, Event
 from tidegate.errors import CommitRefusedError
 from tidegate.event import StreamPartition
 from tidegate.kafka_reader import KafkaReader
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 TIMEOUT_S = 40
 

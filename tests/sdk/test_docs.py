@@ -1,4 +1,4 @@
-"""docs/sdk.md: its programs run, and it leaves nothing of the public API out."""
+"""docs/how-to/sdk.md: its programs run, and it leaves nothing of the public API out."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.markdown import programs_of
 from tests.support.processes import wait_until
 from tidegate import Consumer, ConsumerLimits, Event
 
-TEXT = (Path(__file__).parents[2] / "docs" / "sdk.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs" / "how-to" / "sdk.md").read_text(encoding="utf-8")
 PROGRAMS = programs_of(TEXT)
 
 

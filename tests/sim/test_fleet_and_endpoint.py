@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from tidegate_broker import MqttEndpoint
+from tidegate_broker.access import Client, Login
+from tidegate_runtime.address import Address
 from tidegate_sim.service import run
 from tidegate_sim.settings import SimSettings
-from tidegate_wire.address import Address
 from tidegate_wire.ledger import read_ledger
-from tidegate_wire.mqtt import MqttEndpoint, ReceivedMessage
-from tidegate_wire.mqtt.access import Client, Login
+from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 
 

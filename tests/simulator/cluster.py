@@ -28,14 +28,14 @@ from tests.simulator.observer import Observer
 from tests.simulator.trace import Trace
 from tests.simulator.virtual_loop import WALL_CLOCK_AT_START_MS, Life, VirtualLoop, current_life, living
 from tidegate_core import service
-from tidegate_core.cluster.replication import seal
-from tidegate_core.cluster.replication.peers import PeerName
 from tidegate_core.cluster.replication.replicas import ReplicaManager
+from tidegate_core.cluster.replication.rollback import marker
+from tidegate_core.cluster.replication.transport.peers import PeerName
 from tidegate_core.front.handlers.peer import PeerServer
 from tidegate_core.front.node import Node
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.errors import TidegateError
 
 MEMORY_DISK: Final = Path("/dev/shm")  # not for secrets
@@ -209,7 +209,7 @@ class Cluster:
                 ("announce_ready", self._ready),
             ):
                 stack.enter_context(patch.object(service, name, substitute))
-            stack.enter_context(patch.object(seal, "changed_ns", lambda path: path.stat() and _node().disk.copies))
+            stack.enter_context(patch.object(marker, "changed_ns", lambda path: path.stat() and _node().disk.copies))
             stack.enter_context(_logging_to(self._log))
             try:
                 yield

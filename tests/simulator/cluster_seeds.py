@@ -19,7 +19,7 @@ from tests.support.history import check
 from tests.support.linearizability import explain
 from tests.support.topics_history import ABSENT, topic_step
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
-from tidegate_core.cluster.replication.messages import METADATA_KEY
+from tidegate_core.cluster.replication.transport.messages import METADATA_KEY
 from tidegate_core.partition.partition import Partition
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.identifiers import NodeId

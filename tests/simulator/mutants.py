@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from tidegate_core.cluster.replication.seal import Seal
+from tidegate_core.cluster.replication.rollback.marker import RollbackMarker
 from tidegate_core.log.flusher import SyncJob
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.raft.messages import Role, VoteRequest, VoteResponse
@@ -132,7 +132,9 @@ def producers_are_not_recognised() -> Iterator[None]:
 @contextmanager
 def copies_are_not_noticed() -> Iterator[None]:
     """As with a snapshot of a whole machine."""
-    with patch.object(Seal, "is_broken", property(lambda _self: False, lambda _self, _value: None), create=True):
+    with patch.object(
+        RollbackMarker, "is_broken", property(lambda _self: False, lambda _self, _value: None), create=True
+    ):
         yield
 
 

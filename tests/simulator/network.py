@@ -15,9 +15,9 @@ from random import Random
 from typing import Final, cast
 
 from tests.simulator.virtual_loop import Life, VirtualLoop, current_life, living
-from tidegate_core.cluster.replication.codec import decode, encode
-from tidegate_core.cluster.replication.messages import PEER_API, Lane, PeerRequest, PeerResponse, Refused
-from tidegate_core.cluster.replication.peers import PeerName, PeerRefused, PeerTimeout, PeerUnreachable
+from tidegate_core.cluster.replication.transport.codec import decode, encode
+from tidegate_core.cluster.replication.transport.messages import PEER_API, Channel, PeerRequest, PeerResponse, Refused
+from tidegate_core.cluster.replication.transport.peers import PeerName, PeerRefused, PeerTimeout, PeerUnreachable
 from tidegate_core.errors import CutOff
 from tidegate_core.front.dispatch import Dispatcher
 from tidegate_core.front.handlers.peer import PeerServer
@@ -25,7 +25,7 @@ from tidegate_core.front.handlers.produce import begin_produce
 from tidegate_core.front.node import Node
 from tidegate_core.protocol.produce import is_produce
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import MessageError, decode_request_header
 
@@ -168,7 +168,7 @@ class SimulatedPeerNetwork:
     def set_addresses(self, addresses: Mapping[NodeId, Address]) -> None:
         self._addresses = dict(addresses)
 
-    async def request(self, node: NodeId, lane: Lane, message: PeerRequest, timeout_s: float) -> PeerResponse:
+    async def request(self, node: NodeId, lane: Channel, message: PeerRequest, timeout_s: float) -> PeerResponse:
         address = self._addresses.get(node)
         if address is None:
             raise PeerUnreachable(f"the address of node {node} is not known", is_down=False)
@@ -176,7 +176,7 @@ class SimulatedPeerNetwork:
         frame = _PEER_HEADER.pack(PEER_API, 0, 1, len(name)) + name + b"".join(encode(message))
         try:
             async with asyncio.timeout(timeout_s):
-                raw = await self._network.ask(self._own_name, address, frame, may_double=lane is not Lane.FORWARD)
+                raw = await self._network.ask(self._own_name, address, frame, may_double=lane is not Channel.FORWARD)
         except TimeoutError:
             raise PeerTimeout(f"node {node} did not answer within {timeout_s} s") from None
         except LinkBroken as error:

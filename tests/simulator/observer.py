@@ -11,7 +11,7 @@ from unittest.mock import patch
 from tests.simulator.disk import NodeDisk
 from tests.simulator.invariants import COMMITTED_STAYS, Batch, PartitionInvariants, Violation
 from tests.simulator.virtual_loop import Life, current_life
-from tidegate_core.cluster.replication.hosted import HostedReplica
+from tidegate_core.cluster.replication.hosted_replica import HostedReplica
 from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.errors import PartitionError
 from tidegate_core.log.segment import Segment

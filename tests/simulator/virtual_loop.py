@@ -296,7 +296,7 @@ def virtual_time(seed: int) -> Iterator[VirtualLoop]:
         patch.object(time, "time", lambda: wall_clock_ns() / 1e9),
         patch("tidegate_core.log.flusher.Threads", VirtualExecutor),
         patch("tidegate_core.partition.log_manager.ThreadPoolExecutor", VirtualExecutor),
-        patch("tidegate_core.cluster.replication.vote_store.ThreadPoolExecutor", VirtualExecutor),
+        patch("tidegate_core.cluster.replication.election.vote_store.ThreadPoolExecutor", VirtualExecutor),
         patch("tidegate_core.partition.scrubber.ThreadPoolExecutor", VirtualExecutor),
     ):
         try:

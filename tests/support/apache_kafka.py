@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 from tests.support.peers import peer_is_missing, require_peer
 from tests.support.ports import free_ports
 from tests.support.processes import Process, wait_until
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 ROOT: Final = Path(__file__).parents[2]
 POM: Final = ROOT / "tests" / "interop" / "apache_kafka" / "pom.xml"

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from tidegate_cli.pki import issue, make_authority
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.tls.identity import TlsIdentity
 
 LOOPBACK = ("127.0.0.1", "localhost")
 

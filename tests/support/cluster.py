@@ -20,7 +20,7 @@ from tests.support.kafka_requests import ClusterView, view_caught_up, view_clust
 from tests.support.ports import free_ports
 from tests.support.processes import READY_TIMEOUT_S, TidegatePart, accepts_connections, of_threads, wait_until
 from tidegate_cli.local import topology
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import MessageError
 
 SERVES_TIMEOUT_S: Final = 30.0

@@ -18,7 +18,7 @@ from kio.schema.types import TopicName
 from kio.static.primitive import Records, i16, i32, i32Timedelta
 from kio.static.protocol import RequestPayload
 
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode, decode_response, encode_request, response_type
 from tidegate_wire.records import RecordBatchBuilder
 

@@ -15,7 +15,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 from tests.support.history import Commit, CommittedSeen, History, Log, Read, Sent, Verdict, check
 from tests.support.kafka_requests import produce
 from tests.support.processes import wait_until
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 Settings = dict[str, str | int | float | bool]

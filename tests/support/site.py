@@ -10,7 +10,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tidegate_cli.local import topology
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 DEADLINE_S = 60
 

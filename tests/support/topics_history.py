@@ -11,7 +11,7 @@ from typing import Final, Self
 
 from tests.support.kafka_requests import create_topic, delete_topic, view_cluster
 from tests.support.linearizability import Explanation, Operation, explain
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 TopicState = int

@@ -109,7 +109,7 @@ async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() ->
 
 
 def test_the_documentation_names_each_option_screen_and_key() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "monitor.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[2] / "docs" / "how-to" / "monitor.md").read_text(encoding="utf-8")
     assert set(re.findall(r"--[a-z-]+", tidegate_tui("--help").stdout)) - {"--help"} <= set(
         re.findall(r"--[a-z-]+", text)
     )

@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 import aiohttp
 import pytest
 
+from tidegate_runtime.address import Address
 from tidegate_tui.web import WebSettings, serve
-from tidegate_wire.address import Address
 from tidegate_wire.errors import ConfigError
 
 ECHO = shlex.join([sys.executable, "-c", "import sys; sys.stdout.buffer.write(b'__GANGLION__\\n'); sys.stdin.read()"])

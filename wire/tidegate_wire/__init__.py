@@ -1,9 +1,7 @@
-"""The protocols Tidegate speaks, without the parts that speak them.
+"""Encodes and decodes the formats that Tidegate sends and stores. It does no network I/O.
 
-- `mqtt`: MQTT 3.1.1 and 5 packets, sessions and topic filters (sans-IO), and the asyncio endpoint around them.
-- `records`: Kafka record batches (magic 2), written by the edge and moved unchanged by everyone after it.
+- `mqtt`: MQTT packets and topic filters.
+- `records`: Kafka record batches (magic 2), which the edge writes and every later component moves unchanged.
 - `uplink`: the messages between edge and bridge.
-- `kafka`: request and response frames; needs the `core` or `bridge` extra, and the edge never imports it.
-
-Nothing here imports another part of Tidegate.
+- `kafka`: Kafka requests and responses. It needs the `core` or `bridge` extra, and the edge never imports it.
 """

@@ -24,9 +24,9 @@ from kio.schema.types import BrokerId, TopicName
 from kio.static.primitive import i8, i16, i32, i32Timedelta, i64
 
 from tidegate_bridge.kafka import produce
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.conversation import VersionRange
 from tidegate_wire.identifiers import NodeId, Offset, ProducerEpoch, ProducerId
-from tidegate_wire.kafka.conversation import VersionRange
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 EARLIEST: Final = -2

@@ -17,12 +17,12 @@ from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.api import ClusterView
 from tidegate_bridge.kafka.limits import ClusterLimits, node_setting
 from tidegate_bridge.kafka.produce import ProduceResult, decode_produce_response, encode_produce
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection
+from tidegate_runtime.kafka_client.conversation import ApiMissing, LoginRefused
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
-from tidegate_wire.kafka.connection import ClientOptions, ConnectionPool, KafkaConnection
-from tidegate_wire.kafka.conversation import ApiMissing, LoginRefused
-from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 THROTTLE_TOLD_INTERVAL_S: Final = 600.0

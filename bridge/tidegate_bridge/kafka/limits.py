@@ -15,8 +15,8 @@ from kio.static.primitive import i8
 
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.kafka.conversation import ApiMissing
 
 PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 3_600_000
 """Edges are cut off for a weekend, and longer."""

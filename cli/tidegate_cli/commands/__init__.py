@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import typer
 
-from tidegate_cli.commands import completion, parts
+from tidegate_cli.commands import completion, components
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage, write_data_whole
 
 HELP = """\b
@@ -95,16 +95,16 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
 
     A part is imported only if it is called, or among the words that a shell wants `completed`.
     """
-    app = parts.command_group(HELP)
+    app = components.command_group(HELP)
     app.callback()(_tidegate)
     first, second = [*called, "", ""][:2]
-    wants_all = first not in {*COMMANDS, *(part.name for part in parts.PARTS)}
-    for part in parts.PARTS:
+    wants_all = first not in {*COMMANDS, *(part.name for part in components.PARTS)}
+    for part in components.PARTS:
         if wants_all or part.name == first:
-            group = parts.command_group()
+            group = components.command_group()
             if wants_all or "--help" in called or second[:1].isalpha():
                 _add(group, PART_COMMANDS.get(part.name, {}), part.name)
-            parts.add_runner(
+            components.add_runner(
                 app,
                 part,
                 group,

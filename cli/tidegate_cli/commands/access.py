@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.failures import extra_required, failures_reported, say
-from tidegate_cli.commands.parts import command_group
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
@@ -58,7 +58,7 @@ Examples:
   tidegate acl list --core 127.0.0.1:9092
   tidegate acl remove anna --all --core 127.0.0.1:9092
 
-Say what users and certificates may do. ACLs are in force on a closed core (docs/security.md);
+Say what users and certificates may do. ACLs are in force on a closed core (docs/how-to/tls.md);
 what none allows is refused.
 """
 
@@ -149,7 +149,7 @@ def _add_user(
 ) -> None:
     with failures_reported(debug=debug), extra_required("user", "admin"):
         from tidegate.kafka_admin.access import set_password
-        from tidegate_wire.kafka.client_files import read_text
+        from tidegate_runtime.kafka_client.client_files import read_text
 
         if password_file is not None:
             password = read_text(password_file).rstrip("\r\n")

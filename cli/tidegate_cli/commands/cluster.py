@@ -17,7 +17,7 @@ from tidegate_cli.commands import backup
 from tidegate_cli.commands.failures import extra_required, failures_reported
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.errors import RefusedError, UnreachableError
 
 if TYPE_CHECKING:

@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate_cli.commands import wanted
+from tidegate_cli.commands import desired_config
+from tidegate_cli.commands.components import PARTS, Part, PartName, add_part_command, command_group, part_named
 from tidegate_cli.commands.failures import failures_reported, say
-from tidegate_cli.commands.parts import PARTS, Part, PartName, add_part_command, command_group, part_named
 from tidegate_cli.commands.terminal import printable, styled
-from tidegate_wire.address import hide_password
+from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
 
 # `tidegate config explain`: each setting of a part, its value, and where the value comes from.
 
 
 if TYPE_CHECKING:
-    from tidegate_cli.commands.part_command import PartCall
+    from tidegate_cli.commands.component_command import PartCall
     from tidegate_cli.configuration.facts import SettingFacts
     from tidegate_cli.configuration.loading import GatheredSettings
 
@@ -59,13 +59,17 @@ def make_app(*, completed: Container[str] = ()) -> typer.Typer:
             completed=completed,
         )
     app.add_typer(explain, name="explain", short_help="Print each setting of a part, and where it comes from.")
-    app.command("diff", help=wanted.DIFF_HELP, short_help="Compare sites with their wanted settings.")(wanted.diff)
-    app.command("apply", help=wanted.APPLY_HELP, short_help="Send sites their wanted settings.")(wanted.apply)
+    app.command("diff", help=desired_config.DIFF_HELP, short_help="Compare sites with their wanted settings.")(
+        desired_config.diff
+    )
+    app.command("apply", help=desired_config.APPLY_HELP, short_help="Send sites their wanted settings.")(
+        desired_config.apply
+    )
     return app
 
 
 def _explainer(part: Part) -> Callable[..., None]:
-    from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
 
     words = (
         f"\b\nExamples:\n  tidegate config explain {part.name} --config {part.name}.toml\n"
@@ -74,8 +78,8 @@ def _explainer(part: Part) -> Callable[..., None]:
         " it may be. Exit code 2 if something is wrong with them."
     )
     as_json = typer.Option("--json", help="Print one JSON object.")
-    own = {"--json": part_command.keyword("print_json", Annotated[bool, as_json], False)}
-    return part_command.make_function(part, _explain, help_text=words, own=own, prints_data=True)
+    own = {"--json": component_command.keyword("print_json", Annotated[bool, as_json], False)}
+    return component_command.make_function(part, _explain, help_text=words, own=own, prints_data=True)
 
 
 def _explain(call: PartCall, *, print_json: bool) -> None:
@@ -100,11 +104,11 @@ def _explain(call: PartCall, *, print_json: bool) -> None:
 def with_wanted(gathered: GatheredSettings[Any]) -> GatheredSettings[Any]:
     """An edge's settings as it would run with them: the wanted ones that it keeps take the place of its own."""
     from tidegate_cli.configuration.loading import Origin, Provenance  # noqa: PLC0415 # as above
-    from tidegate_edge.wanted import TODAYS_NAMES, WantedSettings  # noqa: PLC0415 # as above
+    from tidegate_edge.configuration.desired import TODAYS_NAMES, DesiredConfiguration  # noqa: PLC0415 # as above
 
     if gathered.settings is None:
         return gathered
-    found = WantedSettings(gathered.settings)
+    found = DesiredConfiguration(gathered.settings)
     if found.unusable:
         say(f"warning: {found.unusable}")
         return gathered
@@ -152,7 +156,7 @@ def init(
 ) -> None:
     """Write a commented configuration file."""
     with failures_reported(debug=debug, prints_data=True):
-        from tidegate_cli.commands.part_command import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
+        from tidegate_cli.commands.component_command import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
         from tidegate_cli.configuration.facts import config_template  # noqa: PLC0415 # as above
 
         text = config_template(settings_model(part_named(part)), part=part.value)

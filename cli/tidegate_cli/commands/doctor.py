@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from tidegate_cli.commands.components import PartName, part_named
 from tidegate_cli.commands.failures import failures_reported, say
-from tidegate_cli.commands.parts import PartName, part_named
 from tidegate_cli.commands.terminal import is_live, printable, styled
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError
@@ -90,7 +90,7 @@ def doctor(
 
 def _file_of(part: PartName, options: dict[str, str]) -> Path | None:
     """Who names nothing but the part means the one that is installed here."""
-    from tidegate_cli.commands.part_command import config_file_from_environment  # noqa: PLC0415 # `--help` needs no part
+    from tidegate_cli.commands.component_command import config_file_from_environment  # noqa: PLC0415 # `--help` needs no part
 
     installed = Path(os.environ.get("TIDEGATE_ROOT", "/"), f"etc/tidegate/{part.value}.toml")
     is_meant = not options and os.access(installed, os.F_OK)
@@ -142,7 +142,7 @@ def _settings(
         if 0 < sum(name.startswith("tls_") for name in options) < 3:
             raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
         return [], dict(options)
-    from tidegate_cli.commands import part_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
     from tidegate_cli.commands.config import with_wanted  # noqa: PLC0415 # as above
     from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # as above
     from tidegate_cli.configuration.loading import gather_settings  # noqa: PLC0415 # as above
@@ -150,7 +150,7 @@ def _settings(
 
     chosen = part_named(part)
     try:
-        model = part_command.settings_model(chosen)
+        model = component_command.settings_model(chosen)
         mine = {name: value for name, value in options.items() if name in model.model_fields}
         gathered = gather_settings(model, part=chosen.name, flags=mine, environment=os.environ, file=file)
     except ConfigError as error:

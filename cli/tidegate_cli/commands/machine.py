@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidegate_cli.commands.components import PartName, part_named
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
-from tidegate_cli.commands.parts import PartName, part_named
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ def convert(
 ) -> None:
     """Turn mosquitto's settings into an edge's."""
     with failures_reported(debug=debug, prints_data=True), extra_required("edge import", "edge"):
-        from tidegate_edge.mosquitto_conf import convert
+        from tidegate_edge.mosquitto_import.converter import convert
 
         converted = convert(file)
         typer.echo(converted.toml, nl=False)
@@ -180,7 +180,7 @@ def monitoring(
 
 
 def _installation(context: typer.Context, root: Path) -> Installation:
-    from tidegate_cli.commands.part_command import settings_model
+    from tidegate_cli.commands.component_command import settings_model
     from tidegate_cli.installation import Installation
 
     if root == _SYSTEM and os.geteuid() != 0:

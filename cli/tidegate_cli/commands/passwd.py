@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from tidegate_cli.commands.failures import failures_reported, say
+from tidegate_runtime.files import read_text, replace_file
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.files import read_text, replace_file
 
 HELP = """\b
 Examples:
@@ -37,7 +37,7 @@ def passwd(
 ) -> None:
     """Set the password of a device's account."""
     with failures_reported(debug=debug):
-        from tidegate_wire.mqtt import password_file  # noqa: PLC0415 # `--help` needs no MQTT
+        from tidegate_broker import password_file  # noqa: PLC0415 # `--help` needs no MQTT
 
         password_file.check_username(username, "USER")
         if password_stdin:

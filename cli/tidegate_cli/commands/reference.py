@@ -18,11 +18,11 @@ import typer
 import typer.main
 
 from tidegate_cli.commands import make_app
-from tidegate_cli.commands.part_command import settings_model
-from tidegate_cli.commands.parts import PARTS, Part
+from tidegate_cli.commands.component_command import settings_model
+from tidegate_cli.commands.components import PARTS, Part
 from tidegate_cli.configuration.facts import SettingFacts, setting_facts
 from tidegate_cli.configuration.shapes import nested_model
-from tidegate_wire.observability.metric import Metric
+from tidegate_runtime.observability.metric import Metric
 
 _CONFIGURATION = """\
 # Configuration
@@ -36,7 +36,7 @@ Every part takes its settings from four places; the first that has a value wins:
 3. the TOML file that `--config` or `TIDEGATE_EDGE_CONFIG` names, `linger_ms = 20`; one file a part;
 4. the default.
 
-At an edge, [wanted settings](wanted-settings.md) win over all four.
+At an edge, [wanted settings](../how-to/desired-configuration.md) win over all four.
 
 Outside the file a list is comma-separated text, or its option several times. Names end in their unit, then `_min` or
 `_max`; a name that a setting had in an earlier version still works.
@@ -79,7 +79,7 @@ _SHORTER = (
 
 
 def configuration_page() -> str:
-    """docs/configuration.md."""
+    """docs/reference/configuration.md."""
     return "\n".join([_CONFIGURATION, *(_part_section(part) for part in PARTS)])
 
 
@@ -111,7 +111,7 @@ def _row(fact: SettingFacts) -> str:
 
 
 def commands_page() -> str:
-    """docs/cli.md."""
+    """docs/reference/cli.md."""
     rows = [
         f"| `{' '.join(words)}` | {command.get_short_help_str(200)} |" for words, command in commands() if words[1:]
     ]
@@ -130,7 +130,7 @@ def _with_inner(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[st
 
 
 def metrics_page(page: str) -> str:
-    """docs/metrics.md, with the rows of each part made anew."""
+    """docs/reference/metrics.md, with the rows of each part made anew."""
     for part in ("edge", "bridge", "core"):
         before, after = re.split(rf"(?:^\| `tidegate_{part}_.*\n)+", page, flags=re.MULTILINE)
         metrics = importlib.import_module(f"tidegate_{part}.metrics").METRICS

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
-from tidegate_cli.commands.parts import command_group
 from tidegate_cli.commands.tls_options import LoginOptions, ask_core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
 

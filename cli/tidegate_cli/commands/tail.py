@@ -23,7 +23,7 @@ from tidegate_wire.errors import ConfigError
 if TYPE_CHECKING:
     from tidegate.event import Event
     from tidegate.kafka_settings import Start
-    from tidegate_wire.kafka.login import Login
+    from tidegate_runtime.kafka_client.login import Login
 
 HELP = """\b
 Examples:

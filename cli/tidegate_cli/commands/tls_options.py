@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 
 from tidegate_cli.commands.failures import failures_reported, run_until_stopped
-from tidegate_wire.address import Address, AddressError
+from tidegate_runtime.address import Address, AddressError
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
-    from tidegate_wire.kafka.login import Login
-    from tidegate_wire.tls import TlsIdentity
+    from tidegate_runtime.kafka_client.login import Login
+    from tidegate_runtime.tls.identity import TlsIdentity
 
 DEFAULT_TIMEOUT_S: Final = 30.0
 
@@ -58,7 +58,7 @@ def tls_identity(certificate: Path | None, key: Path | None, authorities: Path |
     Raises:
         ConfigError: some of them are missing, or a file can't be used.
     """
-    from tidegate_wire.tls import TlsIdentity  # noqa: PLC0415 # `tidegate --help` needs no TLS
+    from tidegate_runtime.tls.identity import TlsIdentity  # noqa: PLC0415 # `tidegate --help` needs no TLS
 
     identity = TlsIdentity.of(certificate, key, authorities)
     if identity is not None:
@@ -69,7 +69,7 @@ def tls_identity(certificate: Path | None, key: Path | None, authorities: Path |
 def _core_from_properties(context: typer.Context, path: str | None) -> str | None:
     """The file's `bootstrap.servers` stands in for --core."""
     if path is not None and not context.resilient_parsing:
-        from tidegate_wire.kafka.login import bootstrap_servers  # noqa: PLC0415 # as above
+        from tidegate_runtime.kafka_client.login import bootstrap_servers  # noqa: PLC0415 # as above
 
         with failures_reported(debug=False):
             if servers := bootstrap_servers(Path(path)):
@@ -115,7 +115,7 @@ class LoginOptions:
         Raises:
             ConfigError: the options do not fit together, or a file can't be used.
         """
-        from tidegate_wire.kafka.login import Login  # noqa: PLC0415 # as above
+        from tidegate_runtime.kafka_client.login import Login  # noqa: PLC0415 # as above
 
         settings = self.settings
         files = (Path(settings[name]) if name in settings else None for name, _ in _OPTIONS[:3])

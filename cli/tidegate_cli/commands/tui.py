@@ -15,7 +15,7 @@ import typer
 
 from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
-from tidegate_wire.address import Address, AddressError
+from tidegate_runtime.address import Address, AddressError
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:

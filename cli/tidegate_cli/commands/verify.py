@@ -16,7 +16,7 @@ from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 from tidegate_wire.ledger import LedgerError, read_ledger
 
 if TYPE_CHECKING:
-    from tidegate_wire.kafka.login import Login
+    from tidegate_runtime.kafka_client.login import Login
 
 HELP = """\b
 Examples:
@@ -152,7 +152,7 @@ def _report(verdict: Verdict) -> str:
         f" {event.offset}, after #{event.after_sequence} at offset {event.after_offset}"
         for event in verdict.out_of_order_examples
     ]
-    lines += [f"damage: {printable(str(damage))} (docs/damage.md)" for damage in verdict.damage]
+    lines += [f"damage: {printable(str(damage))} (docs/how-to/damage.md)" for damage in verdict.damage]
     if verdict.holds:
         lines.append("Every acknowledged event was read exactly once, in order.")
     return "\n".join(lines)

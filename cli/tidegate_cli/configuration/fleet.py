@@ -9,12 +9,12 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from tidegate_cli.configuration.loading import ConfigFile
-from tidegate_wire.address import hide_password
+from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import Command, Outcome, Status
+from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.topics import is_edge_id
-from tidegate_wire.uplink.wanted import SETTINGS_HANDLER, VERSION_MAX, Document, as_text
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,9 +25,9 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from tidegate_cli.configuration.shapes import SettingKind, SettingShape, former_names, nested_model, shape_of
-from tidegate_wire.address import hide_password
+from tidegate_runtime.address import hide_password
+from tidegate_runtime.files import read_text
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.files import read_text
 
 # On which line of a TOML file each key stands, so that a mistake can be shown where it was made.
 #

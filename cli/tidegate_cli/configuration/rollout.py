@@ -14,9 +14,9 @@ from tidegate import Consumer, Gateway
 from tidegate_cli.configuration.fleet import Site, differences
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import EXPIRES_S_MAX
+from tidegate_wire.uplink.desired_config import DEVICES_HANDLER, SETTINGS_HANDLER, DeviceStandings, Document
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-from tidegate_wire.uplink.presence import Presence
-from tidegate_wire.uplink.wanted import DEVICES_HANDLER, SETTINGS_HANDLER, DeviceStandings, Document
+from tidegate_wire.uplink.status_report import StatusReport
 
 ASK_TIMEOUT_S: Final = 30.0
 """For an edge that is online to say what it runs with."""
@@ -60,7 +60,7 @@ async def survey(gateway: Gateway, presences: Consumer) -> dict[str, Site]:
             known.discard(event.device)
             continue
         with suppress(UplinkMessageError):
-            presence, site = Presence.decode(event.payload, with_devices=False), sites[event.device]
+            presence, site = StatusReport.decode(event.payload, with_devices=False), sites[event.device]
             known.add(event.device)
             site.online = presence.online
             if presence.online:

@@ -18,7 +18,7 @@ from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_le
 from tidegate_cli.local.processes import Part, PartFailedError, Process, Processes, free_ports
 from tidegate_cli.local.relay import Relay
 from tidegate_cli.local.topology import NODES, STREAM
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

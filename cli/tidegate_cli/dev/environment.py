@@ -17,15 +17,15 @@ from typing import Final
 from rich.text import Text
 
 from tidegate_cli.dev.data_dir import DataDir, EdgeLog, Stored
-from tidegate_cli.dev.keeper import bound_log
 from tidegate_cli.dev.options import DevOptions, choose_ports, is_free
+from tidegate_cli.dev.process_supervisor import bound_log
 from tidegate_cli.dev.state import DevState, Ports
 from tidegate_cli.dev.supervisor import Supervisor
 from tidegate_cli.dev.welcome import Welcome
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 from tidegate_cli.local.processes import die_with, end_all, own_age_s, own_identity
+from tidegate_runtime.tasks import closing_timeout, first_of
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tasks import closing_timeout, first_of
 
 RATE_WINDOW_S: Final = 5.0
 """Over which rates are taken."""

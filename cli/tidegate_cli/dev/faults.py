@@ -17,7 +17,7 @@ from tidegate.errors import UnknownStreamError
 from tidegate_cli.dev import control, remote
 from tidegate_cli.dev.data_dir import DataDir
 from tidegate_cli.dev.errors import CommandRefusedError
-from tidegate_cli.dev.witness import Witness, watching
+from tidegate_cli.dev.verifying_consumer import VerifyingConsumer, watching
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, PartitionState, busiest_leader
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 
@@ -35,7 +35,7 @@ _POLL_S: Final = 0.02
 
 
 @asynccontextmanager
-async def counting(witness: Witness, narrator: Narrator) -> AsyncIterator[None]:
+async def counting(witness: VerifyingConsumer, narrator: Narrator) -> AsyncIterator[None]:
     """Inside, the picture (or a line a second) shows the counts as they are."""
 
     async def count() -> None:
@@ -63,7 +63,7 @@ async def until(condition: Callable[[], bool], timeout_s: float) -> float | None
     return time.monotonic()
 
 
-async def until_all_is_read(witness: Witness) -> int:
+async def until_all_is_read(witness: VerifyingConsumer) -> int:
     """Wait until everything acknowledged by now is read, or for as long as it may take; returns the last sequence
     for which that can be said.
     """
@@ -73,7 +73,7 @@ async def until_all_is_read(witness: Witness) -> int:
     return max(end, witness.check.through)
 
 
-def counts_line(witness: Witness) -> str:
+def counts_line(witness: VerifyingConsumer) -> str:
     """The counts without a picture."""
     return (
         f"acknowledged {witness.acknowledged:>7,}   on the edge's disk {witness.stored.buffered:>6,}"
@@ -81,7 +81,7 @@ def counts_line(witness: Witness) -> str:
     )
 
 
-def panel(title: Text, witness: Witness, narrator: Narrator, *, trouble: bool, full: float) -> Panel:
+def panel(title: Text, witness: VerifyingConsumer, narrator: Narrator, *, trouble: bool, full: float) -> Panel:
     """A title line, the counts, and a bar for what waits on the edge's disk; `full` events fill it."""
     waiting = witness.stored.buffered
     filled = min(BAR_WIDTH, round(BAR_WIDTH * waiting / full)) if full >= BAR_WIDTH else 0
@@ -103,7 +103,7 @@ def panel(title: Text, witness: Witness, narrator: Narrator, *, trouble: bool, f
     )
 
 
-def proof(witness: Witness, end: int) -> tuple[bool, str]:
+def proof(witness: VerifyingConsumer, end: int) -> tuple[bool, str]:
     """Whether every event acknowledged up to `end` was read once and in order, and that in words."""
     count = end - witness.check.begin + 1
     if not count:
@@ -147,7 +147,7 @@ async def kill_leader(data_dir: Path, stream: str) -> int:
 
 
 class _KillLeader:
-    def __init__(self, data_dir: Path, stream: str, view: CoreView, witness: Witness) -> None:
+    def __init__(self, data_dir: Path, stream: str, view: CoreView, witness: VerifyingConsumer) -> None:
         self._data_dir = data_dir
         self._stream = stream
         self._view = view
@@ -300,7 +300,7 @@ async def cut_uplink(data_dir: Path, seconds: float) -> int:
 
 
 class _CutUplink:
-    def __init__(self, data_dir: Path, seconds: float, witness: Witness) -> None:
+    def __init__(self, data_dir: Path, seconds: float, witness: VerifyingConsumer) -> None:
         self._data_dir = data_dir
         self._seconds = seconds
         self._witness = witness

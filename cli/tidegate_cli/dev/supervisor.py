@@ -12,8 +12,8 @@ from typing import Any, Final
 from tidegate_cli.dev import control, remote
 from tidegate_cli.dev.data_dir import EDGE, DataDir, EdgeLog, Stored
 from tidegate_cli.dev.errors import CommandRefusedError
-from tidegate_cli.dev.keeper import Keeper, Tell, bound_log
 from tidegate_cli.dev.options import DevOptions
+from tidegate_cli.dev.process_supervisor import ProcessSupervisor, Tell, bound_log
 from tidegate_cli.dev.state import DevState, Ports
 from tidegate_cli.dev.welcome import endpoints
 from tidegate_cli.local import topology
@@ -21,7 +21,7 @@ from tidegate_cli.local.core_view import CoreView
 from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity
 from tidegate_cli.local.relay import Relay
 from tidegate_cli.local.topology import STREAM
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 _ALL_PARTITIONS: Final = ("--default-partition-by", "device")
 """With a single edge, partitions by edge would leave all but one of them empty."""
@@ -55,8 +55,8 @@ class Parts:
         nodes = {number: Address("127.0.0.1", port) for number, port in enumerate(ports.kafka, start=1)}
         logs, config = data_dir.logs, [*topology.voters(nodes), "--config", str(data_dir.core_config)]
 
-        def keep(part: Process, what: str, on_ready: Callable[[Address], None] | None = None) -> Keeper:
-            return Keeper(part, what=what, tell=tell, changed=changed, on_ready=on_ready)
+        def keep(part: Process, what: str, on_ready: Callable[[Address], None] | None = None) -> ProcessSupervisor:
+            return ProcessSupervisor(part, what=what, tell=tell, changed=changed, on_ready=on_ready)
 
         def connect(address: Address) -> None:
             relay.target = address
@@ -72,13 +72,13 @@ class Parts:
         self.edge = keep(Part([*edge, *topology.EAGER_UPLINK, *_ALL_PARTITIONS], logs, name=EDGE), "MQTT")
         self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
 
-    def __iter__(self) -> Iterator[Keeper]:
+    def __iter__(self) -> Iterator[ProcessSupervisor]:
         """In the order of an event's way, backwards."""
         yield from (*self.nodes, self.bridge, self.edge)
         if self.devices is not None:
             yield self.devices
 
-    def named(self, name: str) -> Keeper | None:
+    def named(self, name: str) -> ProcessSupervisor | None:
         """The keeper of a part; None if there is no such part."""
         return next((keeper for keeper in self if keeper.part.name == name), None)
 
@@ -188,7 +188,7 @@ class Supervisor:
         await self._first(asyncio.gather(*(keeper.up.wait() for keeper in self.parts)))
         await asyncio.to_thread(_wait_for_stream, self.ports.core)
 
-    def _keep(self, *keepers: Keeper) -> None:
+    def _keep(self, *keepers: ProcessSupervisor) -> None:
         self._tasks += [asyncio.create_task(keeper.run(), name=keeper.part.name) for keeper in keepers]
 
     async def _first(self, awaited: Awaitable[Any]) -> None:
@@ -287,7 +287,7 @@ async def _until_listening(port: int) -> None:
         await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def _part_fields(keeper: Keeper) -> dict[str, Any]:
+def _part_fields(keeper: ProcessSupervisor) -> dict[str, Any]:
     return {
         "name": keeper.part.name,
         "what": keeper.what,

@@ -37,11 +37,11 @@ from tidegate_cli.doctor.ports import judge_port, measure_port
 from tidegate_cli.doctor.running import judge_card, judge_running, measure_running
 from tidegate_cli.doctor.start import judge_accounts, judge_name, judge_owner, judge_service
 from tidegate_cli.doctor.tls import judge_exposure, judge_identity, tls_remedy
-from tidegate_wire.address import Address, AddressError, MqttUrl
+from tidegate_runtime.address import Address, AddressError, MqttUrl
+from tidegate_runtime.enrolment import ask
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust, speaks_tls
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
-from tidegate_wire.kafka.login import Login
-from tidegate_wire.sites import ask
-from tidegate_wire.tls import TlsIdentity, TlsTrust, speaks_tls
 from tidegate_wire.uplink.topics import client_id
 
 # What there is to check, from a part's settings and the command's own options.
@@ -290,6 +290,8 @@ def _core(core: str, plan: Plan) -> list[Finding]:
     try:
         return judge_core(asyncio.run(measure_core(core, plan.login(), part=plan.part)))
     except (ConfigError, RefusedError) as error:
-        return [failed(f"core {core}", str(error), error.hint or "docs/login.md has the settings", error.exit_code)]
+        return [
+            failed(f"core {core}", str(error), error.hint or "docs/how-to/login.md has the settings", error.exit_code)
+        ]
     except AddressError as error:
         return [judge_core_address(core, str(error))]

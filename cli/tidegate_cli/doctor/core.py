@@ -13,8 +13,8 @@ from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.values import EARLIEST, LATEST, Place
 from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_SETTINGS, EXIT_UNREACHABLE, Finding, failed, ok, warning
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import IntegrityError, TidegateError
-from tidegate_wire.kafka.login import Login
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 
 PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
@@ -219,7 +219,7 @@ def _judge_losses(reach: CoreReach) -> list[Finding]:
     who = f"{LOSS_STREAM} is read by {groups}, but" if groups else f"no consumer group reads {LOSS_STREAM}:"
     what = f"{unread:,} loss records are unread" if unread else "no program would learn that an edge dropped events"
     look = f"tidegate tail {LOSS_STREAM} --core {reach.core} --from earliest"
-    return [warning("losses", f"{who} {what}", f"{look}; have a program read it with a group (docs/sdk.md)")]
+    return [warning("losses", f"{who} {what}", f"{look}; have a program read it with a group (docs/how-to/sdk.md)")]
 
 
 def _judge_damage(reach: CoreReach) -> list[Finding]:
@@ -230,7 +230,7 @@ def _judge_damage(reach: CoreReach) -> list[Finding]:
     others = len(reach.damage) - 1
     words = f"{worst}; {others} more damaged" if others else str(worst)
     then = "see" if worst.problem else f"remove {worst.path} there; see"
-    remedy = f"check the disk of node {worst.node}, then {then} docs/damage.md"
+    remedy = f"check the disk of node {worst.node}, then {then} docs/how-to/damage.md"
     if worst.is_loss and reach.part != "bridge":
         return [failed("damage", words, remedy, IntegrityError.exit_code)]
     return [warning("damage", words, remedy)]

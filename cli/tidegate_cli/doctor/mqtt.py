@@ -13,12 +13,12 @@ from typing import Final
 
 from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_UNREACHABLE, Finding, failed, ok
 from tidegate_cli.doctor.tls import tls_remedy
-from tidegate_wire.address import MqttUrl
+from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.tls.identity import ClientTls, speaks_tls, tls_failure
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError
 from tidegate_wire.mqtt.packets import Connack, Connect, Disconnect, ProtocolVersion, Publish
 from tidegate_wire.mqtt.states import ClientConnection
-from tidegate_wire.tls import ClientTls, speaks_tls, tls_failure
 
 TIMEOUT_S: Final = 5.0
 _ANSWER_BYTES_MAX: Final = 4_096

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 _LISTEN: Final = "0A"
 """The state of a socket in /proc/net/tcp."""

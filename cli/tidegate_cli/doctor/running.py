@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from tidegate_cli.doctor.findings import EXIT_UNREACHABLE, Finding, failed, ok, warning
 from tidegate_cli.doctor.mqtt import TIMEOUT_S, MqttAnswer, measure_mqtt
-from tidegate_wire.address import Address, MqttUrl
+from tidegate_runtime.address import Address, MqttUrl
 from tidegate_wire.errors import UnreachableError
 
 CARD_YEARS_MIN: Final = 3

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
+from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
 from tidegate_wire.errors import ConfigError, TidegateError
-from tidegate_wire.tls import TlsIdentity, read_certificate
 
 _READ, _ENTER = stat.S_IROTH, stat.S_IXOTH
 _FILES = (
@@ -75,7 +75,7 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
     own = read_certificate(identity.certificate)
     if not (superusers or own.role):
         found = "none: each certificate of tls_authorities that lacks `--role edge` reads and writes every stream"
-        remedy = "roles in certificates, or superusers: docs/security.md, 'Close an open cluster'"
+        remedy = "roles in certificates, or superusers: docs/how-to/tls.md, 'Close an open cluster'"
         return warning("access rules", found, remedy)
     try:
         check_is_node(own, superusers)
@@ -106,7 +106,7 @@ def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[
     files = [config, *(Path(settings[one]) for one in _FILES if isinstance(settings.get(one), str))]
     files = [file for file in files if user != 0 and not any(map(file.is_relative_to, given))]
     closed = dict.fromkeys(place for file in files for place in _closed(file, root, user, groups))
-    remedy = f"`sudo tidegate {part} install` hands keys to it; other files need a group (docs/security.md)"
+    remedy = f"`sudo tidegate {part} install` hands keys to it; other files need a group (docs/how-to/tls.md)"
     found = [failed("service", f"{name} runs as a user who may not read {place}", remedy) for place in closed]
     data_dir = settings.get("data_dir")
     writable = [*given, *(Path(one.lstrip("-+")) for one in values("ReadWritePaths"))]
@@ -140,7 +140,7 @@ def _closed(file: Path, root: Path, user: int | None, groups: set[int]) -> Itera
 
 def judge_accounts(password_file: Path | None, acl_file: Path | None) -> Finding:
     """Both files together, read as the edge reads them."""
-    from tidegate_edge.access import DeviceAccess  # only an edge has these settings
+    from tidegate_edge.devices.access import DeviceAccess  # only an edge has these settings
 
     check = "device accounts"
     try:

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import TlsIdentity
 
 ENDS_SOON_DAYS: Final = 30
 """Time enough to renew a certificate by hand."""

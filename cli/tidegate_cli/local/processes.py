@@ -25,9 +25,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import UnreachableError
-from tidegate_wire.tasks import closing_timeout
 
 TIDEGATE: Final = (sys.executable, "-m", "tidegate")
 """The command, of this very installation."""

@@ -7,7 +7,7 @@ import contextlib
 from types import TracebackType
 from typing import Final, Self
 
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 CHUNK_BYTES: Final = 65_536
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_cli.local.processes import TIDEGATE
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 STREAM: Final = "events"
 """The default stream of an edge."""

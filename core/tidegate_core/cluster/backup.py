@@ -35,8 +35,8 @@ from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
 from tidegate_core.log.snapshots import RESET_NAME, load_app_state
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
 from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, RESTORED_NAME, read_meta
+from tidegate_runtime.files import allow_open_files
 from tidegate_wire.errors import ConfigError, IntegrityError
-from tidegate_wire.files import allow_open_files
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.records import HEADER_BYTES, BatchHeader, iter_batches, read_records
 from tidegate_wire.uplink.event import PRODUCERS_STREAM
@@ -157,7 +157,7 @@ def _copy_partition(source: Path, target: Path, copy: NodeCopy) -> None:
             if not source.exists():  # deleted, or moved to another node
                 return
             if tried == TRIES:
-                hint = "no copy was made; see docs/damage.md, and back up the other nodes meanwhile"
+                hint = "no copy was made; see docs/how-to/damage.md, and back up the other nodes meanwhile"
                 raise IntegrityError(f"{source} can't be copied: {error}", hint=hint) from error
             time.sleep(tried * RETRY_S)
         else:
@@ -229,7 +229,7 @@ def _read_placement(directory: Path, node_id: NodeId) -> dict[str, tuple[str, Se
                     if record.offset >= offset:
                         image.apply(record.key, record.value)
     except PartitionDamaged as error:
-        raise IntegrityError(str(error), hint="see docs/damage.md") from error
+        raise IntegrityError(str(error), hint="see docs/how-to/damage.md") from error
     return {
         f"{topic.name}-{index}": (topic.topic_id.hex, replicas)
         for topic in image.topics.values()

@@ -18,13 +18,15 @@ from tidegate_core.cluster.metadata.controller import Controller, NewTopic
 from tidegate_core.cluster.metadata.controller_link import ControllerLink
 from tidegate_core.cluster.metadata.image import Changes, MetadataImage, NodeInfo
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
-from tidegate_core.cluster.replication.leaders import LeaderDirectory
-from tidegate_core.cluster.replication.messages import (
+from tidegate_core.cluster.replication.election.leader_directory import LeaderDirectory
+from tidegate_core.cluster.replication.placement.reconciler import Reconciler
+from tidegate_core.cluster.replication.replicas import ReplicaManager
+from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
+    Channel,
     Done,
     Forward,
     Forwarded,
-    Lane,
     Leadership,
     Moved,
     PeerRequest,
@@ -32,12 +34,10 @@ from tidegate_core.cluster.replication.messages import (
     Refused,
     Register,
 )
-from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork, PeerRefused, PeerUnreachable
-from tidegate_core.cluster.replication.reconciler import Reconciler
-from tidegate_core.cluster.replication.replicas import ReplicaManager
+from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork, PeerRefused, PeerUnreachable
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -219,7 +219,7 @@ class Membership:
         if leadership is None or leadership.leader == self._node_id:
             raise KafkaError(ErrorCode.not_controller, "there is no controller just now")
         try:
-            answer = await self._network.request(leadership.leader, Lane.FORWARD, request, timeout_s)
+            answer = await self._network.request(leadership.leader, Channel.FORWARD, request, timeout_s)
         except PeerRefused as error:
             raise KafkaError(error.error, str(error)) from error
         except PeerUnreachable as error:
@@ -260,7 +260,7 @@ class Membership:
         if asked == self._node_id:
             return None
         try:
-            return await self._network.request(asked, Lane.FORWARD, message, CONTROLLER_TIMEOUT_S)
+            return await self._network.request(asked, Channel.FORWARD, message, CONTROLLER_TIMEOUT_S)
         except PeerRefused as error:
             if error.error is not ErrorCode.not_controller:
                 raise KafkaError(error.error, str(error)) from error
@@ -289,7 +289,7 @@ class Membership:
         if leadership is None or leadership.leader == self._node_id:
             return refused
         try:
-            return await self._network.request(leadership.leader, Lane.FORWARD, message, CONTROLLER_TIMEOUT_S)
+            return await self._network.request(leadership.leader, Channel.FORWARD, message, CONTROLLER_TIMEOUT_S)
         except PeerRefused as error:
             return Refused(error.error, str(error))
         except PeerError:

@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import structlog
 
-from tidegate_core.cluster.replication.messages import PEER_API
+from tidegate_core.cluster.replication.transport.messages import PEER_API
 from tidegate_core.errors import CutOff
 from tidegate_core.front.access.logins import LoginExchange
 from tidegate_core.front.handlers.produce import ProduceInFlight, begin_produce
 from tidegate_core.protocol.produce import is_produce
 from tidegate_core.protocol.versions import Api
+from tidegate_runtime.tls.identity import peer_name, peer_role
 from tidegate_wire.kafka.messages import MessageError, decode_request_header
-from tidegate_wire.tls import peer_name, peer_role
 
 if TYPE_CHECKING:
     from tidegate_core.front.access.rights import Rights

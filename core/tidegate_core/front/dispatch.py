@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
-from tidegate_core.cluster.replication.messages import Forward
+from tidegate_core.cluster.replication.transport.messages import Forward
 from tidegate_core.errors import CutOff
 from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.handlers import (

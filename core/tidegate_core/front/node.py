@@ -11,9 +11,9 @@ from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.metadata.controller import Controller
 from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
 from tidegate_core.cluster.metadata.image import MetadataImage
-from tidegate_core.cluster.replication.caretaker import Caretaker
-from tidegate_core.cluster.replication.leaders import LeaderDirectory
-from tidegate_core.cluster.replication.quorum import VoterChanges
+from tidegate_core.cluster.replication.election.leader_directory import LeaderDirectory
+from tidegate_core.cluster.replication.placement.leader_balancer import LeaderBalancer
+from tidegate_core.cluster.replication.placement.quorum import VoterChanges
 from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.front.access.rights import Needs, RefusalLog, Rights, all_operations
 from tidegate_core.partition.log_manager import LogManager
@@ -22,11 +22,11 @@ from tidegate_core.partition.scrubber import ScrubStats
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import THIS_NODE
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.observability.metric import Histogram
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import CLUSTER, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.observability.metric import Histogram
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class Node:
     settings: CoreSettings
     logs: LogManager
     replicas: ReplicaManager
-    caretaker: Caretaker
+    caretaker: LeaderBalancer
     image: MetadataImage
     """The metadata, as far as this node has it."""
     controller: Controller

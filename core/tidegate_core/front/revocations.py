@@ -18,15 +18,15 @@ import structlog
 
 from tidegate_core.front.node import Node
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
-from tidegate_wire.certificates import REVOKED
+from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, SITES_STREAM
+from tidegate_runtime.enrolment.renewal import asking, keep_renewed
+from tidegate_runtime.kafka_client.connection import ClientOptions, KafkaConnection
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.certificates import REVOKED
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import TidegateError, UnreachableError
-from tidegate_wire.kafka.connection import ClientOptions, KafkaConnection
-from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.sites import FOLLOW_INTERVAL_S, SITES_STREAM
-from tidegate_wire.sites.renewal import asking, keep_renewed
-from tidegate_wire.tls import TlsIdentity
 
 _FETCH_BYTES_MAX: Final = 64 * 1024
 """A hundred signatures: checking them holds the event loop up for some 10 ms."""
@@ -66,7 +66,7 @@ async def _follow(node: Callable[[], Node | None], identity: TlsIdentity, data_d
             continue
         try:
             if register is None:  # loading `cryptography` on the event loop would hold up heartbeats
-                module = await asyncio.to_thread(importlib.import_module, "tidegate_wire.sites.register")
+                module = await asyncio.to_thread(importlib.import_module, "tidegate_runtime.enrolment.register")
                 register = module.Register(identity.authorities, REVOKED)
             with closing(await KafkaConnection.open(leader, options)) as connection:
                 while _leader(node()) == leader:

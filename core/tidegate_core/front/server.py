@@ -26,10 +26,10 @@ from tidegate_core.front.handlers.peer import PeerServer
 from tidegate_core.front.node import Node
 from tidegate_core.front.watchdog import Watchdog
 from tidegate_core.settings import CoreSettings, Listener
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.acceptor import TlsAcceptor
+from tidegate_runtime.tls.identity import TlsCertificate, read_certificate
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import TlsCertificate, read_certificate
-from tidegate_wire.tls_server import TlsAcceptor
 
 BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
 FREED_BYTES_KEPT: Final = 32 * 1024 * 1024
@@ -191,7 +191,7 @@ class KafkaServer:
             check_is_node(read_certificate(identity.certificate), self.settings.superusers)
         elif identity is not None:
             reason = "each certificate of tls_authorities that lacks `--role edge` reads and writes every stream"
-            _log.warning("core_is_open", reason=reason, hint="docs/security.md, 'Close an open cluster'")
+            _log.warning("core_is_open", reason=reason, hint="docs/how-to/tls.md, 'Close an open cluster'")
         bound = await self._bind(Listener("", address, address, identity is not None, has_login=False))
         for listener in self.settings.further_listeners:
             port = (await self._bind(listener)).port

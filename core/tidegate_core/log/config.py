@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any, Final, Literal
 
 from tidegate_core.errors import InvalidLogConfig
-from tidegate_wire.sites.erasure import ERASED, Erasure
+from tidegate_runtime.enrolment.erasure import ERASED, Erasure
 
 TimestampType = Literal["CreateTime", "LogAppendTime"]
 UNLIMITED: Final = -1

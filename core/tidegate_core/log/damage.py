@@ -1,4 +1,4 @@
-"""Mends a segment that no other node has, so that damage costs the batches it hit and no more (docs/damage.md).
+"""Mends a segment that no other node has, so that damage costs the batches it hit and no more (docs/how-to/damage.md).
 
 The segment is written anew, to be swapped in as a compacted one is. Whole batches are copied. One that is damaged only
 where no CRC reaches (offset, length, epoch, magic) gets these fields back from its neighbours. What is no batch any

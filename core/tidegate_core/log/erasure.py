@@ -17,9 +17,9 @@ from tidegate_core.log.files import DamagedFile, replace_file, seal, unseal
 from tidegate_core.log.log import Log
 from tidegate_core.log.segment import Segment
 from tidegate_core.log.swap import CleanedSegment
+from tidegate_runtime.enrolment.erasure import Erasure, site_of
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import BatchError, BatchHeader, read_records
-from tidegate_wire.sites.erasure import Erasure, site_of
 
 _NAME: Final = "erased"
 _KIND: Final = b"TGERASE1"

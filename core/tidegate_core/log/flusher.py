@@ -22,7 +22,7 @@ import structlog
 
 from tidegate_core.log.files import NO_DESCRIPTOR_ERRORS, sync_directory
 from tidegate_core.log.segment import LogPosition
-from tidegate_wire.observability.metric import Histogram
+from tidegate_runtime.observability.metric import Histogram
 
 SYNC_THREADS: Final = 4
 """Syncs at once: the disk merges their journal commits; more gained nothing measurable on one disk."""

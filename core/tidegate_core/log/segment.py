@@ -48,7 +48,7 @@ INDEX_SUFFIX: Final = ".index"
 OFFSET_DELTA_MAX: Final = 2**31 - 1
 """A segment holds offsets up to this far from its base, as in Kafka."""
 
-DAMAGE_HINT: Final = "nothing was deleted; docs/damage.md says what the core does about it, and what you can"
+DAMAGE_HINT: Final = "nothing was deleted; docs/how-to/damage.md says what the core does about it, and what you can"
 
 OFFSET_ZERO: Final = Offset(0)
 OFFSET_MAX: Final = Offset(2**63 - 1)

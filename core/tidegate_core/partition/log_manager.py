@@ -39,8 +39,8 @@ from tidegate_core.partition.opening import create_partition, open_partition
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.storage import Storage
 from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, mend_partition
+from tidegate_runtime.observability.metric import Distribution
 from tidegate_wire.identifiers import NodeId
-from tidegate_wire.observability.metric import Distribution
 
 OPEN_THREADS: Final = 4
 """Partitions opened at once: one waits for the disk while another checks what it read."""

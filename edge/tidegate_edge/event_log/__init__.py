@@ -1,7 +1,7 @@
 """The event log: events on the edge's own disk, from the acknowledgement to the device until the core has them."""
 
+from tidegate_edge.event_log.batches import CutBatch, EncodedBatch, Refusal
 from tidegate_edge.event_log.changes import Change, CutRows, LoseMessage, RefuseEvent, SettleCut, TakeProducer
-from tidegate_edge.event_log.cuts import CutBatch, EncodedBatch, Refusal
 from tidegate_edge.event_log.event import Event, Rows
 from tidegate_edge.event_log.log import EventLog
 from tidegate_edge.event_log.state import LogLimits, LogStats, StreamState, WhenFull

@@ -16,8 +16,8 @@ from tidegate_edge.event_log.database import read_only
 from tidegate_edge.event_log.epochs import disown_epochs
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, verify
 from tidegate_edge.event_log.space import replace_database, sync
+from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.files import replace_file
 
 WANTED_NAME: Final = "wanted-settings.json"
 """The settings that came from the centre lie beside the log. In a backup they are the row of `meta` of this name."""

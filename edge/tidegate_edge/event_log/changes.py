@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
 from tidegate_edge.errors import CutConflict
-from tidegate_edge.event_log.cuts import (
+from tidegate_edge.event_log.batches import (
     CUTS_RECOGNISED,
     IMPLIED_APPENDS_MAX,
     IMPLIED_BYTES_MAX,

@@ -15,7 +15,7 @@ from itertools import accumulate, pairwise
 from typing import Any, Final
 
 from tidegate_edge.event_log import schema
-from tidegate_edge.event_log.cuts import BATCH_FIELDS, CutBatch
+from tidegate_edge.event_log.batches import BATCH_FIELDS, CutBatch
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventEncoder, Rows
 from tidegate_edge.event_log.state import StreamState
 from tidegate_wire.identifiers import EventSequence

@@ -12,9 +12,9 @@ from typing import TypeVar
 
 from tidegate_edge.errors import EventLogFailed
 from tidegate_edge.event_log import runs
+from tidegate_edge.event_log.batches import CutBatch
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
-from tidegate_edge.event_log.cuts import CutBatch
 from tidegate_edge.event_log.database import Database
 from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, suspect

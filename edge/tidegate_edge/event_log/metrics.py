@@ -11,7 +11,7 @@ from typing import Final
 from tidegate_edge.errors import EventLogFailed
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.event_log.settings import LogSettings
-from tidegate_wire.observability.metric import Reading, counter, gauge, histogram
+from tidegate_runtime.observability.metric import Reading, counter, gauge, histogram
 
 OLDEST_TIMEOUT_S: Final = 2.0
 """How long the oldest event is looked for, on the reader's thread, which the uplink uses too; then it is left out."""

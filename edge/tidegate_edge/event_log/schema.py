@@ -2,7 +2,7 @@
 
 A commit writes each page that it touches. So all that a small one changes lies on one page, the table `head`: the state
 of the streams that were busy lately, their newest events, the host's newest notes. What outgrows the page moves on to
-`queues`, `runs_N` and `notes`; an event that the core acknowledges in time never does. See docs/event-log.md.
+`queues`, `runs_N` and `notes`; an event that the core acknowledges in time never does. See docs/reference/event-log.md.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-from tidegate_edge.event_log.cuts import BATCH_FIELDS
+from tidegate_edge.event_log.batches import BATCH_FIELDS
 from tidegate_edge.event_log.packing import BURST_HEADER, KIND_AT, RUN_HEADER
 
 APPLICATION_ID: Final = 0x54474C31

@@ -10,10 +10,10 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 
 from crc32c import crc32c
 
-from tidegate_edge.event_log.cuts import BATCH_FIELDS, CutBatch, CutPlan
+from tidegate_edge.event_log.batches import BATCH_FIELDS, CutBatch, CutPlan
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
+from tidegate_runtime.observability.metric import COUNT_BOUNDS, Histogram
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
-from tidegate_wire.observability.metric import COUNT_BOUNDS, Histogram
 from tidegate_wire.uplink.resumption import Epoch
 
 WhenFull = Literal["refuse", "drop_oldest"]

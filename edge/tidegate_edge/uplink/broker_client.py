@@ -17,7 +17,9 @@ from contextlib import suppress
 from typing import Final, cast
 
 from tidegate_edge.uplink.link import QUICK_PING_S, Attention, Liveness, TcpState
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import closing_timeout
+from tidegate_runtime.tls.identity import ClientTls, tls_failure
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError, ReasonCode
@@ -37,8 +39,6 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.states import ClientConnection, State
-from tidegate_wire.tasks import closing_timeout
-from tidegate_wire.tls import ClientTls, tls_failure
 
 CONNECT_TIMEOUT_S: Final = 5.0
 """For the TCP connection to one of a name's addresses."""

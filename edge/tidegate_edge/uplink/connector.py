@@ -16,10 +16,10 @@ from tidegate_edge.uplink.broker_client import (
     NotUnderstood,
 )
 from tidegate_edge.uplink.link import Attention
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, speaks_tls
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
-from tidegate_wire.tls import ClientTls, TlsIdentity, speaks_tls
 from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
 
 PATIENCE_MAX: Final = 16

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate_edge.event_log.cuts import CutBatch, CutPlan, EncodedBatch
+from tidegate_edge.event_log.batches import CutBatch, CutPlan, EncodedBatch
 from tidegate_edge.event_log.event import Damage, Rows
 from tidegate_edge.uplink.outputs import CutWanted
 from tidegate_wire.identifiers import EventSequence

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from tidegate_wire.uplink.presence import Presence
+from tidegate_wire.uplink.status_report import StatusReport
 
 LOOK_INTERVAL_S: Final = 5.0
 """How often an edge looks at its figures, and reports them while it is watched."""
@@ -39,7 +39,7 @@ class ReportSchedule:
         self.can_be_called = True
         """An older bridge can't say when somebody looks."""
         self._watched_until_s = -math.inf
-        self._last: Presence | None = None
+        self._last: StatusReport | None = None
         self._last_s = -math.inf
         self._last_bytes = 0
         self._traffic_bytes = 0
@@ -71,7 +71,7 @@ class ReportSchedule:
             return self.look_interval_s
         return max(self.look_interval_s, size_bytes / (TRAFFIC_SHARE * slow_bytes_per_s))
 
-    def is_due(self, now_s: float, presence: Presence, traffic_bytes: int, slow_bytes_per_s: float | None) -> bool:
+    def is_due(self, now_s: float, presence: StatusReport, traffic_bytes: int, slow_bytes_per_s: float | None) -> bool:
         """Whether to send what a look has found; the uplink has sent `traffic_bytes` since it started."""
         self._looks += 1
         last, age_s = self._last, now_s - self._last_s
@@ -87,12 +87,12 @@ class ReportSchedule:
         is_cheap = not self._metered and self._last_bytes <= TRAFFIC_SHARE * (traffic_bytes - self._traffic_bytes)
         return _has_moved(last, presence) or (has_counted and (is_cheap or age_s >= COUNTS_INTERVAL_S))
 
-    def sent(self, now_s: float, presence: Presence, size_bytes: int, traffic_bytes: int) -> None:
+    def sent(self, now_s: float, presence: StatusReport, size_bytes: int, traffic_bytes: int) -> None:
         """A report went out."""
         self._last, self._last_s, self._last_bytes, self._traffic_bytes = presence, now_s, size_bytes, traffic_bytes
 
 
-def _state(presence: Presence) -> tuple[object, ...]:
+def _state(presence: StatusReport) -> tuple[object, ...]:
     """What is reported as soon as it changes."""
     return (
         presence.session,
@@ -105,11 +105,11 @@ def _state(presence: Presence) -> tuple[object, ...]:
     )
 
 
-def _counts(presence: Presence) -> tuple[object, ...]:
+def _counts(presence: StatusReport) -> tuple[object, ...]:
     return presence.streams, presence.devices_connected
 
 
-def _has_moved(last: Presence, now: Presence) -> bool:
+def _has_moved(last: StatusReport, now: StatusReport) -> bool:
     """Whether a figure that alerts stand on is another one by now."""
     fewer, more = sorted((last.backlog_events, now.backlog_events))
     return (
@@ -122,7 +122,7 @@ def _has_moved(last: Presence, now: Presence) -> bool:
     )
 
 
-def _is_behind(presence: Presence) -> bool:
+def _is_behind(presence: StatusReport) -> bool:
     oldest_ms = presence.oldest_event_time_ms
     return oldest_ms is not None and presence.time_ms - oldest_ms > (presence.linger_ms or 0) + 60_000
 

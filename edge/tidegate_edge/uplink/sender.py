@@ -25,13 +25,13 @@ from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from tidegate_edge.uplink.flights import (
+from tidegate_edge.uplink.in_flight import (
     COMPRESSION_MAX,
     Chain,
     ChainKey,
     Cut,
     Fate,
-    Flight,
+    InFlightBatch,
     StreamWindow,
 )
 from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
@@ -87,7 +87,7 @@ class Sender:
         self._streams = streams
         self._outputs = outputs
         self._chains: OrderedDict[ChainKey, Chain] = OrderedDict()
-        self._by_number: dict[int, Flight] = {}
+        self._by_number: dict[int, InFlightBatch] = {}
         self._returning: set[str] = set()
         """Streams with returned or refused batches that wait until no other answer is open."""
         self._sent_count = 0
@@ -114,7 +114,7 @@ class Sender:
         for chain in self._chains.values():
             self._send_again(chain.flights)
 
-    def add(self, flight: Flight) -> None:
+    def add(self, flight: InFlightBatch) -> None:
         """A batch is written down."""
         batch = flight.batch
         self._by_number[batch.number] = flight
@@ -232,7 +232,7 @@ class Sender:
         """Ask for a line in the log."""
         self._outputs.append(Notice(event=event, facts=facts))
 
-    def _transmit(self, now_ms: float, flight: Flight) -> None:
+    def _transmit(self, now_ms: float, flight: InFlightBatch) -> None:
         flight.is_sent = True
         flight.tries += 1
         flight.sent_ms = now_ms
@@ -253,7 +253,7 @@ class Sender:
 
     # Answers ---------------------------------------------------------------------------------------------------------
 
-    def _stored(self, now_ms: float, chain: Chain, flight: Flight, records: int | None) -> None:
+    def _stored(self, now_ms: float, chain: Chain, flight: InFlightBatch, records: int | None) -> None:
         if records is None and flight.is_probing:
             return  # of an older bridge beside a newer one: nobody knows what it is about
         if records == 1 and flight.batch.record_count > 1:
@@ -266,7 +266,7 @@ class Sender:
         chain.not_before_ms = 0.0
         self._resolve(chain, flight, "stored")
 
-    def _failed(self, now_ms: float, chain: Chain, flight: Flight, error: AckError) -> None:
+    def _failed(self, now_ms: float, chain: Chain, flight: InFlightBatch, error: AckError) -> None:
         if error.code in PRODUCER_GONE:
             self.notice("uplink.producer_gone", producer_id=chain.key.producer_id, code=error.code)
             self._break(chain)
@@ -287,7 +287,7 @@ class Sender:
         else:
             self._refuse(chain, flight, error.code, error.reason)
 
-    def _refuse(self, chain: Chain, flight: Flight, code: str, reason: str) -> None:
+    def _refuse(self, chain: Chain, flight: InFlightBatch, code: str, reason: str) -> None:
         batch = flight.batch
         self.notice(
             "uplink.batch_refused",
@@ -302,7 +302,7 @@ class Sender:
         self._break(chain)
         self._resolve(chain, flight, "refused")
 
-    def _out_of_order(self, now_ms: float, chain: Chain, flight: Flight) -> None:
+    def _out_of_order(self, now_ms: float, chain: Chain, flight: InFlightBatch) -> None:
         if self.welcome is None:
             return  # what follows from it depends on what the bridge can do; the batch is sent again anyway
         if flight.is_probing and flight.is_absent:
@@ -322,7 +322,7 @@ class Sender:
                 self.notice("uplink.sequence_lost", stream=key.stream, producer_id=key.producer_id, reason=reason)
             self._return_from(chain, flight)
 
-    def _return_from(self, chain: Chain, flight: Flight) -> None:
+    def _return_from(self, chain: Chain, flight: InFlightBatch) -> None:
         """The core does not have the batch, so it can't have any behind it: their rows are cut again, under another
         producer id. What is before it in the chain waits for its answers as ever.
         """
@@ -342,7 +342,7 @@ class Sender:
         if self.producer is not None and self.producer[0] == producer_id:
             self.producer = None
 
-    def _resolve(self, chain: Chain, flight: Flight, fate: Fate) -> None:
+    def _resolve(self, chain: Chain, flight: InFlightBatch, fate: Fate) -> None:
         self._unsend(flight)
         flight.fate = fate
         chain.flights.remove(flight)
@@ -377,7 +377,7 @@ class Sender:
     def _can_probe(self) -> bool:
         return self.welcome is not None and Feature.PROBE in self.welcome.features
 
-    def _refused_for_size(self, flight: Flight, reason: str) -> None:
+    def _refused_for_size(self, flight: InFlightBatch, reason: str) -> None:
         chain = self._chains[ChainKey.of(flight.batch)]
         if flight.is_probing:
             self._return_unprobed(chain, flight)
@@ -387,7 +387,7 @@ class Sender:
                 self._streams[chain.key.stream].too_large(flight.encoded_bytes or flight.batch.size_bytes)
             self._hold(chain, flight, reason)
 
-    def _strike(self, now_ms: float, flight: Flight, *, may_be_size: bool) -> None:
+    def _strike(self, now_ms: float, flight: InFlightBatch, *, may_be_size: bool) -> None:
         """A connection ends over a batch. MQTT 3.1.1 has no other way to say that it is too large; and on a link that
         breaks before a batch is through, smaller ones help as well.
         """
@@ -423,7 +423,7 @@ class Sender:
             else:
                 self._return_unprobed(chain, first)
 
-    def _hold(self, chain: Chain, flight: Flight, reason: str) -> None:
+    def _hold(self, chain: Chain, flight: InFlightBatch, reason: str) -> None:
         flight.too_large = reason
         self._send_again(list(chain.flights)[chain.flights.index(flight) :])
         if (records := flight.batch.record_count) > 1:
@@ -435,7 +435,7 @@ class Sender:
         first.is_probing, first.out_of_order = True, None
         chain.retries = 0
 
-    def _return_unprobed(self, chain: Chain, flight: Flight) -> None:
+    def _return_unprobed(self, chain: Chain, flight: InFlightBatch) -> None:
         """The core can't be asked: the bridge is an older one, or the first record alone is too large."""
         if flight.is_absent or flight.tries == 0 or flight.was_refused_at_once:
             self._return_from(chain, flight)
@@ -447,7 +447,7 @@ class Sender:
 
     # Sending again ---------------------------------------------------------------------------------------------------
 
-    def _retry_from(self, now_ms: float, chain: Chain, flight: Flight) -> None:
+    def _retry_from(self, now_ms: float, chain: Chain, flight: InFlightBatch) -> None:
         if not flight.is_sent:
             return  # an answer to an earlier transmission: it waits to be sent again already
         pause_ms = min(RETRY_MAX_MS, RETRY_MS * 2 ** min(chain.retries, 16))
@@ -456,18 +456,18 @@ class Sender:
         position = chain.flights.index(flight)
         self._send_again(list(chain.flights)[position:])
 
-    def _send_again(self, flights: Iterable[Flight]) -> None:
+    def _send_again(self, flights: Iterable[InFlightBatch]) -> None:
         for flight in flights:
             self._unsend(flight)
 
-    def _unsend(self, flight: Flight) -> None:
+    def _unsend(self, flight: InFlightBatch) -> None:
         if flight.is_sent:
             flight.is_sent = False
             flight.confirmed_ms = None
             self._sent_count -= 1
             self._sent_bytes -= flight.link_bytes
 
-    def _unconfirmed(self) -> list[Flight]:
+    def _unconfirmed(self) -> list[InFlightBatch]:
         return [flight for flight in self._by_number.values() if flight.is_sent and flight.confirmed_ms is None]
 
     def _check_answer_time(self, now_ms: float, chain: Chain) -> None:

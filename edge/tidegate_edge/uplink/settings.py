@@ -9,8 +9,8 @@ from typing import Any, Final, Self
 from pydantic import AliasChoices, BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
 
 from tidegate_edge.uplink.connector import UplinkOptions
-from tidegate_wire.address import MqttUrl
-from tidegate_wire.tls import ClientTls, TlsIdentity, TlsTrust, client_tls
+from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink.topics import is_edge_id
 
 METERED: Final = {"uplink_linger_ms": 300_000, "keepalive_s": 240, "reconnect_delay_s_max": 300.0}

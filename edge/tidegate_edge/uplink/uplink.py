@@ -24,8 +24,8 @@ from tidegate_edge.uplink.broker_client import (
     BrokerClient,
     BrokerUnreachable,
 )
-from tidegate_edge.uplink.condition import NO_BRIDGE, STALLED, Condition, PresenceSource, Reporter
 from tidegate_edge.uplink.connector import Connector, UplinkOptions
+from tidegate_edge.uplink.health import NO_BRIDGE, STALLED, Condition, Reporter, StatusSource
 from tidegate_edge.uplink.link import MIN_MS, Attention
 from tidegate_edge.uplink.outputs import (
     CutWanted,
@@ -39,10 +39,10 @@ from tidegate_edge.uplink.outputs import (
 )
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
+from tidegate_runtime.tasks import begin
 from tidegate_wire.mqtt.errors import ReasonCode
-from tidegate_wire.tasks import begin
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
-from tidegate_wire.uplink.presence import Call
+from tidegate_wire.uplink.status_report import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
 
 INBOX_MAX: Final = 1_024
@@ -86,7 +86,7 @@ class Uplink:
     """Carries the log's events, and what the edge says of itself, to a bridge until cancelled."""
 
     def __init__(
-        self, event_log: EventLog, status: PresenceSource, options: UplinkOptions, commands: CommandTaker | None = None
+        self, event_log: EventLog, status: StatusSource, options: UplinkOptions, commands: CommandTaker | None = None
     ) -> None:
         self._commands = commands
         self._log = event_log

@@ -13,10 +13,10 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from tidegate_edge.event_log.cuts import CutBatch
-from tidegate_edge.uplink.flights import (
+from tidegate_edge.event_log.batches import CutBatch
+from tidegate_edge.uplink.in_flight import (
     TRIES_UNKNOWN,
-    Flight,
+    InFlightBatch,
     StreamWindow,
 )
 from tidegate_edge.uplink.outputs import CutWanted, Output, Reconnect, SendBatch, SendHello, TakeProducer
@@ -134,7 +134,7 @@ class Window:
             self._used.append(last_producer_id)
         for batch in in_flight:
             self._used.append(batch.producer_id)
-            self._sender.add(Flight(batch, TRIES_UNKNOWN, is_inherited=True))
+            self._sender.add(InFlightBatch(batch, TRIES_UNKNOWN, is_inherited=True))
 
     # Inputs ---------------------------------------------------------------------------------------------------------
 
@@ -229,7 +229,7 @@ class Window:
         state.measured(records, encoded_bytes, size_bytes)
         state.uncut_since_ms = now_ms
         for batch in batches:
-            self._sender.add(Flight(batch, 0, encoded_bytes=encoded_bytes * batch.size_bytes // size_bytes))
+            self._sender.add(InFlightBatch(batch, 0, encoded_bytes=encoded_bytes * batch.size_bytes // size_bytes))
             if self._sender.producer is not None and batch.producer_id == self._sender.producer[0]:
                 following = (batch.base_sequence + batch.record_count) % (SEQUENCE_MAX + 1)
                 self._next_base[stream, batch.partition] = BatchSequence(following)

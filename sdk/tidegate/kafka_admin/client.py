@@ -20,11 +20,11 @@ from tidegate.kafka_admin.values import (
     Place,
     QuorumInfo,
 )
-from tidegate_wire.address import Address
-from tidegate_wire.kafka.connection import ClientOptions, ConnectionPool, KafkaConnection
-from tidegate_wire.kafka.login import Login
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.tls import TlsIdentity
 
 CLIENT_ID: Final = "tidegate-admin"
 

@@ -9,8 +9,8 @@ TidegateError
 
 from __future__ import annotations
 
+from tidegate_runtime.kafka_client.conversation import ApiMissing, CoreUnreachable, LoginRefused
 from tidegate_wire.errors import RefusedError
-from tidegate_wire.kafka.conversation import ApiMissing, CoreUnreachable, LoginRefused
 from tidegate_wire.kafka.messages import ErrorCode
 
 __all__ = ["ApiMissing", "CoreUnreachable", "LoginRefused", "RequestRefused"]

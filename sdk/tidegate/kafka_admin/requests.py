@@ -63,7 +63,7 @@ from tidegate.kafka_admin.values import (
     QuorumInfo,
     TopicInfo,
 )
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message
 
 _VERSION: Final = struct.Struct(">h")

@@ -21,9 +21,9 @@ from tests.support.ports import free_port
 from tidegate_bridge.errors import CoreRefused, CoreTooOld, CoreUnreachable
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
-from tidegate_wire.address import Address
-from tidegate_wire.kafka.connection import ClientOptions
-from tidegate_wire.kafka.conversation import RESPONSE_BYTES_MAX
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.connection import ClientOptions
+from tidegate_runtime.kafka_client.conversation import RESPONSE_BYTES_MAX
 from tidegate_wire.kafka.messages import ErrorCode, decode_request_header, encode_response
 
 Answer = Callable[[int, asyncio.StreamWriter], Awaitable[None]]

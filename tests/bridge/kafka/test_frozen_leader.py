@@ -12,7 +12,7 @@ from tests.core.server.harness import batch_of
 from tests.support.cluster import Cluster
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 
 
 def test_a_bridge_leaves_a_frozen_leader_and_the_operator_is_told_of_it(tmp_path, monkeypatch):

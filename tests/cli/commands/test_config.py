@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tests.cli.commands.tidegate import tidegate
-from tidegate_cli.commands.part_command import settings_model
-from tidegate_cli.commands.parts import PARTS, Part
+from tidegate_cli.commands.component_command import settings_model
+from tidegate_cli.commands.components import PARTS, Part
 from tidegate_cli.configuration.facts import config_template, plain
 from tidegate_cli.configuration.loading import load_settings
 

@@ -20,8 +20,8 @@ from tests.sdk.streams import Core
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tests.support.tmpfs import small_disk
-from tidegate_edge import wanted
-from tidegate_wire.uplink.wanted import Document
+from tidegate_edge.configuration import desired
+from tidegate_wire.uplink.desired_config import Document
 
 
 def examine(*arguments: str, cwd: Path | None = None, exit_code: int | None = None) -> dict[str, dict[str, Any]]:
@@ -164,7 +164,7 @@ def test_an_edge_is_examined_with_the_wanted_settings_that_it_keeps(tmp_path: Pa
     own, applied = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     (tmp_path / "edge.toml").write_text(f'id = "a"\nuplink = "mqtt://{own}"\ndata_dir = "."\nlisten = "127.0.0.1:0"\n')
     kept = Document(version=1, settings={"uplink": f"mqtt://{applied}"})
-    (tmp_path / wanted.FILE_NAME).write_bytes(wanted.Stored(kept=kept).encode())
+    (tmp_path / desired.FILE_NAME).write_bytes(desired.Stored(kept=kept).encode())
     found = examine("edge", "--config", "edge.toml", cwd=tmp_path, exit_code=3)
     assert f"uplink {applied}" in found
     assert f"uplink {own}" not in found

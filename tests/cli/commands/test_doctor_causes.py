@@ -13,7 +13,7 @@ from tidegate import Consumer
 from tidegate_cli.doctor.core import judge_core, measure_core
 from tidegate_cli.doctor.findings import Verdict
 from tidegate_cli.doctor.ports import PortState, judge_port
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 

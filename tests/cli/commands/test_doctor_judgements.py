@@ -36,7 +36,7 @@ from tidegate_cli.doctor.machine import (
 )
 from tidegate_cli.doctor.mqtt import MqttAnswer, MqttReach, judge_mqtt
 from tidegate_cli.doctor.ports import PortState, judge_port, listening_sockets
-from tidegate_wire.address import Address, MqttUrl
+from tidegate_runtime.address import Address, MqttUrl
 
 GIB = 1024**3
 EXT4 = Mount(mount_point="/", kind="ext4", device="8:1")

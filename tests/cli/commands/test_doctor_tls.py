@@ -9,8 +9,8 @@ import pytest
 from tests.support.certificates import Authority
 from tidegate_cli.doctor.findings import Verdict
 from tidegate_cli.doctor.tls import judge_exposure, judge_identity
-from tidegate_wire.address import Address
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import TlsIdentity
 
 
 def test_a_certificate_that_is_bad_or_out_of_date_fails_and_one_that_ends_soon_warns(tmp_path: Path) -> None:

@@ -18,8 +18,8 @@ from tidegate_cli.doctor.running import Running, judge_card, judge_running
 from tidegate_cli.installation import Installation
 from tidegate_cli.sites import SiteOffice
 from tidegate_core.settings import CoreSettings
+from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.tls import read_certificate
 
 
 def edge_words(directory):

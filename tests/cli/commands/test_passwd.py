@@ -11,7 +11,7 @@ from tests.cli.commands.tidegate import tidegate
 from tests.e2e.terminal import Terminal
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
-from tidegate_wire.mqtt.password_file import parse_passwords
+from tidegate_broker.password_file import parse_passwords
 
 USAGE = 2
 

@@ -15,8 +15,8 @@ from tests.support.peers import require_peer
 from tidegate_cli.installation import Installation
 from tidegate_cli.pki import issue, read_certificates
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.sites.renewal import successors_in
-from tidegate_wire.tls import TlsIdentity
+from tidegate_runtime.enrolment.renewal import successors_in
+from tidegate_runtime.tls.identity import TlsIdentity
 
 USAGE = 2
 

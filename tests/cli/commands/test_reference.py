@@ -15,12 +15,12 @@ import pytest
 import typer.main
 
 from tidegate_cli.commands import make_app
-from tidegate_cli.commands.part_command import settings_model
-from tidegate_cli.commands.parts import PARTS
+from tidegate_cli.commands.component_command import settings_model
+from tidegate_cli.commands.components import PARTS
 from tidegate_cli.commands.reference import commands, write_pages
 from tidegate_cli.configuration.loading import flag_for
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[3] / "docs" / "reference"
 _SHELL = frozenset({"|", ">", "<"})
 
 

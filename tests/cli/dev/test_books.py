@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from tidegate_cli.dev.data_dir import Stored
 from tidegate_cli.dev.environment import StatusLine
-from tidegate_cli.dev.keeper import FIRST_S, LONGEST_S, STEADY_S, Restarts
-from tidegate_cli.dev.witness import SequenceCheck
+from tidegate_cli.dev.process_supervisor import FIRST_S, LONGEST_S, STEADY_S, Restarts
+from tidegate_cli.dev.verifying_consumer import SequenceCheck
 
 
 def test_pauses_double_up_to_a_limit_and_start_over_after_a_steady_run() -> None:

@@ -1,4 +1,4 @@
-"""docs/dev.md names every option, variable and command of `tidegate dev`, and no others."""
+"""docs/how-to/dev.md names every option, variable and command of `tidegate dev`, and no others."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import typer.main
 
 from tidegate_cli.commands import dev
 
-TEXT = (Path(__file__).parents[3] / "docs" / "dev.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[3] / "docs" / "how-to" / "dev.md").read_text(encoding="utf-8")
 
 
 def test_every_option_command_and_variable_is_documented_and_no_others() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import wait_until
-from tidegate_cli.dev.keeper import LOG_BYTES_MAX, Keeper, PartState, bound_log
+from tidegate_cli.dev.process_supervisor import LOG_BYTES_MAX, PartState, ProcessSupervisor, bound_log
 from tidegate_cli.local.processes import (
     Part,
     PartFailedError,
@@ -99,7 +99,7 @@ class Told:
         self.lines: list[str] = []
         self.changes = 0
         part = Process([sys.executable, "-c", program], directory / "child.log")
-        self.keeper = Keeper(part, what="test", tell=self.lines.append, changed=self._changed)
+        self.keeper = ProcessSupervisor(part, what="test", tell=self.lines.append, changed=self._changed)
 
     def _changed(self) -> None:
         self.changes += 1
@@ -159,7 +159,7 @@ async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_coun
 
 async def test_a_part_that_never_comes_up_is_an_error_with_the_end_of_its_log(tmp_path: Path) -> None:
     part = Part(["edge", "--id", "a b"], tmp_path)
-    keeper = Keeper(part, what="MQTT", tell=lambda _: None, changed=lambda: None)
+    keeper = ProcessSupervisor(part, what="MQTT", tell=lambda _: None, changed=lambda: None)
     with pytest.raises(PartFailedError, match=r"(?s)edge ended before it was ready.*is not an edge id") as error:
         await keeper.run()
     assert error.value.exit_code == 3

@@ -12,8 +12,8 @@ import pytest
 from tidegate_cli.dev.data_dir import EdgeLog, Stored
 from tidegate_cli.dev.faults import proof
 from tidegate_cli.dev.options import USUAL, default_data_dir
+from tidegate_cli.dev.verifying_consumer import VerifyingConsumer
 from tidegate_cli.dev.welcome import WIDTH, Welcome
-from tidegate_cli.dev.witness import Witness
 
 
 @pytest.fixture
@@ -67,9 +67,9 @@ def test_the_endpoints_as_json(welcome: Welcome) -> None:
     assert fields["ready_after_s"] == 3.21
 
 
-def witness(*sequences: int) -> Witness:
+def witness(*sequences: int) -> VerifyingConsumer:
     """Ten events were stored before; these were read since."""
-    witness = Witness(EdgeLog(Path("nowhere.db")), Stored(last_sequence=10))
+    witness = VerifyingConsumer(EdgeLog(Path("nowhere.db")), Stored(last_sequence=10))
     for sequence in sequences:
         witness.check.take("a", sequence)
     return witness

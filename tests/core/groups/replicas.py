@@ -21,7 +21,7 @@ from tidegate_core.cluster.groups.messages import JoinResult, SyncRequest, SyncR
 from tidegate_core.cluster.groups.records import OFFSETS_TOPIC, OFFSETS_TOPIC_SETTINGS, CommittedOffset, OffsetKey
 from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.groups.shard import GroupShard
-from tidegate_core.cluster.replication.messages import Leadership
+from tidegate_core.cluster.replication.transport.messages import Leadership
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import leader_change
 from tidegate_core.log.files import OpenFiles

@@ -13,8 +13,8 @@ from tests.core.metadata.support import ONE, TWO, Majority, metadata_of
 from tidegate_core.cluster.metadata import controller_link
 from tidegate_core.cluster.metadata.controller import NewTopic
 from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
-from tidegate_core.cluster.replication.leaders import LeaderDirectory
-from tidegate_core.cluster.replication.messages import Forward, Leadership
+from tidegate_core.cluster.replication.election.leader_directory import LeaderDirectory
+from tidegate_core.cluster.replication.transport.messages import Forward, Leadership
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import THIS_NODE, compose
 from tidegate_core.protocol.versions import VERSIONS, Api, is_served

@@ -12,11 +12,18 @@ from typing import Self
 from uuid import UUID
 
 from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
-from tidegate_core.cluster.replication.codec import PeerMessage, decode, encode
-from tidegate_core.cluster.replication.messages import Hello, Lane, PeerRequest, PeerResponse, Refused, Welcome
-from tidegate_core.cluster.replication.peers import PeerRefused, PeerTimeout, PeerUnreachable
+from tidegate_core.cluster.replication.transport.codec import PeerMessage, decode, encode
+from tidegate_core.cluster.replication.transport.messages import (
+    Channel,
+    Hello,
+    PeerRequest,
+    PeerResponse,
+    Refused,
+    Welcome,
+)
+from tidegate_core.cluster.replication.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
 from tidegate_core.partition.data_dir import Founders
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 
 VOTERS = (1, 2, 3)
@@ -203,7 +210,7 @@ class PeersOf:
         self._net = net
         self._process = process
 
-    async def request(self, node: NodeId, lane: Lane, message: PeerRequest, timeout_s: float) -> PeerResponse:
+    async def request(self, node: NodeId, lane: Channel, message: PeerRequest, timeout_s: float) -> PeerResponse:
         return await self._net.carry(self._process, node, message, timeout_s)
 
     def set_addresses(self, addresses: Mapping[NodeId, Address]) -> None:

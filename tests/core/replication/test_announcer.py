@@ -7,11 +7,24 @@ from collections.abc import Iterable, Mapping
 from uuid import UUID
 
 from tests.core.replication.virtual_time import in_virtual_time
-from tidegate_core.cluster.replication.leaders import IDLE_S, RETRY_S, ROLL_CALL_S, SILENT_S, Announcer
-from tidegate_core.cluster.replication.messages import Done, Lane, Leadership, Leaderships, PeerRequest, PeerResponse
-from tidegate_core.cluster.replication.peers import PeerRefused, PeerUnreachable
+from tidegate_core.cluster.replication.election.leader_directory import (
+    IDLE_S,
+    RETRY_S,
+    ROLL_CALL_S,
+    SILENT_S,
+    Announcer,
+)
+from tidegate_core.cluster.replication.transport.messages import (
+    Channel,
+    Done,
+    Leadership,
+    Leaderships,
+    PeerRequest,
+    PeerResponse,
+)
+from tidegate_core.cluster.replication.transport.peers import PeerRefused, PeerUnreachable
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -26,7 +39,7 @@ class _Forgetful:
         self.is_gone = False
         self.heard: list[ReplicaKey] = []
 
-    async def request(self, node: NodeId, lane: Lane, message: PeerRequest, timeout_s: float) -> PeerResponse:
+    async def request(self, node: NodeId, lane: Channel, message: PeerRequest, timeout_s: float) -> PeerResponse:
         await asyncio.sleep(0)
         if self.is_gone:
             raise PeerUnreachable("nobody is there", is_down=False)

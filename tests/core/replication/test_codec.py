@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_core.cluster.replication.codec import VERSION, PeerMessage, decode, encode
-from tidegate_core.cluster.replication.messages import (
+from tidegate_core.cluster.replication.transport.codec import VERSION, PeerMessage, decode, encode
+from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
     BeginEpochs,
     Done,
@@ -39,7 +39,7 @@ from tidegate_core.cluster.replication.messages import (
     Welcome,
 )
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, VoteRequest, VoteResponse
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 

@@ -14,11 +14,11 @@ from uuid import UUID
 import pytest
 
 from tests.core.raft.group import TIMING, MemoryLog
-from tidegate_core.cluster.replication.elections import Elections
-from tidegate_core.cluster.replication.hosted import HostedReplica
-from tidegate_core.cluster.replication.messages import Votes
-from tidegate_core.cluster.replication.peers import PeerName, TcpPeerNetwork
-from tidegate_core.cluster.replication.vote_store import VoteStore
+from tidegate_core.cluster.replication.election.vote_store import VoteStore
+from tidegate_core.cluster.replication.election.voting import Elections
+from tidegate_core.cluster.replication.hosted_replica import HostedReplica
+from tidegate_core.cluster.replication.transport.messages import Votes
+from tidegate_core.cluster.replication.transport.peers import PeerName, TcpPeerNetwork
 from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey, VoteRequest, VoteState
 from tidegate_core.raft.replica import Replica

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from uuid import UUID
 
-from tidegate_core.cluster.replication.leaders import LeaderDirectory
-from tidegate_core.cluster.replication.messages import Leadership
+from tidegate_core.cluster.replication.election.leader_directory import LeaderDirectory
+from tidegate_core.cluster.replication.transport.messages import Leadership
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 

@@ -26,15 +26,15 @@ from tests.core.replication.wires import (
     read_request,
     serving,
 )
-from tidegate_core.cluster.replication.codec import encode
-from tidegate_core.cluster.replication.messages import (
+from tidegate_core.cluster.replication.transport.codec import encode
+from tidegate_core.cluster.replication.transport.messages import (
     PEER_API,
+    Channel,
     Done,
     FetchedReplica,
     Forward,
     Forwarded,
     Hello,
-    Lane,
     Leaderships,
     PeerRequest,
     PeerResponse,
@@ -44,7 +44,7 @@ from tidegate_core.cluster.replication.messages import (
     Votes,
     Welcome,
 )
-from tidegate_core.cluster.replication.peers import (
+from tidegate_core.cluster.replication.transport.peers import (
     REQUESTS_MAX,
     PeerError,
     PeerName,
@@ -55,9 +55,9 @@ from tidegate_core.cluster.replication.peers import (
 )
 from tidegate_core.front.handlers.peer import NAMES_MAX
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.conversation import RESPONSE_BYTES_MAX
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
-from tidegate_wire.kafka.conversation import RESPONSE_BYTES_MAX
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, RequestHeader, decode_request_header
 
 NODE_2 = NodeId(2)
@@ -96,8 +96,8 @@ async def until(condition: Any) -> None:
 # Questions and answers.
 
 
-@pytest.mark.parametrize("lane", list(Lane))
-async def test_a_request_is_answered_on_each_lane_and_says_who_sends_it(tmp_path: Path, lane: Lane) -> None:
+@pytest.mark.parametrize("lane", list(Channel))
+async def test_a_request_is_answered_on_each_lane_and_says_who_sends_it(tmp_path: Path, lane: Channel) -> None:
     senders: list[tuple[NodeId, PeerRequest]] = []
 
     async def answer(sender: NodeId, message: PeerRequest) -> PeerResponse:
@@ -116,11 +116,11 @@ async def test_no_lane_waits_behind_another_one(tmp_path: Path) -> None:
 
     async with pair(tmp_path, answer) as (network, _):
         waiting = [
-            asyncio.create_task(network.request(NODE_2, Lane.FETCH, FETCH, LONG_S)),
-            asyncio.create_task(network.request(NODE_2, Lane.FORWARD, Forward(b"x", "h"), LONG_S)),
+            asyncio.create_task(network.request(NODE_2, Channel.FETCH, FETCH, LONG_S)),
+            asyncio.create_task(network.request(NODE_2, Channel.FORWARD, Forward(b"x", "h"), LONG_S)),
         ]
         await asyncio.sleep(0)
-        assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+        assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
         for task in waiting:
             assert not task.done()
             task.cancel()
@@ -134,7 +134,7 @@ async def test_answers_in_another_order_find_their_requests() -> None:
             writer.write(answer_frame(number, body))
 
     async with bare_server(connected) as address, asking((2, address)) as network:
-        requests = (network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) for _ in range(3))
+        requests = (network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) for _ in range(3))
         assert await asyncio.gather(*requests) == [Forwarded(b"1"), Forwarded(b"2"), Forwarded(b"3")]
 
 
@@ -151,7 +151,7 @@ async def test_records_come_through_whole_whatever_their_size(tmp_path: Path, si
 
     async with pair(tmp_path, answer) as (network, _):
         for _ in range(2):
-            answered = await network.request(NODE_2, Lane.FETCH, FETCH, LONG_S)
+            answered = await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S)
             assert isinstance(answered, ReplicaFetched)
             assert [b"".join(replica.buffers) for replica in answered.replicas] == sent
 
@@ -164,7 +164,7 @@ async def test_a_large_request_comes_through(tmp_path: Path) -> None:
         return Forwarded(message.frame)
 
     async with pair(tmp_path, answer) as (network, _):
-        assert await network.request(NODE_2, Lane.FORWARD, Forward(frame, "h"), LONG_S) == Forwarded(frame)
+        assert await network.request(NODE_2, Channel.FORWARD, Forward(frame, "h"), LONG_S) == Forwarded(frame)
 
 
 @pytest.mark.parametrize("step", [1, 3])
@@ -180,7 +180,7 @@ async def test_answers_that_come_byte_by_byte_are_put_together(step: int) -> Non
 
     async with bare_server(connected) as address, asking((2, address)) as network:
         for _ in range(2):
-            assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Forwarded(b"one")
+            assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Forwarded(b"one")
 
 
 async def test_an_answer_of_no_says_why(tmp_path: Path) -> None:
@@ -189,7 +189,7 @@ async def test_an_answer_of_no_says_why(tmp_path: Path) -> None:
 
     async with pair(tmp_path, answer) as (network, _):
         with pytest.raises(PeerRefused, match="node 2: node 2 is not the controller") as caught:
-            await network.request(NODE_2, Lane.FORWARD, Forward(b"x", "h"), LONG_S)
+            await network.request(NODE_2, Channel.FORWARD, Forward(b"x", "h"), LONG_S)
     assert caught.value.error is ErrorCode.not_controller
 
 
@@ -208,7 +208,7 @@ async def test_a_node_of_another_cluster_or_of_none_yet_is_refused(
         asking((2, node.address), cluster_id=mine) as network,
     ):
         with pytest.raises(PeerRefused, match="this is cluster") as caught:
-            await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)
+            await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
         assert caught.value.error is ErrorCode.inconsistent_cluster_id
         assert not node.peers.heard
 
@@ -222,7 +222,7 @@ async def test_a_hello_is_answered_whatever_cluster_it_comes_from(tmp_path: Path
         voters=(NodeId(1), NodeId(2)),
     )
     async with serving(tmp_path, never) as node, asking((2, node.address), cluster_id="") as network:
-        welcome = await network.request(NODE_2, Lane.CONTROL, hello, LONG_S)
+        welcome = await network.request(NODE_2, Channel.CONTROL, hello, LONG_S)
     assert isinstance(welcome, Welcome)
     assert welcome.node_id == NODE_2
 
@@ -233,7 +233,7 @@ async def test_a_node_that_is_reached_under_the_address_of_another_does_not_answ
 
     async with serving(tmp_path, answer, node_id=3) as node, asking((2, node.address)) as network:
         with pytest.raises(PeerRefused, match="this is node 3, not node 2"):
-            await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)
+            await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
         assert not node.peers.heard
 
 
@@ -293,7 +293,7 @@ async def test_a_node_that_sends_no_message_is_cut_off_and_others_are_not(tmp_pa
         writer.write(request_frame(PeerName(NodeId(3), UUID(int=3), CLUSTER).asking(NODE_2), body))
         assert await reader.read() == b""
         writer.close()
-        assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+        assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
 
 
 # Links that break.
@@ -307,8 +307,8 @@ async def test_a_request_that_is_not_answered_in_time_ends_and_the_next_is_answe
 
     async with pair(tmp_path, answer) as (network, node):
         with pytest.raises(PeerTimeout, match="node 2 did not answer within"):
-            await network.request(NODE_2, Lane.FETCH, FETCH, SHORT_S)
-        assert await network.request(NODE_2, Lane.FETCH, FETCH, LONG_S) == Done()
+            await network.request(NODE_2, Channel.FETCH, FETCH, SHORT_S)
+        assert await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S) == Done()
         assert node.handler.cancelled == 1
 
 
@@ -324,8 +324,8 @@ async def test_a_link_that_went_dead_is_left_for_a_new_one() -> None:
 
     async with bare_server(connected) as address, asking((2, address)) as network:
         with pytest.raises(PeerTimeout):
-            await network.request(NODE_2, Lane.CONTROL, Votes(()), SHORT_S)
-        assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+            await network.request(NODE_2, Channel.CONTROL, Votes(()), SHORT_S)
+        assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
         assert next(connections) == 2
 
 
@@ -340,19 +340,19 @@ async def test_requests_beside_one_that_takes_too_long_are_answered_on_their_con
                 writer.write(answer_frame(number, done_body()))
 
     async with bare_server(connected) as address, asking((2, address)) as network:
-        slow = asyncio.create_task(network.request(NODE_2, Lane.CONTROL, Leaderships(()), 10 * SHORT_S))
+        slow = asyncio.create_task(network.request(NODE_2, Channel.CONTROL, Leaderships(()), 10 * SHORT_S))
         while not slow.done():
-            assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+            assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
             await asyncio.sleep(SHORT_S / 2)
         with pytest.raises(PeerTimeout):
             await slow
-        assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+        assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
     assert next(connections) == 1
 
 
 async def test_a_node_that_dies_is_told_from_one_that_is_silent(tmp_path: Path) -> None:
     async with serving(tmp_path, never) as node, asking((2, node.address)) as network:
-        waiting = asyncio.create_task(network.request(NODE_2, Lane.FETCH, FETCH, LONG_S))
+        waiting = asyncio.create_task(network.request(NODE_2, Channel.FETCH, FETCH, LONG_S))
         await until(lambda: node.peers.heard)
         await node.server.close()
         with pytest.raises(PeerUnreachable, match=r"the connection to \S+ was lost") as broken:
@@ -360,7 +360,7 @@ async def test_a_node_that_dies_is_told_from_one_that_is_silent(tmp_path: Path) 
         assert broken.value.is_down
         assert broken.value.was_sent
         with pytest.raises(PeerUnreachable) as refused:
-            await network.request(NODE_2, Lane.FETCH, FETCH, LONG_S)
+            await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S)
         assert refused.value.is_down
         assert not refused.value.was_sent
 
@@ -369,12 +369,12 @@ async def test_a_node_that_starts_again_is_reached_at_once(tmp_path: Path) -> No
     async with serving(tmp_path, done) as node:
         address = node.address
         async with asking((2, address)) as network:
-            assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+            assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
             await node.server.close()
             with pytest.raises(PeerUnreachable):
-                await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)
+                await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
             async with serving(tmp_path / "again", done, port=address.port):
-                assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+                assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
 
 
 async def test_a_name_of_several_addresses_that_all_refuse_is_a_node_that_is_down(
@@ -393,14 +393,14 @@ async def test_a_name_of_several_addresses_that_all_refuse_is_a_node_that_is_dow
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", both)
         async with asking((2, Address("node-2.example", port))) as network:
             with pytest.raises(PeerUnreachable) as caught:
-                await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)
+                await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
             assert caught.value.is_down
 
 
 async def test_a_node_without_an_address_is_not_down() -> None:
     async with asking() as network:
         with pytest.raises(PeerUnreachable, match="the address of node 2 is not known") as caught:
-            await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)
+            await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
         assert not caught.value.is_down
 
 
@@ -410,13 +410,13 @@ async def test_a_node_that_moves_is_asked_at_its_new_address_and_is_not_down(tmp
         serving(tmp_path / "new", done) as new,
         asking((2, old.address)) as network,
     ):
-        waiting = asyncio.create_task(network.request(NODE_2, Lane.FETCH, FETCH, LONG_S))
+        waiting = asyncio.create_task(network.request(NODE_2, Channel.FETCH, FETCH, LONG_S))
         await until(lambda: old.peers.heard)
         network.set_addresses({NODE_2: new.address})
         with pytest.raises(PeerUnreachable) as caught:
             await waiting
         assert not caught.value.is_down
-        assert await network.request(NODE_2, Lane.FETCH, FETCH, LONG_S) == Done()
+        assert await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S) == Done()
 
 
 async def test_a_node_that_moves_while_it_is_connected_to_is_asked_at_its_new_address(tmp_path: Path) -> None:
@@ -425,10 +425,10 @@ async def test_a_node_that_moves_while_it_is_connected_to_is_asked_at_its_new_ad
         serving(tmp_path / "new", done) as new,
         asking((2, old.address)) as network,
     ):
-        connecting = asyncio.create_task(network.request(NODE_2, Lane.FETCH, FETCH, LONG_S))
+        connecting = asyncio.create_task(network.request(NODE_2, Channel.FETCH, FETCH, LONG_S))
         await asyncio.sleep(0)
         network.set_addresses({NODE_2: new.address})
-        assert await network.request(NODE_2, Lane.FETCH, FETCH, LONG_S) == Done()
+        assert await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S) == Done()
         assert not old.peers.heard
         with pytest.raises(PeerError):
             await connecting
@@ -441,7 +441,7 @@ async def test_a_connection_that_fails_after_nobody_waits_is_nobodys_error(caplo
         network = TcpPeerNetwork(PeerName(NodeId(1), UUID(int=1), CLUSTER))
         network.set_addresses({NODE_2: Address("127.0.0.1", port)})
         with pytest.raises(PeerError):
-            await network.request(NODE_2, Lane.CONTROL, Votes(()), 0.0)
+            await network.request(NODE_2, Channel.CONTROL, Votes(()), 0.0)
         with caplog.at_level(logging.ERROR, "asyncio"):
             await asyncio.sleep(SHORT_S)
             gc.collect()
@@ -451,7 +451,7 @@ async def test_a_connection_that_fails_after_nobody_waits_is_nobodys_error(caplo
 
 async def test_closing_ends_what_waits(tmp_path: Path) -> None:
     async with pair(tmp_path, never) as (network, node):
-        waiting = asyncio.create_task(network.request(NODE_2, Lane.FETCH, FETCH, LONG_S))
+        waiting = asyncio.create_task(network.request(NODE_2, Channel.FETCH, FETCH, LONG_S))
         await until(lambda: node.peers.heard)
         await network.close()
         with pytest.raises(PeerUnreachable) as caught:
@@ -471,11 +471,12 @@ async def test_no_more_requests_wait_on_a_connection_than_are_allowed() -> None:
 
     async with bare_server(connected) as address, asking((2, address)) as network:
         waiting = [
-            asyncio.create_task(network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)) for _ in range(REQUESTS_MAX)
+            asyncio.create_task(network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S))
+            for _ in range(REQUESTS_MAX)
         ]
         await until(lambda: asked == REQUESTS_MAX)
         with pytest.raises(PeerError, match=f"{REQUESTS_MAX} requests wait"):
-            await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)
+            await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
         for task in waiting:
             task.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
@@ -507,7 +508,7 @@ async def test_an_answer_that_is_none_is_an_error_at_once_and_not_a_node_that_is
 
     async with bare_server(connected) as address, asking((2, address)) as network:
         with pytest.raises(PeerUnreachable) as caught:
-            await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S)
+            await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
         assert not caught.value.is_down
 
 
@@ -521,7 +522,7 @@ async def test_an_answer_that_is_cut_by_the_end_of_the_connection_is_an_error_at
 
     async with bare_server(connected) as address, asking((2, address)) as network:
         with pytest.raises(PeerUnreachable):
-            await network.request(NODE_2, Lane.FETCH, FETCH, LONG_S)
+            await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S)
 
 
 async def test_an_answer_to_nobody_is_passed_over() -> None:
@@ -531,7 +532,7 @@ async def test_an_answer_to_nobody_is_passed_over() -> None:
         await asyncio.Event().wait()
 
     async with bare_server(connected) as address, asking((2, address)) as network:
-        assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+        assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
 
 
 # Clients in the way.
@@ -545,7 +546,7 @@ async def test_nodes_are_answered_while_clients_requests_take_all_memory(tmp_pat
         node.server.half_read.take(node.server.half_read.bytes_max + 1)
         node.server.answers.take(node.server.answers.bytes_max + 1)
         for _ in range(5):
-            assert await network.request(NODE_2, Lane.FETCH, FETCH, LONG_S / 4) == Done()
+            assert await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S / 4) == Done()
         node.server.requests.give_back(held_bytes)
 
 
@@ -563,7 +564,7 @@ async def test_a_node_that_does_not_take_its_answer_holds_up_nobody_else(tmp_pat
         client_id = PeerName(NodeId(3), UUID(int=3), CLUSTER).asking(NODE_2)
         writer.write(request_frame(client_id, b"".join(encode(FETCH))))
         await until(lambda: node.server.answers.used_bytes > size)
-        assert await network.request(NODE_2, Lane.CONTROL, Votes(()), LONG_S) == Done()
+        assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
         assert node.server.answers.used_bytes > size
         writer.transport.abort()
         await until(lambda: node.server.answers.used_bytes == 0)

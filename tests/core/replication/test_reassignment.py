@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_core.cluster.replication.caretaker import Finished, HandOver, SetVoters, Step, next_step
+from tidegate_core.cluster.replication.placement.leader_balancer import Finished, HandOver, SetVoters, Step, next_step
 from tidegate_wire.identifiers import NodeId
 
 NODES = [NodeId(number) for number in range(1, 8)]

@@ -13,19 +13,25 @@ import pytest
 
 from tests.core.server.harness import batch_of
 from tidegate_core.cluster.metadata.assignments import UNTIL_CONFIGURED, WantedReplica
-from tidegate_core.cluster.replication.messages import Lane, Leadership, Leaderships, PeerRequest, PeerResponse
-from tidegate_core.cluster.replication.peers import PeerUnreachable
-from tidegate_core.cluster.replication.reconciler import Reconciler
+from tidegate_core.cluster.replication.election.vote_store import VoteStore
+from tidegate_core.cluster.replication.placement.node_health import Room
+from tidegate_core.cluster.replication.placement.reconciler import Reconciler
 from tidegate_core.cluster.replication.replicas import ReplicaManager, ReplicationRules
-from tidegate_core.cluster.replication.seal import Seal
-from tidegate_core.cluster.replication.vote_store import VoteStore
-from tidegate_core.cluster.replication.watch import Room
+from tidegate_core.cluster.replication.rollback.marker import RollbackMarker
+from tidegate_core.cluster.replication.transport.messages import (
+    Channel,
+    Leadership,
+    Leaderships,
+    PeerRequest,
+    PeerResponse,
+)
+from tidegate_core.cluster.replication.transport.peers import PeerUnreachable
 from tidegate_core.errors import DiskFull
 from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.raft.messages import ReplicaKey, Role, Timing
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 ONE, TWO, THREE = (NodeId(number) for number in range(1, 4))
@@ -36,7 +42,7 @@ CONFIG = LogConfig(retention_ms=1000)
 class NoNetwork:
     """Nobody is there."""
 
-    async def request(self, node: NodeId, lane: Lane, message: PeerRequest, timeout_s: float) -> PeerResponse:
+    async def request(self, node: NodeId, lane: Channel, message: PeerRequest, timeout_s: float) -> PeerResponse:
         await asyncio.sleep(0.01)
         raise PeerUnreachable(f"node {node} is not there", is_down=False)
 
@@ -61,7 +67,7 @@ class One:
                 timing=Timing(), fetch_wait_ms=250, request_timeout_ms=1000, recovery_bytes_per_s=2**20
             ),
             room=Room(path, 0, lambda: 0.0),
-            seal=Seal(path),
+            seal=RollbackMarker(path),
             random=Random(1),
             wall_clock_ms=lambda: 1_700_000_000_000,
         )

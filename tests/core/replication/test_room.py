@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 from structlog.testing import capture_logs
 
-from tidegate_core.cluster.replication.watch import LOOK_S, Room
+from tidegate_core.cluster.replication.placement.node_health import LOOK_S, Room
 
 
 class Usage(NamedTuple):
@@ -24,7 +24,7 @@ class Disk:
         self.fails = False
         self.now_s = 0.0
         self.room = Room(path, free_bytes_min, lambda: self.now_s)
-        monkeypatch.setattr("tidegate_core.cluster.replication.watch.shutil.disk_usage", self._usage)
+        monkeypatch.setattr("tidegate_core.cluster.replication.placement.node_health.shutil.disk_usage", self._usage)
 
     def _usage(self, path: os.PathLike[str]) -> Usage:
         if self.fails:

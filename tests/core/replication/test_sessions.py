@@ -6,9 +6,9 @@ from typing import cast
 from uuid import UUID
 
 from tests.core.raft.group import Group
-from tidegate_core.cluster.replication.hosted import HostedReplica
-from tidegate_core.cluster.replication.messages import ReplicaFetch
-from tidegate_core.cluster.replication.sessions import FollowerSessions, Throttle
+from tidegate_core.cluster.replication.fetch.leader import FollowerSessions, Throttle
+from tidegate_core.cluster.replication.hosted_replica import HostedReplica
+from tidegate_core.cluster.replication.transport.messages import ReplicaFetch
 from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import NodeId

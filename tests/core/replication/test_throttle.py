@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_core.cluster.replication.sessions import BURST_S, Throttle
+from tidegate_core.cluster.replication.fetch.leader import BURST_S, Throttle
 
 RATE = 1_000_000
 BURST = int(RATE * BURST_S)

@@ -10,13 +10,13 @@ from pathlib import Path
 from uuid import UUID
 
 from tidegate_core.cluster.replication.bootstrap import Greeter
-from tidegate_core.cluster.replication.messages import PeerRequest, PeerResponse
-from tidegate_core.cluster.replication.peers import PeerName, TcpPeerNetwork
+from tidegate_core.cluster.replication.transport.messages import PeerRequest, PeerResponse
+from tidegate_core.cluster.replication.transport.peers import PeerName, TcpPeerNetwork
 from tidegate_core.front.handlers.peer import PeerServer
 from tidegate_core.front.server import KafkaServer
 from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 
 CLUSTER = "the cluster"

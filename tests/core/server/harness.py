@@ -17,10 +17,10 @@ from tidegate_core.protocol.translate import compose
 from tidegate_core.protocol.versions import Api, newest
 from tidegate_core.service import run
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.messages import decode_response, encode_request, request_type, response_type
 from tidegate_wire.records import BatchHeader, RecordBatchBuilder, iter_batches, read_records
-from tidegate_wire.tls import TlsIdentity
 
 REPLY_TIMEOUT_S = 20.0
 

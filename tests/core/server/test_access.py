@@ -28,8 +28,8 @@ from tests.core.server.harness import (
 from tests.core.server.test_group_requests import JOIN, coordinated
 from tests.support.certificates import Authority
 from tidegate_core.cluster.metadata import controller
-from tidegate_core.cluster.replication.codec import decode, encode
-from tidegate_core.cluster.replication.messages import PEER_API, Forward, Refused
+from tidegate_core.cluster.replication.transport.codec import decode, encode
+from tidegate_core.cluster.replication.transport.messages import PEER_API, Forward, Refused
 from tidegate_core.front import connection
 from tidegate_core.front.access.rights import NEEDS
 from tidegate_core.front.handlers import metadata
@@ -38,11 +38,11 @@ from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import compose
 from tidegate_core.protocol.versions import VERSIONS, Api
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import CLUSTER, OPERATIONS, Operation, PatternType, Permission, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode, request_type
-from tidegate_wire.tls import TlsIdentity
 
 TOPIC, GROUP = "secret", "readers"
 REFUSALS = {

@@ -13,7 +13,7 @@ from uuid import UUID
 import pytest
 
 from tests.core.server.harness import ClusterNodes, RawClient, batch_of, running_cluster, seconds, values_of
-from tidegate_core.cluster.replication.vote_store import VoteJournal
+from tidegate_core.cluster.replication.election.vote_store import VoteJournal
 from tidegate_core.cluster_node import VOTES_NAME
 from tidegate_core.log.identity import METADATA_TOPIC_ID
 from tidegate_core.protocol.versions import Api

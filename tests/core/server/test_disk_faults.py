@@ -21,7 +21,7 @@ from tests.core.server.harness import (
     values_of,
 )
 from tidegate_core.protocol.versions import Api
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 
 

@@ -29,7 +29,7 @@ from tests.core.server.harness import (
 from tidegate_core.front import server
 from tidegate_core.protocol import translate
 from tidegate_core.protocol.versions import VERSIONS, Api
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode, encode_request, request_type
 
 MIB = 1024 * 1024

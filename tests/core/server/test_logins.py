@@ -20,15 +20,15 @@ from tidegate.kafka_admin.access import add_acls, list_users, remove_user, set_p
 from tidegate.kafka_settings import login_settings
 from tidegate_core.cluster.metadata.image import MetadataImage, listeners_registered, node_unregistered, user_changed
 from tidegate_core.cluster.metadata.metadata_log import decode_snapshot, encode_snapshot
-from tidegate_core.cluster.replication.messages import PEER_API
+from tidegate_core.cluster.replication.transport.messages import PEER_API
 from tidegate_core.errors import CutOff
 from tidegate_core.front.access.logins import LoginExchange
 from tidegate_core.protocol.versions import Api
 from tidegate_core.settings import CoreSettings
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.conversation import CoreUnreachable, LoginRefused
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.kafka.acls import Acl
-from tidegate_wire.kafka.conversation import CoreUnreachable, LoginRefused
-from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.scram import Credential, Scram
 

@@ -15,7 +15,7 @@ from tests.support.ports import free_ports
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.versions import Api
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 
 SHORT_S = 1.0

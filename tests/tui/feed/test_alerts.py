@@ -292,4 +292,4 @@ def test_damage_in_the_core_is_told(world: World, lost: int, health: Health) -> 
     damage = Damage(2, STREAM, 0, 500, lost, "set-aside")
     world.nodes.measured(2, DiskUsage(sizes={}, total_bytes=None, free_bytes=None), [damage])
     alert = _only(world)
-    assert (alert.health, alert.subject, alert.text) == (health, "node:2", f"{damage}; see docs/damage.md")
+    assert (alert.health, alert.subject, alert.text) == (health, "node:2", f"{damage}; see docs/how-to/damage.md")

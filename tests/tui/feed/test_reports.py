@@ -19,7 +19,7 @@ from tidegate_tui.feed.reports import (
     decode_loss,
 )
 from tidegate_tui.model import EdgeView, Health
-from tidegate_wire.uplink.presence import Presence
+from tidegate_wire.uplink.status_report import StatusReport
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=20),
@@ -63,7 +63,7 @@ def test_bytes_that_are_no_report_say_nothing(payload: bytes) -> None:
 
 
 def test_an_edge_of_before_the_longer_reports_is_shown_with_what_it_says() -> None:
-    old = Presence(edge="oslo-1", online=True, session="s", time_ms=NOW_MS, backlog_events=7, lost_events=2)
+    old = StatusReport(edge="oslo-1", online=True, session="s", time_ms=NOW_MS, backlog_events=7, lost_events=2)
     book = EdgeBook()
     _add(book, old.encode())
     view = _only(book)

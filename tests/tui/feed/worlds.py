@@ -16,8 +16,8 @@ from tidegate.kafka_admin import (
     Place,
     TopicInfo,
 )
+from tidegate_runtime.address import Address
 from tidegate_tui.feed.world import World
-from tidegate_wire.address import Address
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 NOW_MS = 1_777_886_280_000

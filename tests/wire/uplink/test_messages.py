@@ -17,7 +17,7 @@ from tidegate_wire.uplink.messages import (
     UplinkMessageError,
     Welcome,
 )
-from tidegate_wire.uplink.presence import PRESENCE_BYTES_MAX, DevicePresence, Presence, StreamPresence
+from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, DeviceStatus, StatusReport, StreamStatus
 
 int64 = st.integers(-(2**63), 2**63 - 1)
 int31 = st.integers(0, 2**31 - 1)
@@ -53,7 +53,7 @@ acks = st.builds(
     error=st.none() | st.builds(AckError, code=text, reason=text, retriable=st.booleans()),
 )
 presences = st.builds(
-    Presence,
+    StatusReport,
     edge=text,
     online=st.booleans(),
     session=text,
@@ -73,9 +73,9 @@ presences = st.builds(
     disk_total_bytes=st.none() | int64,
     devices_connected=int64,
     devices_known=int64,
-    streams=st.lists(st.builds(StreamPresence, name=text, stored=int64, freed=int64), max_size=5).map(tuple),
+    streams=st.lists(st.builds(StreamStatus, name=text, stored=int64, freed=int64), max_size=5).map(tuple),
     devices=st.lists(
-        st.builds(DevicePresence, name=text, connected=st.booleans(), events=int64, last_event_time_ms=int64),
+        st.builds(DeviceStatus, name=text, connected=st.booleans(), events=int64, last_event_time_ms=int64),
         max_size=5,
     ).map(tuple),
 )
@@ -97,8 +97,8 @@ def test_an_ack_is_read_back_as_written(message: Ack) -> None:
 
 
 @given(presences)
-def test_a_presence_is_read_back_as_written(message: Presence) -> None:
-    assert Presence.decode(message.encode()) == message
+def test_a_presence_is_read_back_as_written(message: StatusReport) -> None:
+    assert StatusReport.decode(message.encode()) == message
 
 
 @given(text, int31, st.binary(max_size=200), int64)
@@ -107,7 +107,7 @@ def test_a_batch_carries_the_same_bytes(stream: str, partition: int, record_batc
     assert Batch.decode(batch.encode()) == batch
 
 
-@pytest.mark.parametrize("kind", [Hello, Welcome, Ack, Presence, Batch])
+@pytest.mark.parametrize("kind", [Hello, Welcome, Ack, StatusReport, Batch])
 @given(payload=st.binary(max_size=60))
 def test_any_bytes_are_read_or_refused_never_a_crash(kind: Any, payload: bytes) -> None:
     try:
@@ -116,7 +116,7 @@ def test_any_bytes_are_read_or_refused_never_a_crash(kind: Any, payload: bytes) 
         return
 
 
-@pytest.mark.parametrize("kind", [Hello, Welcome, Ack, Presence])
+@pytest.mark.parametrize("kind", [Hello, Welcome, Ack, StatusReport])
 @given(
     fields=st.recursive(
         st.none() | st.booleans() | int64 | text,
@@ -131,19 +131,19 @@ def test_any_json_object_is_read_or_refused_never_a_crash(kind: Any, fields: dic
 
 
 def test_a_newer_sides_unknown_keys_are_passed_over() -> None:
-    message = Presence(edge="oslo-3", online=True)
+    message = StatusReport(edge="oslo-3", online=True)
     fields = json.loads(message.encode()) | {"colour": "green"}
-    assert Presence.decode(json.dumps(fields).encode()) == message
+    assert StatusReport.decode(json.dumps(fields).encode()) == message
 
 
 def test_a_presence_that_would_be_too_large_names_fewer_devices() -> None:
     devices = tuple(
-        DevicePresence(name=f"{number}-" + "d" * 1_000, connected=True, events=1, last_event_time_ms=1)
+        DeviceStatus(name=f"{number}-" + "d" * 1_000, connected=True, events=1, last_event_time_ms=1)
         for number in range(200)
     )
-    payload = Presence(edge="oslo-3", online=True, devices_known=200, devices=devices).encode()
+    payload = StatusReport(edge="oslo-3", online=True, devices_known=200, devices=devices).encode()
     assert len(payload) <= PRESENCE_BYTES_MAX
-    read = Presence.decode(payload)
+    read = StatusReport.decode(payload)
     assert read.devices_known == 200
     assert 0 < len(read.devices) < 200
     assert read.devices == devices[: len(read.devices)]
@@ -155,7 +155,7 @@ def test_a_presence_that_would_be_too_large_names_fewer_devices() -> None:
 )
 def test_a_refusal_names_the_key(fields: dict[str, object], named: str) -> None:
     with pytest.raises(UplinkMessageError, match=named):
-        Presence.decode(json.dumps(fields).encode())
+        StatusReport.decode(json.dumps(fields).encode())
 
 
 @pytest.mark.parametrize(

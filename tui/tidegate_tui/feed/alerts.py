@@ -165,7 +165,7 @@ def _nodes(nodes: Iterable[NodeView]) -> Iterator[_Finding]:
         subject = f"node:{node.node_id}"
         for damage in node.damage:
             health = Health.DOWN if damage.is_loss else Health.WARNING
-            yield _Finding(health, subject, str(damage), f"{damage}; see docs/damage.md")
+            yield _Finding(health, subject, str(damage), f"{damage}; see docs/how-to/damage.md")
         if node.health is Health.DOWN and not node.reachable:
             address = f" at {node.address}" if node.address else ""
             yield _Finding(Health.DOWN, subject, "unreachable", f"node {node.node_id}{address} can't be reached")

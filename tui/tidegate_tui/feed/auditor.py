@@ -19,10 +19,10 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Topic
 
 from tidegate.kafka_admin import Place
 from tidegate.kafka_settings import login_settings
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_tui.feed.cluster import StreamBook
 from tidegate_tui.feed.integrity import Audited, Integrity
 from tidegate_tui.model import TailFrom
-from tidegate_wire.kafka.login import Login
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE
 from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
 

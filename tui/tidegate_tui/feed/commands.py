@@ -10,8 +10,8 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
+from tidegate_runtime.address import hide_password
 from tidegate_tui.model import CommandView
-from tidegate_wire.address import hide_password
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Command, Outcome, Status
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 

@@ -17,7 +17,7 @@ from tidegate_tui.feed.rates import CounterRate
 from tidegate_tui.feed.reports import EdgeReport
 from tidegate_tui.model import SEVERITY, DeviceView, EdgeStreamView, EdgeView, Health, Trouble
 from tidegate_tui.units import clock, count, size, span, when
-from tidegate_wire.uplink.presence import DevicePresence, Presence
+from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport
 
 EDGES_MAX: Final = 10_000
 """As many as a bridge holds presences of; whoever comes later is not shown."""
@@ -226,7 +226,7 @@ def _view(edge: _Edge, now_ms: int, *, silent: bool) -> EdgeView:
     )
 
 
-def _device(device: DevicePresence, edge: _Edge, newest: Presence) -> DeviceView:
+def _device(device: DeviceStatus, edge: _Edge, newest: StatusReport) -> DeviceView:
     return DeviceView(
         name=device.name,
         edge=newest.edge,
@@ -267,7 +267,7 @@ def _estimated(edge: _Edge, now_ms: int) -> EdgeView:
     )
 
 
-def _lasts_s(own: Presence, events_per_s: float) -> float | None:
+def _lasts_s(own: StatusReport, events_per_s: float) -> float | None:
     """Until the disk or the backlog's limit is full. Large events show in what the link carried."""
     rooms = [] if own.disk_free_bytes is None else [own.disk_free_bytes]
     rooms += [own.backlog_bytes_max - own.backlog_bytes] if own.backlog_bytes_max else []
@@ -283,14 +283,14 @@ def _lasts_s(own: Presence, events_per_s: float) -> float | None:
 # What needs a person.
 
 
-def _certificate_troubles(own: Presence, now_ms: int) -> Iterator[Trouble]:
+def _certificate_troubles(own: StatusReport, now_ms: int) -> Iterator[Trouble]:
     ends_ms = own.certificate_ends_ms
     if ends_ms is not None and ends_ms - now_ms < CERTIFICATE_WARNING_MS:
         text = f"its certificate {'ends' if ends_ms > now_ms else 'ended'} {when(ends_ms, now_ms)}; renew it"
         yield Trouble("cert ends", text, Health.DOWN if ends_ms - now_ms < CERTIFICATE_URGENT_MS else Health.WARNING)
 
 
-def _twin(own: Presence) -> Trouble:
+def _twin(own: StatusReport) -> Trouble:
     addresses = " and ".join(sorted(filter(None, (own.address, own.twin_address))))
     return Trouble("same id", f"another edge has this id ({addresses}); give one of them its own", Health.DOWN)
 
@@ -317,7 +317,7 @@ def _uplink_troubles(report: EdgeReport) -> Iterator[Trouble]:
         yield Trouble("clock", f"its clock is {side} the bridge's")
 
 
-def _disk_troubles(edge: _Edge, own: Presence, now_ms: int) -> Iterator[Trouble]:
+def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[Trouble]:
     limit = own.backlog_bytes_max
     if limit and own.backlog_bytes > NEARLY_FULL * limit:
         share = 100 * own.backlog_bytes // limit

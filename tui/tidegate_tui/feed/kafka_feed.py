@@ -11,6 +11,8 @@ from typing import Final
 from tidegate import Event, Gateway
 from tidegate.errors import ConfigError, TidegateError
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, Place, move_leader, reset_offsets
+from tidegate_runtime.address import AddressError
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_tui.feed.auditor import Auditor, AuditScope
 from tidegate_tui.feed.commands import OPEN_MAX, is_of_commands
 from tidegate_tui.feed.integrity import Audited
@@ -20,8 +22,6 @@ from tidegate_tui.feed.tracing import journey_or_reason, trace_of
 from tidegate_tui.feed.world import World
 from tidegate_tui.model import LinkState, Picture, Source, TailFrom, Trace
 from tidegate_tui.units import count
-from tidegate_wire.address import AddressError
-from tidegate_wire.kafka.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM

@@ -25,7 +25,7 @@ from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.records.errors import BatchError
 from tidegate_wire.records.header import BatchHeader
-from tidegate_wire.uplink.presence import WATCH_MS, WATCH_RENEWAL_MS, WATCHES_STREAM, Watch
+from tidegate_wire.uplink.status_report import WATCH_MS, WATCH_RENEWAL_MS, WATCHES_STREAM, Watch
 
 CLUSTER_INTERVAL_S: Final = 1.0
 GROUPS_INTERVAL_S: Final = 2.0

@@ -15,10 +15,10 @@ from tidegate import Consumer, Event
 from tidegate.errors import TidegateError, UnknownStreamError
 from tidegate.kafka_admin import Place
 from tidegate.kafka_settings import ConsumerLimits, Start
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_tui.feed.cluster import StreamBook
 from tidegate_tui.feed.world import World
 from tidegate_tui.model import Source, TailFrom
-from tidegate_wire.kafka.login import Login
 
 # Of a compacted stream that is read from its beginning, the records that still matter.
 

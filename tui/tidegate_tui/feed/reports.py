@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from tidegate_tui.feed.rates import CounterRate
 from tidegate_tui.model import BridgeView, Health, LossView
-from tidegate_wire.uplink.presence import Presence, UplinkMessageError
+from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
 from tidegate_wire.uplink.topics import is_edge_id
 
 NAME_MAX: Final = 256
@@ -25,7 +25,7 @@ _NUMBER_MAX: Final = 2**63
 class EdgeReport(NamedTuple):
     """An edge's presence, and when the bridge wrote it down."""
 
-    presence: Presence
+    presence: StatusReport
     written_ms: int
 
     @property
@@ -55,13 +55,13 @@ class BridgeReport:
 def decode_edge(payload: bytes, written_ms: int) -> EdgeReport | None:
     """A presence; None: it is none, or of no edge, or its numbers are nobody's."""
     try:
-        presence = Presence.decode(payload)
+        presence = StatusReport.decode(payload)
     except UplinkMessageError:
         return None
     numbers = [presence.time_ms, presence.backlog_events, presence.backlog_bytes, presence.lost_events]
     numbers += [number for stream in presence.streams for number in (stream.stored, stream.freed)]
     numbers += [device.events for device in presence.devices]
-    numbers += [abs(value) for name in Presence.__slots__ if isinstance(value := getattr(presence, name), int)]
+    numbers += [abs(value) for name in StatusReport.__slots__ if isinstance(value := getattr(presence, name), int)]
     if not is_edge_id(presence.edge) or min(numbers) < 0 or max(numbers) >= _NUMBER_MAX:
         return None
     return EdgeReport(presence, written_ms)

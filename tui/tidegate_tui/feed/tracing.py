@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from tidegate import Consumer, Event
 from tidegate.errors import TidegateError
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_tui.model import GroupView, Trace, TraceStep
 from tidegate_tui.units import count
-from tidegate_wire.kafka.login import Login
 from tidegate_wire.uplink.event import BATCHES_STREAM
 
 SEARCH_TIMEOUT_S: Final = 5.0

@@ -46,7 +46,7 @@ def verdict(
 ) -> Verdict:
     """What the table says as a whole; nothing is called good on old numbers (`stale`)."""
     if harmful := [str(place) for place in damage if place.is_loss]:
-        text = "Damage in the core has cost records; docs/damage.md says what to do"
+        text = "Damage in the core has cost records; docs/how-to/damage.md says what to do"
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
     if not rows:
         return Verdict(

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 from aiohttp import WSCloseCode, web
 from textual_serve.server import Server
 
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.errors import ConfigError
 
 SESSIONS_MAX: Final = 8

@@ -14,8 +14,6 @@ from contextlib import suppress
 from typing import Final
 
 from tidegate_wire.columns import cut_evenly, decode_words, has_zero
-from tidegate_wire.mqtt.access import PermittedTopics
-from tidegate_wire.mqtt.bodies import DECODERS, decode_connect, decode_packet_id, decode_protocol_level
 from tidegate_wire.mqtt.errors import (
     MalformedPacketError,
     MqttError,
@@ -25,6 +23,7 @@ from tidegate_wire.mqtt.errors import (
     ReasonCode,
 )
 from tidegate_wire.mqtt.messages import Burst, ReceivedMessage
+from tidegate_wire.mqtt.packet_decoders import DECODERS, decode_connect, decode_packet_id, decode_protocol_level
 from tidegate_wire.mqtt.packets import (
     Oversized,
     Packet,
@@ -33,7 +32,7 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.primitives import VARINT_MAX, Reader
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, PacketType, decode_properties
-from tidegate_wire.mqtt.topics import TopicNames, check_topic_name, is_the_brokers
+from tidegate_wire.mqtt.topics import PermittedTopics, TopicNames, check_topic_name, is_the_brokers
 
 _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType.UNSUBSCRIBE: 0x02}
 """What the lower four bits of the first byte must be, where it is not 0 (and not PUBLISH)."""

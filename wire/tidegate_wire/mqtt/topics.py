@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError, ReasonCode
@@ -238,3 +238,37 @@ def _below(root: _Node[V], *, hide: bool) -> Iterator[V]:
         if node.value is not None:
             yield node.value
         waiting.extend(node.children.values())
+
+
+PERMITTED_TOPICS_MAX: Final = 256
+"""Topics that a connection remembers to be permitted, some 150 bytes each; devices have a few."""
+
+
+class PermittedTopics:
+    """The topics on which one client may publish, for a decoder to take its plain PUBLISH packets by."""
+
+    __slots__ = ("_may_publish", "_names", "known")
+
+    def __init__(self, names: TopicNames, may_publish: Callable[[str], bool]) -> None:
+        self._names = names
+        self._may_publish = may_publish
+        self.known: dict[bytes, str] = {}
+        """As `TopicNames.known`; empty it when the rules have changed."""
+
+    def decode(self, raw: bytes) -> str:
+        """The topic name that `raw` is.
+
+        Raises:
+            MqttError: it is no topic name, or the client may not publish there.
+        """
+        name = self.known.get(raw)
+        if name is None:
+            name = self._names.decode(raw)
+            if not self._may_publish(name):
+                raise ProtocolViolationError(f"{name!r} is not for this client", ReasonCode.NOT_AUTHORIZED)
+            if is_the_brokers(name):
+                return name
+            if len(self.known) >= PERMITTED_TOPICS_MAX:
+                self.known.clear()
+            self.known[raw] = name
+        return name

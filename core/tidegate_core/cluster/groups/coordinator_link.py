@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 import structlog
 
 from tidegate_core.cluster.groups.service import GroupService
-from tidegate_core.cluster.replication.messages import Forward, Forwarded, Lane
-from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork
+from tidegate_core.cluster.replication.transport.messages import Channel, Forward, Forwarded
+from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.versions import Api
@@ -70,7 +70,7 @@ class CoordinatorLink:
         """What `node` says of a group; None if it is not its coordinator, or did not answer."""
         frame = request_frame(Api.OFFSET_FETCH, {"groups": [asked]})
         try:  # the whole time, however little is left: a connection that is silent for so long is ended, for others too
-            answer = await self._network.request(node, Lane.FORWARD, Forward(frame, THIS_NODE), COORDINATOR_WAIT_S)
+            answer = await self._network.request(node, Channel.FORWARD, Forward(frame, THIS_NODE), COORDINATOR_WAIT_S)
         except PeerError as error:
             _log.debug("coordinator_not_reached", error=str(error))
             return None

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from uuid import UUID
 
 from tidegate_core.cluster.groups.messages import StoredGroup, StoredMember
-from tidegate_core.cluster.replication.messages import Leadership
+from tidegate_core.cluster.replication.transport.messages import Leadership
 from tidegate_core.protocol.primitives import (
     encode_compact,
     encode_string,

@@ -44,7 +44,7 @@ from tidegate_core.cluster.metadata.topic_settings import check_min_insync_repli
 from tidegate_core.errors import NotLeader
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId, Offset, ProducerId
 from tidegate_wire.kafka.acls import Acl, AclFilter
 from tidegate_wire.kafka.messages import ErrorCode

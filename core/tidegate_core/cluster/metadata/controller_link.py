@@ -10,13 +10,13 @@ from uuid import UUID
 import structlog
 
 from tidegate_core.cluster.metadata.controller import Controller, NewTopic
-from tidegate_core.cluster.replication.leaders import LeaderDirectory
-from tidegate_core.cluster.replication.messages import Forward
+from tidegate_core.cluster.replication.election.leader_directory import LeaderDirectory
+from tidegate_core.cluster.replication.transport.messages import Forward
 from tidegate_core.errors import PartitionError
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import THIS_NODE, read_answer, request_frame
 from tidegate_core.protocol.versions import Api
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId, ProducerId
 from tidegate_wire.kafka.messages import ErrorCode
 

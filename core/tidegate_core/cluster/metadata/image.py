@@ -29,7 +29,7 @@ from uuid import UUID
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.identity import METADATA_TOPIC, id_of_old_topic
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId, ProducerId
 from tidegate_wire.kafka.acls import Acl, AclBook
 from tidegate_wire.kafka.scram import Credential, Scram

@@ -17,8 +17,8 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.cluster.replication.messages import Hello, Lane, Refused, Welcome
-from tidegate_core.cluster.replication.peers import PeerError, PeerNetwork, PeerRefused
+from tidegate_core.cluster.replication.transport.messages import Channel, Hello, Refused, Welcome
+from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork, PeerRefused
 from tidegate_core.errors import DataDirError
 from tidegate_core.partition.data_dir import Founders
 from tidegate_wire.errors import ConfigError
@@ -226,7 +226,7 @@ async def find_cluster(
 
 async def _ask(network: PeerNetwork, voter: NodeId, hello: Hello) -> Welcome | PeerRefused | None:
     try:
-        answer = await network.request(voter, Lane.CONTROL, hello, HELLO_TIMEOUT_S)
+        answer = await network.request(voter, Channel.CONTROL, hello, HELLO_TIMEOUT_S)
     except PeerRefused as error:
         return error
     except PeerError:

@@ -17,11 +17,16 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.cluster.replication.elections import Elections
-from tidegate_core.cluster.replication.fetcher import LeaderFetcher
-from tidegate_core.cluster.replication.hosted import NOTHING_COMMITTED, Deadlines, HostedReplica
-from tidegate_core.cluster.replication.leaders import Announcer, LeaderDirectory
-from tidegate_core.cluster.replication.messages import (
+from tidegate_core.cluster.replication.election.leader_directory import Announcer, LeaderDirectory
+from tidegate_core.cluster.replication.election.vote_store import VoteStore
+from tidegate_core.cluster.replication.election.voting import Elections
+from tidegate_core.cluster.replication.fetch.follower import LeaderFetcher
+from tidegate_core.cluster.replication.fetch.leader import FollowerSessions, Snapshots, Throttle
+from tidegate_core.cluster.replication.hosted_replica import NOTHING_COMMITTED, Deadlines, HostedReplica
+from tidegate_core.cluster.replication.placement.node_health import Followers, Room, Watch
+from tidegate_core.cluster.replication.rollback.detector import RollbackDetector
+from tidegate_core.cluster.replication.rollback.marker import RollbackMarker, RollbackMarkerWriter
+from tidegate_core.cluster.replication.transport.messages import (
     HIDES_CONTROL_RECORDS,
     METADATA_KEY,
     BeginEpochs,
@@ -36,19 +41,14 @@ from tidegate_core.cluster.replication.messages import (
     SnapshotFetch,
     Votes,
 )
-from tidegate_core.cluster.replication.past import Past
-from tidegate_core.cluster.replication.peers import PeerNetwork
-from tidegate_core.cluster.replication.seal import Seal, Sealer
-from tidegate_core.cluster.replication.sessions import FollowerSessions, Snapshots, Throttle
-from tidegate_core.cluster.replication.vote_store import VoteStore
-from tidegate_core.cluster.replication.watch import Followers, Room, Watch
+from tidegate_core.cluster.replication.transport.peers import PeerNetwork
 from tidegate_core.errors import DiskFull, PartitionError, StorageError
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, Role, Standing, Timing, VoteState
 from tidegate_core.raft.replica import Replica
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -89,7 +89,7 @@ class ReplicaManager:
         *,
         rules: ReplicationRules,
         room: Room,
-        seal: Seal,
+        seal: RollbackMarker,
         random: Random,
         wall_clock_ms: Callable[[], int],
         address: Address | None = None,
@@ -145,8 +145,8 @@ class ReplicaManager:
         )
         self.followers = Followers(self.sessions, self._watch, self.announcer, self.now_ms)
         self._reading: asyncio.Task[None] | None = None
-        self._sealer = Sealer(node_id, seal, self._hosted, votes)
-        self.past = Past(self._hosted, settle=self.settle, halt=self._mark_failed)
+        self._sealer = RollbackMarkerWriter(node_id, seal, self._hosted, votes)
+        self.past = RollbackDetector(self._hosted, settle=self.settle, halt=self._mark_failed)
         self._snapshots = Snapshots(self._hosted)
 
     # --- what others ask

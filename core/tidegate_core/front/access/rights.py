@@ -14,7 +14,7 @@ import structlog
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.versions import Api
-from tidegate_wire.certificates import Certificate
+from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import CLUSTER, NAME_CHARS_MAX, OPERATIONS, AclBook, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode

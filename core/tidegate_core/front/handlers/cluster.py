@@ -10,7 +10,7 @@ from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_core.protocol.versions import VERSIONS
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 

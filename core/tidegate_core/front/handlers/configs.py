@@ -14,8 +14,8 @@ from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.data_dir import restored_ms
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
+from tidegate_runtime.enrolment.erasure import ERASED, ERASES
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.sites.erasure import ERASED, ERASES
 
 if TYPE_CHECKING:
     from kio.schema.alter_configs.v2.request import AlterConfigsRequest

@@ -23,7 +23,7 @@ from tidegate_core.cluster.metadata.image import Topic
 from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields, milliseconds
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode

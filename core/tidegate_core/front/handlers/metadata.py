@@ -10,11 +10,11 @@ from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.cluster.metadata.controller import NewTopic
 from tidegate_core.cluster.metadata.image import Topic
 from tidegate_core.cluster.metadata.topic_settings import INTERNAL_TOPICS, check_topic_name
-from tidegate_core.cluster.replication.messages import METADATA_KEY
+from tidegate_core.cluster.replication.transport.messages import METADATA_KEY
 from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields
-from tidegate_wire.address import Address
+from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode

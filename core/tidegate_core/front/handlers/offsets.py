@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tidegate_core.cluster.metadata.topic_settings import check_not_internal
-from tidegate_core.cluster.replication.quorum import low_watermark
+from tidegate_core.cluster.replication.placement.quorum import low_watermark
 from tidegate_core.errors import OffsetOutOfRange
 from tidegate_core.front.node import Client, Node
 from tidegate_core.partition.partition import Partition

@@ -8,9 +8,9 @@ from typing import Final
 from uuid import UUID
 
 from tidegate_core.cluster.replication.bootstrap import Greeter
-from tidegate_core.cluster.replication.codec import decode, encode
-from tidegate_core.cluster.replication.messages import Hello, PeerRequest, PeerResponse, Refused
-from tidegate_core.cluster.replication.peers import PeerHandler, PeerName
+from tidegate_core.cluster.replication.transport.codec import decode, encode
+from tidegate_core.cluster.replication.transport.messages import Hello, PeerRequest, PeerResponse, Refused
+from tidegate_core.cluster.replication.transport.peers import PeerHandler, PeerName
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, RequestHeader
 

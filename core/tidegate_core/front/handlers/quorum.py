@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate_core.cluster.replication.messages import METADATA_KEY
-from tidegate_core.cluster.replication.quorum import QuorumState, ReplicaProgress
-from tidegate_core.cluster.replication.quorum import describe_quorum as describe
+from tidegate_core.cluster.replication.placement.quorum import QuorumState, ReplicaProgress
+from tidegate_core.cluster.replication.placement.quorum import describe_quorum as describe
+from tidegate_core.cluster.replication.transport.messages import METADATA_KEY
 from tidegate_core.front.handlers.metadata import client_addresses
 from tidegate_core.front.node import Client, Node
 from tidegate_core.log.identity import METADATA_TOPIC

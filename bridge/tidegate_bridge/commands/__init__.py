@@ -1,0 +1,1 @@
+"""Delivers commands from the core to edges, and writes their outcomes back."""

@@ -1,0 +1,338 @@
+"""A bridge's part of the way down: it follows the commands streams, rings edges, and answers their polls.
+
+Any bridge can answer any poll: it first reads `tidegate.outcomes` to its end, and replies only when the core has what
+the reply rests on. The polls that wait are answered together. Whatever goes wrong here, events go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Final
+
+import structlog
+from kio.static.primitive import i32Timedelta
+
+from tidegate_bridge.commands.ledger import COMMANDS_KEPT_MS, OUTCOMES_KEPT_MS, CommandLedger, Stage
+from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
+from tidegate_bridge.kafka import api
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.internal_streams import fetched_records
+from tidegate_bridge.status.edge_roster import EDGES_MAX
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.records import BatchError, Record, RecordBatchBuilder, read_records
+from tidegate_wire.uplink.commands import OUTCOMES_STREAM, RING, Outcome, Poll, Status, commands_stream
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+COMMANDS_TOPIC: Final = api.TopicSpec(
+    partitions=1,
+    configs={"retention.ms": str(COMMANDS_KEPT_MS)},
+    configs_if_known={"message.timestamp.type": "LogAppendTime"},
+)
+OUTCOMES_TOPIC: Final = api.TopicSpec(partitions=1, configs={"retention.ms": str(OUTCOMES_KEPT_MS)})
+
+REQUEST_TIMEOUT_MS: Final = 8_000
+FETCH_WAIT_MS: Final = 3_000
+BATCH_BYTES: Final = 32 * 1024
+"""Read or written at once; events wait for the event loop meanwhile."""
+POLLS_BYTES_MAX: Final = 32 * 1024 * 1024
+"""Of those that wait; beyond it a poll is passed over, and comes again."""
+
+TICK_S: Final = 0.5
+REFUSED_PAUSE_S: Final = 10.0
+FORGET_INTERVAL_MS: Final = 6 * 3_600_000
+RING_PAUSE_FIRST_MS: Final = 1_000
+RING_PAUSE_MAX_MS: Final = 60_000
+
+_log = structlog.get_logger()
+
+
+class _RewoundError(Exception):
+    """A stream no longer has what was read of it: the core was restored, or the stream made anew."""
+
+
+class _Cursor:
+    """A place in a partition. On each new connection it looks whether the last record is still the same."""
+
+    def __init__(self, client: KafkaClient, stream: str, partition: int) -> None:
+        self.stream = stream
+        self.position = Offset(0)
+        self.is_at_end = False
+        self.restored_ms = 0
+        """The latest that a leader has told."""
+        self._client = client
+        self._partition = partition
+        self._last: Record | None = None
+        self._checked_on: object = None
+
+    async def read(self, wait_ms: int = 0) -> list[Record]:
+        try:
+            return await self._read(wait_ms)
+        except TidegateError:
+            self._checked_on = None
+            self._client.forget_leader(self.stream, self._partition)
+            raise
+
+    def pass_over(self, batch: bytes, offset: Offset) -> list[Record]:
+        """The records of a batch that was just written there, if it is the next: that spares a Fetch."""
+        if offset != self.position:
+            return []
+        records = list(read_records(offset.to_bytes(8) + batch[8:]))  # a batch begins with its offset
+        self._last, self.position = records[-1], Offset(offset + len(records))
+        return records
+
+    async def _read(self, wait_ms: int) -> list[Record]:
+        connection = await self._client.leader(self.stream, self._partition)
+        last = None
+        if connection is not self._checked_on:
+            last = self._last
+            if self.stream == OUTCOMES_STREAM:
+                self.restored_ms = max(self.restored_ms, await self._client.restored_ms(connection))
+        start = self.position if last is None else Offset(last.offset)
+        request = api.fetch_request(self.stream, self._partition, start, BATCH_BYTES)
+        request = replace(request, max_wait=i32Timedelta.parse(timedelta(milliseconds=wait_ms)))
+        fetched = api.read_fetched(await connection.call(request))
+        if fetched.error_code is ErrorCode.offset_out_of_range:
+            earliest = await self._client.earliest_offset(self.stream, self._partition)
+            if earliest <= start:
+                raise _RewoundError(self.stream)
+            self.position, self._last, self.is_at_end = earliest, None, False
+            return []
+        if fetched.error_code is not ErrorCode.none:
+            raise refused(f"topic {self.stream}", fetched.error_code)
+        try:
+            records, after = fetched_records(fetched.records)
+        except BatchError as error:
+            raise refused(f"topic {self.stream}", ErrorCode.unknown_server_error, str(error)) from error
+        if last is not None and last not in records:
+            raise _RewoundError(self.stream)
+        records = [record for record in records if record.offset >= self.position]
+        self._checked_on, self._last = connection, records[-1] if records else self._last
+        self.position = max(self.position, after or self.position)
+        self.is_at_end = after is None or self.position >= fetched.high_watermark
+        return records
+
+
+@dataclass(slots=True)
+class _Bell:
+    due_ms: int = 0
+    pause_ms: int = 0
+    """0 before the first ring."""
+
+
+class Downlink:
+    """`send(edge, payload)` publishes to an edge. `connect()` makes a client: a Fetch that waits needs its own."""
+
+    def __init__(
+        self,
+        client: KafkaClient,
+        connect: Callable[[], KafkaClient],
+        channels: Sequence[str],
+        send: Callable[[str, bytes], None],
+    ) -> None:
+        self.written: Counter[Status] = Counter()
+        """Outcomes, since the start."""
+        self._client = client
+        self._connect = connect
+        self._streams = [commands_stream(channel) for channel in dict.fromkeys(("", *channels))]
+        self._send = send
+        self._ledger: CommandLedger | None = None
+        self._polls: dict[str, Poll] = {}
+        self._polls_bytes = 0
+        self._read_s = 0.0
+        self._bells: dict[str, _Bell] = {}
+        self._deaf: set[str] = set()
+        """Edges that know no commands."""
+        self._troubles: dict[str, str] = {}
+        self._wake = asyncio.Event()
+
+    def count_open(self) -> dict[Stage, int]:
+        """Commands that have not ended, at whichever bridge."""
+        return {} if self._ledger is None else self._ledger.count_open()
+
+    def greeted(self, edge: str, *, knows_commands: bool) -> None:
+        """An edge was welcomed."""
+        if knows_commands:
+            self._deaf.discard(edge)
+            if edge in self._bells:
+                self._bells[edge] = _Bell()
+                self._wake.set()
+        elif len(self._deaf) < EDGES_MAX:
+            self._deaf.add(edge)
+
+    def put(self, edge: str, payload: bytes) -> bool:
+        """Take a poll; False if too many wait.
+
+        Raises:
+            UplinkMessageError: it is none, or speaks for another edge.
+        """
+        poll = Poll.decode(payload)
+        if any(outcome.edge != edge for outcome in poll.outcomes):
+            raise UplinkMessageError("poll: it names another edge than its topic does")
+        if self._polls_bytes >= POLLS_BYTES_MAX:
+            return False
+        self._polls_bytes += len(payload)
+        self._polls[edge] = poll
+        self._wake.set()
+        return True
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            try:
+                await self._run_with_new_ledger()
+            except* _RewoundError as errors:
+                _log.warning("commands_read_anew", reason=f"{errors.exceptions[0]} is not what it was")
+                await asyncio.sleep(TICK_S)
+            except* sqlite3.Error as errors:
+                _log.warning("commands_not_carried", reason=str(errors.exceptions[0]), hint="is there room in TMPDIR?")
+                await asyncio.sleep(REFUSED_PAUSE_S)
+            except* Exception:
+                _log.exception("commands_not_carried")
+                await asyncio.sleep(REFUSED_PAUSE_S)
+
+    async def _run_with_new_ledger(self) -> None:
+        async with AsyncExitStack() as stack:
+            self._ledger = ledger = CommandLedger()
+            stack.callback(ledger.close)
+            stack.callback(setattr, self, "_ledger", None)
+
+            def connect() -> KafkaClient:
+                client = self._connect()
+                stack.push_async_callback(client.close)
+                return client
+
+            async def follow(stream: str) -> None:
+                for partition in range(await self._find(stream, COMMANDS_TOPIC)):
+                    tasks.create_task(self._follow(ledger, _Cursor(connect(), stream, partition)))
+
+            async with asyncio.TaskGroup() as tasks:
+                await self._find(OUTCOMES_STREAM, OUTCOMES_TOPIC)
+                for stream in self._streams:
+                    tasks.create_task(follow(stream))
+                await self._serve(ledger, connect())
+
+    async def _find(self, stream: str, spec: api.TopicSpec) -> int:
+        """The stream's partitions, once it is there."""
+        while True:
+            found: int | TidegateError
+            try:
+                found = (await self._client.ensure_topics({stream: spec}))[stream]
+            except TidegateError as error:
+                found = error
+            if isinstance(found, int):
+                return found
+            await self._pause(stream, found)
+
+    async def _pause(self, stream: str, error: TidegateError) -> None:
+        """That the core is away says whoever carries events."""
+        is_refusal = isinstance(error, CoreRefused) and not error.code.retriable
+        if is_refusal and self._troubles.get(stream) != str(error):
+            self._troubles[stream] = str(error)
+            _log.warning("commands_not_carried", reason=str(error), hint="events are carried as before")
+        await asyncio.sleep(REFUSED_PAUSE_S if is_refusal else TICK_S)
+
+    async def _failed(self, stream: str, error: TidegateError) -> None:
+        if isinstance(error, CoreRefused) and error.code is ErrorCode.unknown_topic_or_partition:
+            raise _RewoundError(stream) from error
+        await self._pause(stream, error)
+
+    async def _follow(self, ledger: CommandLedger, cursor: _Cursor) -> None:
+        while True:
+            try:
+                records = await cursor.read(FETCH_WAIT_MS)
+            except TidegateError as error:
+                await self._failed(cursor.stream, error)
+                continue
+            for record in records:
+                if record.value is not None and record.timestamp_ms > _now_ms() - COMMANDS_KEPT_MS:
+                    self._bells[ledger.add_command(cursor.stream, record)] = _Bell()
+                    self._wake.set()
+
+    async def _serve(self, ledger: CommandLedger, client: KafkaClient) -> None:
+        cursor = _Cursor(client, OUTCOMES_STREAM, 0)
+        forgot_ms = _now_ms()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(TICK_S if self._bells else None):
+                    await self._wake.wait()
+            self._wake.clear()
+            try:
+                await self._round(ledger, client, cursor)
+            except TidegateError as error:
+                await self._failed(OUTCOMES_STREAM, error)
+            if _now_ms() - forgot_ms > FORGET_INTERVAL_MS:
+                ledger.forget_old(forgot_ms := _now_ms())
+
+    async def _round(self, ledger: CommandLedger, client: KafkaClient, cursor: _Cursor) -> None:
+        if cursor.is_at_end:  # a ring in vain costs little
+            self._ring(ledger)
+        now_ms = _now_ms()  # before the read: what was sent by this time is known after it
+        if cursor.is_at_end and not self._polls and time.monotonic() < self._read_s + TICK_S:
+            return  # to be free for the poll that the ring brings
+        await _catch_up(ledger, cursor)
+        self._read_s = time.monotonic()
+        polls, self._polls, self._polls_bytes = self._polls, {}, 0
+        prepared = {edge: ledger.prepare(edge, poll, now_ms) for edge, poll in polls.items()}
+        outcomes = [outcome for own, _ in prepared.values() for outcome in own] + ledger.overdue(now_ms)
+        if outcomes:
+            for batch in _batches(outcomes, now_ms):
+                offset = await client.produce(OUTCOMES_STREAM, 0, batch)
+                _note(ledger, cursor.pass_over(batch, offset))
+            self.written.update(outcome.status for outcome in outcomes)
+            if cursor.position <= offset:
+                await _catch_up(ledger, cursor)
+            if cursor.position <= offset:
+                raise CoreUnreachable(f"{OUTCOMES_STREAM} does not show yet what was written")
+        for edge, (_, commands) in prepared.items():
+            self._send(edge, ledger.reply(edge, polls[edge], commands, _now_ms()).encode())
+        self._ring(ledger)
+
+    def _ring(self, ledger: CommandLedger) -> None:
+        """Once for whatever is open, lest the edge have lost it; then only while it owes a word."""
+        now_ms = _now_ms()
+        for edge, bell in [item for item in self._bells.items() if item[1].due_ms <= now_ms]:
+            expected_ms = ledger.expected_by_ms(edge)
+            if expected_ms is None:
+                del self._bells[edge]
+                continue
+            if edge not in self._deaf and (not bell.pause_ms or expected_ms + RING_PAUSE_MAX_MS < now_ms):
+                self._send(edge, RING)
+            bell.pause_ms = min(RING_PAUSE_MAX_MS, 2 * bell.pause_ms or RING_PAUSE_FIRST_MS)
+            bell.due_ms = now_ms + bell.pause_ms
+
+
+async def _catch_up(ledger: CommandLedger, cursor: _Cursor) -> None:
+    while True:
+        _note(ledger, await cursor.read())
+        ledger.restored_ms = cursor.restored_ms
+        if cursor.is_at_end:
+            return
+
+
+def _note(ledger: CommandLedger, records: Sequence[Record]) -> None:
+    for record in records:
+        with suppress(UplinkMessageError):  # somebody else's record
+            ledger.add_outcome(Outcome.decode(record.value or b""), record.timestamp_ms)
+
+
+def _batches(outcomes: Sequence[Outcome], now_ms: int) -> Iterator[bytes]:
+    builder = RecordBatchBuilder()
+    for outcome in outcomes:
+        if builder.size_bytes > BATCH_BYTES:
+            yield builder.build()
+            builder = RecordBatchBuilder()
+        builder.append(now_ms, outcome.edge.encode(), outcome.encode())
+    yield builder.build()
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

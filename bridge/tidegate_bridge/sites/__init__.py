@@ -1,0 +1,1 @@
+"""Enrols sites and devices, renews their certificates and revokes them."""

@@ -1,0 +1,107 @@
+"""Devices enrol over HTTP at `join_listen`: `cacerts`, `simpleenroll` and `simplereenroll` of EST (RFC 7030). No I/O.
+
+A request becomes one of the questions of `tidegate_runtime.enrolment`, and its answer a response. The token is the
+password or a bearer token. Who sends its request in PEM gets PEM back instead of PKCS #7, which small devices can't
+read.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple
+
+import h11
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, pkcs7
+
+from tidegate_runtime.enrolment import EST_PATH
+from tidegate_wire.errors import RefusedError
+
+_FURTHER_HEADERS: Final = {
+    HTTPStatus.UNAUTHORIZED: 'WWW-Authenticate: Basic realm="tidegate"\r\n',
+    HTTPStatus.SERVICE_UNAVAILABLE: "Retry-After: 5\r\n",
+}
+
+
+class BadRequestError(RefusedError):
+    """It is no question."""
+
+    def __init__(self, status: HTTPStatus, reason: str) -> None:
+        super().__init__(reason)
+        self.response = _response(status, f"{reason}\n".encode())
+
+
+class Request(NamedTuple):
+    """A whole one."""
+
+    question: dict[str, str]
+    wants_pem: bool
+
+    def response(self, answer: Mapping[str, Any]) -> bytes:
+        """The bytes that give this answer."""
+        if "error" in answer:
+            status = HTTPStatus.SERVICE_UNAVAILABLE if answer["passes"] else HTTPStatus.FORBIDDEN
+            return _response(status, "\nhint: ".join(filter(None, (answer["error"], answer["hint"]))).encode() + b"\n")
+        in_pem = answer["certificate"].encode()
+        if self.wants_pem:
+            return _response(HTTPStatus.OK, in_pem, "application/x-pem-file")
+        der = pkcs7.serialize_certificates(x509.load_pem_x509_certificates(in_pem), Encoding.DER)
+        kind = "application/pkcs7-mime; smime-type=certs-only\r\nContent-Transfer-Encoding: base64"
+        return _response(HTTPStatus.OK, base64.encodebytes(der), kind)
+
+
+def read_request(received: bytes, *, bytes_max: int) -> Request | None:
+    """None: more has to come.
+
+    Raises:
+        BadRequestError: it can't be answered.
+    """
+    if len(received) >= bytes_max:
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"a request has less than {bytes_max:,} bytes")
+    http, body = h11.Connection(h11.SERVER), b""
+    http.receive_data(received)
+    try:
+        head = http.next_event()
+        while isinstance(event := http.next_event(), h11.Data):
+            body += event.data
+    except h11.RemoteProtocolError as error:  # its text may quote the token
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, "this is no request of HTTP/1.1") from error
+    if not isinstance(head, h11.Request) or not isinstance(event, h11.EndOfMessage):
+        return None
+    route = head.method, head.target.removeprefix(EST_PATH.encode())
+    if route == (b"GET", b"cacerts"):
+        return Request({"ask": "cacerts"}, wants_pem=False)
+    if route == (b"POST", b"simplereenroll"):
+        return Request({"ask": "reenrol", "key": _key(body)}, wants_pem=b"-----" in body)
+    if route != (b"POST", b"simpleenroll"):
+        raise BadRequestError(HTTPStatus.NOT_FOUND, f"{EST_PATH} has GET cacerts, POST simpleenroll and simplereenroll")
+    token = _token(dict(head.headers).get(b"authorization", b""))
+    return Request({"ask": "enrol", "statement": token, "key": _key(body)}, wants_pem=b"-----" in body)
+
+
+def _token(authorization: bytes) -> str:
+    scheme, _, secret = authorization.partition(b" ")
+    with suppress(ValueError):
+        if scheme.lower() == b"basic":
+            return base64.b64decode(secret).partition(b":")[2].decode()
+        if scheme.lower() == b"bearer":
+            return secret.strip().decode()
+    raise BadRequestError(HTTPStatus.UNAUTHORIZED, "the password is the token of `tidegate site add SITE/DEVICE`")
+
+
+def _key(body: bytes) -> str:
+    """All else in the request is passed over: the token, or the certificate shown, says who the device is."""
+    with suppress(ValueError, IndexError, UnsupportedAlgorithm, x509.InvalidVersion):
+        request = x509.load_der_x509_csr(base64.b64decode(body.split(b"-----")[2] if b"-----" in body else body))
+        if request.is_signature_valid:
+            return request.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    raise BadRequestError(HTTPStatus.BAD_REQUEST, "the body is no signed certificate request, in PEM or base64")
+
+
+def _response(status: HTTPStatus, body: bytes, kind: str = "text/plain; charset=utf-8") -> bytes:
+    headers = f"Content-Type: {kind}\r\nContent-Length: {len(body)}\r\n{_FURTHER_HEADERS.get(status, '')}"
+    return f"HTTP/1.1 {status.value} {status.phrase}\r\n{headers}Connection: close\r\n\r\n".encode() + body

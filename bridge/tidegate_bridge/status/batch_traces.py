@@ -1,0 +1,172 @@
+"""What a bridge writes of its own work: each batch's times into `tidegate.batches`, sums into `tidegate.bridges`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import asdict, dataclass
+from importlib.metadata import version
+from typing import Final
+
+import structlog
+
+from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_runtime.observability.metric import Distribution
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.uplink.event import BATCHES_STREAM
+from tidegate_wire.uplink.json_fields import to_json
+
+INTERVAL_S: Final = 1.0
+"""One Produce a second, whatever passes through."""
+
+JOURNEYS_MAX: Final = 100
+"""In an interval; a busy bridge writes down the first of each second, and says so (`sampled`)."""
+
+_MIB: Final = 1024 * 1024
+
+TOPIC: Final = TopicSpec(
+    partitions=1,
+    configs={
+        "retention.ms": "3600000",
+        "segment.bytes": str(16 * _MIB),
+        "retention.bytes": str(64 * _MIB),
+    },
+)
+"""An hour is what a person looks back to; 64 MiB bound it whatever the rate."""
+
+_log = structlog.get_logger()
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchTrace:
+    """One batch; the times are of the bridge's clock, but for `sent_ms` (Unix time)."""
+
+    edge: str
+    stream: str
+    partition: int
+    base_offset: int
+    """Of the batch's first event in the partition."""
+    count: int
+    """Events in the batch."""
+    sent_ms: int
+    """The edge gave it to its connection, by the edge's clock."""
+    received_ms: int
+    """The bridge had the whole batch."""
+    produced_ms: int
+    """The Produce request that was answered was sent."""
+    acked_ms: int
+    """The core answered that it has the batch."""
+    bridge: str
+    sampled: bool = False
+    """The bridge took more batches in that second than it wrote down."""
+
+
+class BatchTraces:
+    """Told of each batch that the core took; `run` writes."""
+
+    def __init__(self, client: KafkaClient, bridge: str) -> None:
+        self._client = client
+        self._bridge = bridge
+        self._unwritten: list[BatchTrace] = []
+        self._passed_over = 0
+
+    def note(self, batch: CheckedBatch, offset: int, *, received_ms: int, produced_ms: int, acked_ms: int) -> None:
+        """The core has `batch` at `offset`; times by this host's clock (Unix time)."""
+        if len(self._unwritten) >= JOURNEYS_MAX:
+            self._passed_over += 1
+            return
+        self._unwritten.append(
+            BatchTrace(
+                edge=batch.edge,
+                stream=batch.stream,
+                partition=batch.partition,
+                base_offset=offset,
+                count=batch.header.record_count,
+                sent_ms=batch.sent_ms,
+                received_ms=received_ms,
+                produced_ms=produced_ms,
+                acked_ms=acked_ms,
+                bridge=self._bridge,
+            )
+        )
+
+    async def run(self) -> None:
+        """Write until cancelled. What the core does not take is given up: a trace is a help, not a promise."""
+        failed = False
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            if not self._unwritten:
+                continue
+            journeys, self._unwritten = self._unwritten, []
+            sampled, self._passed_over = self._passed_over > 0, 0
+            try:
+                await self._write(journeys, sampled=sampled)
+                failed = False
+            except TidegateError as error:
+                if not failed:
+                    _log.warning("journeys_not_written", stream=BATCHES_STREAM, reason=str(error))
+                failed = True
+
+    async def _write(self, journeys: list[BatchTrace], *, sampled: bool) -> None:
+        found = (await self._client.ensure_topics({BATCHES_STREAM: TOPIC}))[BATCHES_STREAM]
+        if isinstance(found, CoreRefused):
+            raise found
+        now_ms = time.time_ns() // 1_000_000
+        builder = RecordBatchBuilder()
+        for journey in journeys:
+            value = to_json(vars(journey) | {"sampled": sampled})  # asdict would hold up all batches for milliseconds
+            builder.append(now_ms, journey.edge.encode(), value)
+        await self._client.produce(BATCHES_STREAM, 0, builder.build())
+
+
+REPORT_INTERVAL_S: Final = 5.0
+"""Often enough for a rate that a person watches; some 300 bytes each time."""
+
+SOFTWARE: Final = f"tidegate-bridge {version('tidegate')}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BridgeReport:
+    """One bridge; the counts begin with its start."""
+
+    bridge: str
+    online: bool
+    time_ms: int
+    """When the bridge wrote this (Unix time)."""
+    started_ms: int
+    software: str
+    interval_ms: int
+    edges_online: int
+    batches: int
+    """That the core has."""
+    events: int
+    size_bytes: int
+    """Of those batches, as the edges sent them."""
+    refused_batches: int
+    """Answered with an error; those that the edge is to send again are counted too."""
+    batches_in_flight: int
+    produce_p50_ms: float | None
+    """Of the Produce requests since the last report, to the width of a histogram's bucket; None: there were none."""
+    produce_p99_ms: float | None
+
+    def encode(self) -> bytes:
+        """The JSON value of the record."""
+        return to_json(asdict(self))
+
+
+def quantile_ms(before: Distribution, now: Distribution, share: float) -> float | None:
+    """The value below which `share` of those observed since `before` lie, taken as spread evenly within a bucket."""
+    counts = [new - old for old, new in zip(before.counts, now.counts, strict=True)]
+    wanted = share * sum(counts)
+    if not wanted:
+        return None
+    below, low = 0, 0.0
+    for bound, count in zip(now.bounds, counts, strict=False):
+        if count and below + count >= wanted:
+            return round(1000 * (low + (bound - low) * (wanted - below) / count), 3)
+        below, low = below + count, bound
+    return 1000 * now.bounds[-1]

@@ -1,0 +1,171 @@
+"""Between edges and those who look at them: presences go into `tidegate.edges`, watches become calls.
+
+A bridge also reads `tidegate.edges`: for tombstones, for a will that another bridge wrote too late, and, behind a
+broker, for the presences that other bridges were given.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import chain
+from typing import Final
+
+import structlog
+
+from tidegate_bridge.errors import Chance, CoreRefused
+from tidegate_bridge.kafka import internal_streams
+from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
+from tidegate_bridge.status.edge_roster import EDGES_MAX, EdgeRoster
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.records import Record
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.status_report import (
+    WATCH_MS,
+    WATCH_RENEWAL_MS,
+    WATCHES_STREAM,
+    Call,
+    StatusReport,
+    UplinkMessageError,
+    Watch,
+)
+from tidegate_wire.uplink.topics import is_edge_id
+
+WATCHES_TOPIC: Final = TopicSpec(partitions=1, configs={"retention.ms": "3600000"})
+
+POLL_S: Final = 1.0
+"""A Fetch that waits would hold up the Produce requests behind it on its connection."""
+
+_log = structlog.get_logger()
+
+
+class EdgeReports:
+    """`run` reads the streams, `writer.run` writes; `call(edge, call)` sends to an edge."""
+
+    def __init__(
+        self, client: KafkaClient, call: Callable[[str, Call], None], *, is_behind_broker: bool, chance: Chance
+    ) -> None:
+        self.roster = EdgeRoster()
+        self.writer = CompactedWriter(client, EDGES_STREAM, chance=chance)
+        self._edges = StreamReader(client, EDGES_STREAM, internal_streams.TOPIC)
+        self._watches = StreamReader(client, WATCHES_STREAM, WATCHES_TOPIC)
+        self._call = call
+        self._is_behind_broker = is_behind_broker
+        self._retained: dict[str, tuple[StatusReport, bytes]] = {}
+        """They wait until it is known what the core has."""
+        self._has_read_watches = False
+
+    def put(self, presence: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
+        """Take what an edge said, or what a broker had kept of it; False if too many wait."""
+        self._retained.pop(presence.edge, None)
+        if not is_retained:
+            return self._take(presence, payload, is_retained=False)
+        if len(self._retained) >= EDGES_MAX:
+            return False
+        self._retained[presence.edge] = (presence, payload)
+        return True
+
+    async def run(self) -> None:
+        """Follow both streams until cancelled."""
+        refusal = ""
+        while True:
+            try:
+                await self._read_watches()
+                await self._read_edges()
+            except CoreRefused as error:
+                if refusal != str(error):
+                    hint = f"edges report every few seconds until it may read {WATCHES_STREAM} and {EDGES_STREAM}"
+                    _log.warning("watches_not_read", reason=str(error), hint=hint)
+                refusal = str(error)
+                self._take_retained()
+                self._watch_unmetered()
+                await asyncio.sleep(WATCH_RENEWAL_MS / 1000)
+            except TidegateError as error:  # whoever produces says that the core is away
+                _log.debug("watches_not_read", reason=str(error))
+            else:
+                self._take_retained()
+                self._call_twins()
+            await asyncio.sleep(POLL_S)
+
+    def _take(self, presence: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
+        if not self.roster.is_news(presence, is_retained=is_retained):
+            return True
+        self._note(presence, time.time())
+        return self.writer.put(presence.edge, payload)
+
+    def _take_retained(self) -> None:
+        retained, self._retained = self._retained, {}
+        for presence, payload in retained.values():
+            self._take(presence, payload, is_retained=True)
+
+    def _note(self, presence: StatusReport, time_s: float) -> None:
+        self._check_will(presence)
+        self.roster.note(presence, time_s)
+        if presence.online and presence.watched is False:
+            self._call_if_watched([presence.edge])
+
+    def _check_will(self, presence: StatusReport) -> None:
+        """An edge that is said to be dead, and is not, has to say so now and not in six hours."""
+        if self.roster.is_late_will(presence):
+            self._call(presence.edge, Call(watched_for_ms=0))
+
+    def _call_twins(self) -> None:
+        for edge, address, twin, is_news in self.roster.twins_to_call(time.time()):
+            self._call(edge, Call(watched_for_ms=0, twin_address=twin))
+            if is_news:
+                _log.warning("edge_twin", edge=edge, reason=f"another edge has this id: {address} and {twin}")
+
+    def _call_if_watched(self, edges: Iterable[str]) -> None:
+        now_s = time.time()
+        for edge in edges:
+            if for_ms := self.roster.watched_for_ms(edge, now_s):
+                self._call(edge, Call(watched_for_ms=for_ms))
+
+    def _watch_unmetered(self) -> None:
+        """Nobody knows whether somebody looks."""
+        for edge, state in self.roster.edges.items():
+            if state.can_be_called and not state.last.metered:
+                self._call(edge, Call(watched_for_ms=WATCH_MS))
+
+    async def _read_watches(self) -> None:
+        is_asked = False
+        async for records in self._watches.read_on():
+            for record in records:
+                # What was there at the start is as old as its writer's clock says.
+                since_s = time.time() if self._has_read_watches else min(time.time(), record.timestamp_ms / 1000)
+                try:
+                    self.roster.watch(Watch.decode(record.value or b""), since_s)
+                    is_asked = True
+                except UplinkMessageError as error:
+                    _log.warning("watch_unreadable", offset=record.offset, reason=str(error))
+        self._has_read_watches = True
+        if is_asked:
+            self._call_if_watched(edge for edge, state in self.roster.edges.items() if state.can_be_called)
+
+    async def _read_edges(self) -> None:
+        async for records in self._edges.read_on():
+            # The last two of an edge are enough, and a stream that was not compacted yet has thousands.
+            last: defaultdict[bytes | None, deque[Record]] = defaultdict(lambda: deque(maxlen=2))
+            for record in records:
+                last[record.key].append(record)
+            for record in chain.from_iterable(last.values()):
+                with suppress(UplinkMessageError):  # somebody else's record
+                    self._read_edge(record)
+
+    def _read_edge(self, record: Record) -> None:
+        edge = (record.key or b"").decode(errors="replace")
+        if not is_edge_id(edge):
+            return
+        self.roster.set_removed(edge, is_removed=record.value is None)
+        if record.value is None or (presence := StatusReport.decode(record.value, with_devices=False)).edge != edge:
+            return
+        self.roster.note_written(presence, record.timestamp_ms / 1000)
+        if self._is_behind_broker:
+            self._note(presence, record.timestamp_ms / 1000)
+        else:
+            self._check_will(presence)

@@ -1,0 +1,207 @@
+"""What a bridge knows of edges: what they last said, who looks at them, which have one id between them. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple, TypeVar
+
+from tidegate_wire.uplink.messages import TWIN_MS
+from tidegate_wire.uplink.status_report import StatusReport, Watch
+
+EDGES_MAX: Final = 10_000
+"""Edges that are remembered, as many as presences that wait to be written; the one that joined first goes first."""
+
+INSTANCES_MAX: Final = 8
+"""Processes that are remembered of one id: a card may have been copied more than once."""
+
+ADDRESS_LENGTH_MAX: Final = 300
+
+RETURNS_OF_TWINS: Final = 3
+"""A dead process's last report, written late by its bridge, makes two."""
+
+V = TypeVar("V")
+
+
+@dataclass(slots=True)
+class EdgeState:
+    """One edge. Times are this host's Unix time."""
+
+    last: StatusReport
+    """Without streams and devices, as is `figures`."""
+    figures: StatusReport
+    """The last one that it wrote itself: a last will has no numbers."""
+    heard_s: float | None = None
+    """When it was last known to be online."""
+
+    @property
+    def can_be_called(self) -> bool:
+        """Whether it keeps quiet until it is told that somebody looks."""
+        return self.last.online and self.last.watched is not None
+
+    def last_online_s(self, now_s: float) -> float | None:
+        """A quiet edge is online until its will comes, or its next report does not."""
+        if self.heard_s is None or self.last.watched is not False or not self.last.online:
+            return self.heard_s
+        return min(now_s, self.heard_s + (self.last.interval_ms or 0) / 1000)
+
+
+@dataclass(slots=True)
+class _Instances:
+    addresses: dict[str, str] = field(default_factory=dict)
+    """By instance, the one that said hello last at the end."""
+    twins_until_s: float = 0.0
+
+
+@dataclass(slots=True)
+class _Reporters:
+    addresses: dict[str, str] = field(default_factory=dict)
+    """By the time at which a process started, the one that reported last at the end."""
+    returns: int = 0
+    """How often in a row one reported again after another had."""
+    changed_s: float = -math.inf
+    is_asked: bool = True
+    """Since the last change."""
+    told_s: float = -math.inf
+
+
+class TwinCall(NamedTuple):
+    """An edge that is to report now."""
+
+    edge: str
+    address: str
+    twin_address: str
+    """Empty while it is a suspicion."""
+    is_news: bool
+
+
+class EdgeRoster:
+    """Told of presences, tombstones, watches and hellos."""
+
+    def __init__(self) -> None:
+        self._reporters: dict[str, _Reporters] = {}
+        self._edges: dict[str, EdgeState] = {}
+        self._removed: dict[str, None] = {}
+        self._instances: dict[str, _Instances] = {}
+        self._watched_until_s: dict[str, float] = {}
+        self._all_watched_until_s = 0.0
+
+    @property
+    def edges(self) -> dict[str, EdgeState]:
+        """Those that were not removed, by id, in the order in which they joined."""
+        return {name: state for name, state in self._edges.items() if name not in self._removed}
+
+    @property
+    def removed(self) -> list[str]:
+        """Edges whose last record is a tombstone, the latest last."""
+        return list(self._removed)
+
+    @property
+    def online(self) -> int:
+        """How many edges say that they are online."""
+        return sum(edge.last.online for edge in self.edges.values())
+
+    def note(self, presence: StatusReport, now_s: float) -> None:
+        """An edge, or its last will, said how it does."""
+        presence = replace(presence, streams=(), devices=())
+        state = self._edges.get(presence.edge) or _put(self._edges, presence.edge, EdgeState(presence, presence))
+        state.heard_s = now_s if presence.online else state.last_online_s(now_s)
+        state.last = presence
+        if presence.time_ms > 0:  # a last will was written before the edge knew when it would die
+            state.figures = presence
+        if presence.online:
+            self.set_removed(presence.edge, is_removed=False)
+
+    def is_away(self, edge: str) -> bool:
+        """Whether its last word was that it is offline."""
+        state = self._edges.get(edge)
+        return state is not None and not state.last.online
+
+    def note_written(self, presence: StatusReport, time_s: float) -> None:
+        """A presence stands in `tidegate.edges`, from whichever bridge."""
+        if not presence.online or presence.started_ms is None:
+            return
+        known = self._reporters.get(presence.edge) or _put(self._reporters, presence.edge, _Reporters())
+        process = str(presence.started_ms)
+        if process != next(reversed(known.addresses), process):
+            is_back = process in known.addresses and time_s - known.changed_s < TWIN_MS / 1000
+            known.returns = known.returns + 1 if is_back else 0
+            known.changed_s, known.is_asked = time_s, False
+        known.addresses.pop(process, None)
+        address = presence.address[:ADDRESS_LENGTH_MAX].encode(errors="replace").decode()  # it goes into a call
+        _put(known.addresses, process, address or "an unknown address", INSTANCES_MAX)
+
+    def twins_to_call(self, now_s: float) -> Iterator[TwinCall]:
+        """Edges that are online here while another process has reported under their id.
+
+        Twins at two bridges do not throw each other out, and may be quiet for hours. So each bridge asks its own for a
+        report: where both live, their reports take turns.
+        """
+        for edge, known in self._reporters.items():
+            state = None if known.is_asked else self._edges.get(edge)
+            if state is None or not state.can_be_called or now_s - known.changed_s > TWIN_MS / 1000:
+                continue
+            own = str(state.last.started_ms)
+            twin = next(address for process, address in reversed(known.addresses.items()) if process != own)
+            if known.returns < RETURNS_OF_TWINS:
+                if own != next(reversed(known.addresses)):
+                    known.is_asked = True
+                    yield TwinCall(edge, state.last.address, "", is_news=False)
+            elif now_s - known.told_s > TWIN_MS / 3000:
+                yield TwinCall(edge, state.last.address, twin, is_news=now_s - known.told_s > TWIN_MS / 1000)
+                known.is_asked, known.told_s = True, now_s
+
+    def set_removed(self, edge: str, *, is_removed: bool) -> None:
+        """Whether the edge's last record is a tombstone."""
+        if is_removed:
+            _put(self._removed, edge, None)
+        else:
+            self._removed.pop(edge, None)
+
+    def is_news(self, presence: StatusReport, *, is_retained: bool) -> bool:
+        """Whether to write it down. A broker keeps an edge's last word for ever, a core its tombstone for a day."""
+        if presence.edge in self._removed:
+            return presence.online and not is_retained
+        if not is_retained:
+            return True
+        state = self._edges.get(presence.edge)
+        return presence.online if state is None else state.last != replace(presence, streams=(), devices=())
+
+    def is_late_will(self, presence: StatusReport) -> bool:
+        """Whether it ends another connection than the one on which the edge keeps quiet by now."""
+        state = self._edges.get(presence.edge)
+        if presence.online or state is None:
+            return False
+        return state.can_be_called and state.last.session != presence.session
+
+    def watch(self, watch: Watch, since_s: float) -> None:
+        """Somebody looks."""
+        until_s = since_s + watch.for_ms / 1000
+        if not watch.edges:
+            self._all_watched_until_s = max(self._all_watched_until_s, until_s)
+        for edge in watch.edges:
+            _put(self._watched_until_s, edge, max(self._watched_until_s.get(edge, 0.0), until_s))
+
+    def watched_for_ms(self, edge: str, now_s: float) -> int:
+        """How much longer somebody looks at the edge."""
+        return max(0, round(1000 * (max(self._all_watched_until_s, self._watched_until_s.get(edge, 0.0)) - now_s)))
+
+    def hello(self, edge: str, instance: str, address: str, now_s: float) -> str:
+        """A process says hello; the address of another with that id, if any. A restart brings a new instance for good;
+        one that is back after another was there has a twin.
+        """
+        known = self._instances.get(edge) or _put(self._instances, edge, _Instances())
+        if instance in known.addresses and instance != next(reversed(known.addresses)):
+            known.twins_until_s = now_s + TWIN_MS / 1000
+        known.addresses.pop(instance, None)
+        twin = next(reversed(known.addresses.values()), "")
+        _put(known.addresses, instance, address, INSTANCES_MAX)
+        return twin if now_s < known.twins_until_s else ""
+
+
+def _put(table: dict[str, V], key: str, value: V, keys_max: int = EDGES_MAX) -> V:
+    table[key] = value
+    if len(table) > keys_max:
+        del table[next(iter(table))]
+    return value

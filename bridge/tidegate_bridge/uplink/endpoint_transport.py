@@ -1,0 +1,126 @@
+"""Edges connect to the bridge itself: our own MQTT endpoint in front of the uplink service.
+
+PUBACK says here that the bridge has a batch in its hands, within its limits; that the core has it, only the `ack` says.
+An edge keeps its events until that, and when the bridge dies its connection dies with it, so it sends them again.
+
+Only uplink topics are taken. A client that publishes anything else is a device that was pointed at the bridge by
+mistake: a PUBACK would promise it something that is not so, and MQTT 3.1.1 knows no refusal, so the connection is
+closed.
+
+With TLS an edge speaks for itself alone, and hears nothing that is for another: its certificate names it, its client id
+follows from its name, and so do its topics. Under another client id one may connect, as `tidegate doctor` does, and no
+more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from dataclasses import replace
+from typing import Final
+
+from tidegate_bridge.uplink.service import UplinkService
+from tidegate_broker import EndpointLimits, MqttEndpoint, PublishRefused
+from tidegate_broker.access import Client, Login
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.mqtt import ReceivedMessage
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
+from tidegate_wire.uplink.topics import FROM_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
+
+_PACKET_SPARE_BYTES: Final = 64 * 1024
+"""What a PUBLISH has around a batch: topic, MQTT 5 properties, the batch's prefix with the stream's name."""
+
+
+class EndpointTransport:
+    """Listens for edges."""
+
+    def __init__(
+        self,
+        *,
+        batch_bytes_max: int,
+        connections_max: int,
+        tls: TlsIdentity | None,
+        may_admit: Callable[[], bool] = lambda: True,
+    ) -> None:
+        limits = EndpointLimits.for_connections(connections_max)
+        self._endpoint = MqttEndpoint(
+            self._append,
+            limits=replace(limits, packet_bytes_max=batch_bytes_max + _PACKET_SPARE_BYTES),
+            access=None if tls is None else _EdgesAlone(may_admit),
+        )
+        self._tls = tls
+        self._service: UplinkService | None = None
+        self._is_listening = False
+
+    def publish(self, topic: str, payload: bytes) -> None:
+        """Send a message to whoever subscribed; what it loses, the uplink asks for again."""
+        self._endpoint.publish(topic, payload)
+
+    def forget(self, edge: str) -> None:
+        """Clear what is retained of an edge."""
+        self._endpoint.publish(topic(edge, UplinkKind.PRESENCE), b"", retain=True)
+
+    async def start(self, service: UplinkService, address: Address) -> Address:
+        """Listen, and hand what comes to `service`; returns the address it really listens on.
+
+        Raises:
+            ConfigError: a file of the TLS identity can't be used.
+            OSError: the address can't be listened on.
+        """
+        self._service = service
+        listening = await self._endpoint.start(address, self._tls)
+        self._is_listening = True
+        return listening
+
+    @property
+    def is_up(self) -> bool:
+        """Whether it listens."""
+        return self._is_listening
+
+    async def close(self) -> None:
+        """Say goodbye to every edge."""
+        self._is_listening = False
+        await self._endpoint.close()
+
+    async def _append(self, messages: Sequence[ReceivedMessage]) -> None:
+        service = self._service
+        assert service is not None, "messages before start"
+        strangers: dict[str, str] = {}
+        for message in messages:
+            parsed = parse_topic(message.topic)
+            if parsed is None or parsed[1] not in FROM_EDGE:
+                strangers[message.client_id] = f"{message.topic!r} is no uplink topic; devices publish to an edge"
+                continue
+            if not service.has_room:
+                await service.room()
+            service.receive(*parsed, message.payload, peer=self._endpoint.peer(message.client_id))
+        if strangers:
+            raise PublishRefused(strangers.keys(), next(iter(strangers.values())))
+
+
+class _EdgesAlone:
+    """An endpoint's `Access`: each edge as itself, by the name in its certificate."""
+
+    def __init__(self, may_admit: Callable[[], bool]) -> None:
+        self._may_admit = may_admit
+
+    async def admit(self, login: Login) -> Client:
+        if not self._may_admit():
+            raise ProtocolViolationError("the core has not said yet who is revoked", ReasonCode.SERVER_UNAVAILABLE)
+        name = login.certificate_name
+        if not name or (login.client_id != client_id(name) and login.client_id.startswith(client_id(""))):
+            raise ProtocolViolationError(
+                f"{name}, as its certificate names it, may not connect with this client id", ReasonCode.NOT_AUTHORIZED
+            )
+        return Client(login.client_id, name)
+
+    def may_publish(self, client: Client, topic: str) -> bool:
+        return _is_of(client, topic, FROM_EDGE)
+
+    def may_hear(self, client: Client, topic: str) -> bool:
+        return _is_of(client, topic, TO_EDGE)
+
+
+def _is_of(client: Client, topic: str, kinds: Container[UplinkKind]) -> bool:
+    parsed = parse_topic(topic)
+    return parsed is not None and parsed[1] in kinds and client.client_id == client_id(parsed[0])

@@ -1,0 +1,223 @@
+"""Whose a producer id is: a compacted topic in the core, and a table of it here.
+
+A bridge writes `producer id -> edge` before it tells the edge its producer id, and reads on to the topic's end when it
+meets an id that it does not know; so any bridge knows every id that was ever given out, and keeps nothing of its own.
+The same records say how far each producer has got (`progress`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import structlog
+from kio.static.primitive import i64
+
+from tidegate_bridge.errors import CoreRefused, CoreUnreachable
+from tidegate_bridge.kafka import api
+from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
+from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
+from tidegate_wire.identifiers import Offset, ProducerId
+from tidegate_wire.records import BatchError, BatchHeader, RecordBatchBuilder
+from tidegate_wire.uplink.event import PRODUCERS_STREAM, partition_for
+from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
+
+PRODUCERS_MAX: Final = 1_000_000
+"""Producer ids in the table, some 150 MB; 5,000 edges that start daily reach it in half a year. The oldest go first."""
+
+RETENTION_MS: Final = 180 * 24 * 60 * 60 * 1000
+"""Half a year, as long as cores remember producers; an edge offline for longer has to take a new producer id."""
+
+TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact,delete", "retention.ms": str(RETENTION_MS)})
+
+LOOK_S: Final = 0.5
+"""How often a bridge looks for progress that is to be written."""
+
+_LATEST: Final = i64(-1)
+"""The timestamp that asks ListOffsets for a log's end."""
+
+_log = structlog.get_logger()
+
+
+class ProducerTable:
+    """Producer id to edge, in the order in which ids were learned; no I/O."""
+
+    def __init__(self, producers_max: int = PRODUCERS_MAX) -> None:
+        self._producers_max = producers_max
+        self._owners: dict[int, str] = {}
+        self._names: dict[str, str] = {}
+
+    def __len__(self) -> int:
+        return len(self._owners)
+
+    def owner(self, producer_id: int) -> str | None:
+        """The edge that was given the id; None if the table does not know it."""
+        return self._owners.get(producer_id)
+
+    def learn(self, producer_id: int, edge: str) -> None:
+        """The id belongs to the edge. What was learned first stays: ids are given out once."""
+        if producer_id in self._owners:
+            return
+        self._owners[producer_id] = self._names.setdefault(edge, edge)
+        if len(self._owners) > self._producers_max:
+            del self._owners[next(iter(self._owners))]
+
+    def learn_record(self, key: bytes | None, value: bytes | None) -> None:
+        """Learn from a record of the topic; one that is none of ours is passed over."""
+        if key is None or value is None:
+            return
+        try:
+            producer_id, edge = int(key), json.loads(value)["edge"]
+        except (ValueError, KeyError, TypeError, RecursionError):
+            _log.warning("producer_record_unreadable", key=key[:40].decode(errors="replace"))
+            return
+        if isinstance(edge, str):
+            self.learn(producer_id, edge)
+
+
+class Producers:
+    """The table, and its topic."""
+
+    def __init__(self, client: KafkaClient) -> None:
+        self._client = client
+        self._table = ProducerTable()
+        self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC)
+        self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random, spec=TOPIC)
+        self.progress = Progress(self._writer.put)
+        self._next_read: asyncio.Task[None] | None = None
+        self._reads: set[asyncio.Task[None]] = set()
+        self._reading = asyncio.Lock()
+
+    def owner(self, producer_id: int) -> str | None:
+        """The edge that an id belongs to, as far as the topic was read."""
+        return self._table.owner(producer_id)
+
+    async def run(self, is_away: Callable[[str], bool]) -> None:
+        """Write down how far producers have got, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._writer.run())
+            while True:
+                await asyncio.sleep(LOOK_S)
+                self.progress.write_due(time.monotonic(), is_away)
+
+    async def flush(self) -> None:
+        """Write all of that now.
+
+        Raises:
+            TidegateError: the core did not take it.
+        """
+        self.progress.write_due(time.monotonic(), is_away=lambda _: True)
+        await self._writer.flush()
+
+    async def behind(self, edge: str, logs: Mapping[str, StreamLog], topic_ids: Mapping[str, str]) -> dict[str, Behind]:
+        """The streams in which the edge had got further than its log knows, through whichever bridge.
+
+        Raises:
+            CoreUnreachable: the core does not answer.
+        """
+        if not any(log.first_unsent for log in logs.values()):
+            return {}
+        with suppress(CoreRefused):  # a bridge that may not read has said so at its start
+            await self.read_to_end()
+        found = {}
+        for stream, reaches in self.progress.reaches(edge, self._client.cluster_id).items():
+            if stream not in logs or compare(log := logs[stream], reaches.values()) is None:
+                continue
+            names = {epoch.name for epoch in log.epochs}
+            checked = [
+                await self._checked(stream, topic_ids.get(stream, ""), producer_id, reach)
+                if names & {one.name for one in reach.epochs}
+                else reach
+                for producer_id, reach in reaches.items()
+            ]
+            if (behind := compare(log, checked)) is not None:
+                found[stream] = behind
+        return found
+
+    async def _checked(self, stream: str, topic_id: str, producer_id: int, reach: Reach) -> Reach:
+        """The core may have been put back, or the stream made anew: then an edge's backup is what has the events."""
+        marks, is_new = dict(reach.marks), reach.topic_id not in ("", topic_id)
+        for partition, (sequence, offset) in reach.marks.items():
+            if is_new or offset is None or not await self._has_batch(stream, partition, Offset(offset), producer_id):
+                marks[partition] = Mark(sequence, None)
+        return reach._replace(marks=marks)
+
+    async def _has_batch(self, stream: str, partition: int, offset: Offset, producer_id: int) -> bool:
+        """Or had, until retention or compaction took it. Without the right to read, whether the log reaches so far."""
+        if partition >= (self._client.partition_count(stream) or 0) or offset >= await self._end(stream, partition):
+            return False
+        with suppress(CoreRefused, BatchError):
+            header = BatchHeader.parse((await self._client.fetch(stream, partition, offset)).records)
+            return header.base_offset > offset or header.producer_id == producer_id
+        return True
+
+    async def _end(self, stream: str, partition: int) -> Offset:
+        request = api.earliest_offset_request(stream, partition)
+        (topic,) = request.topics
+        latest = replace(topic, partitions=(replace(topic.partitions[0], timestamp=_LATEST),))
+        leader = await self._client.leader(stream, partition)
+        code, offset = api.read_offset(await leader.call(replace(request, topics=(latest,))))
+        if code.retriable:
+            self._client.forget_leader(stream, partition)
+            raise CoreUnreachable(f"partition {partition} of {stream}: {code.name}")
+        return offset
+
+    async def close(self) -> None:
+        """Stop reading."""
+        for task in list(self._reads):
+            task.cancel()
+        await asyncio.gather(*self._reads, return_exceptions=True)
+
+    async def give_out(self, edge: str, streams: dict[str, Reach] | None = None) -> tuple[ProducerId, int]:
+        """A fresh producer id and its epoch, written down as the edge's before this returns.
+
+        Raises:
+            CoreUnreachable: the core does not answer; the id, if there was one, is used by nobody.
+            CoreRefused: the core refuses.
+        """
+        producer_id, producer_epoch = await self._client.init_producer_id()
+        partitions = await self._reader.partitions()
+        key = str(producer_id)
+        issued_ms = time.time_ns() // 1_000_000
+        builder = RecordBatchBuilder()
+        value = ProducerRecord(edge, issued_ms, self._client.cluster_id, streams or {}).encode()
+        builder.append(issued_ms, key.encode(), value)
+        await self._client.produce(PRODUCERS_STREAM, partition_for(key, partitions), builder.build())
+        self._table.learn(producer_id, edge)
+        self.progress.learn(producer_id, value)
+        return producer_id, producer_epoch
+
+    async def read_to_end(self) -> None:
+        """Learn everything that was written before this call; calls made meanwhile share the next read.
+
+        Raises:
+            CoreUnreachable: the core does not answer.
+            CoreRefused: the core refuses.
+        """
+        if self._next_read is None:
+            self._next_read = asyncio.create_task(self._read())
+            self._reads.add(self._next_read)
+            self._next_read.add_done_callback(self._read_done)
+        await asyncio.shield(self._next_read)
+
+    def _read_done(self, task: asyncio.Task[None]) -> None:
+        self._reads.discard(task)
+        if not task.cancelled():
+            task.exception()  # whoever waited has it
+
+    async def _read(self) -> None:
+        async with self._reading:
+            self._next_read = None
+            async for records in self._reader.read_on():
+                for record in records:
+                    self._table.learn_record(record.key, record.value)
+                    with suppress(ValueError):
+                        self.progress.learn(int(record.key or b""), record.value or b"")

@@ -1,0 +1,412 @@
+"""What a bridge does with the messages of edges, whatever transport they came through.
+
+hello     -> a producer id if one is wanted, the streams -> welcome
+batch     -> checks -> Produce -> ack, with the offset or an error
+presence  -> a record in a compacted topic
+poll      -> outcomes into the core -> reply, with commands
+
+A transport asks for `room` before it hands a message to `receive`, and is told by `done` when the message was dealt
+with: for a batch when the core has committed or refused it. Nothing is kept here that edge or core do not have too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Container
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from typing import Final, Self
+
+import structlog
+
+from tidegate_bridge.commands.downlink import REQUEST_TIMEOUT_MS, Downlink
+from tidegate_bridge.errors import Chance
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.dispatcher import Dispatcher
+from tidegate_bridge.kafka.internal_streams import CompactedWriter
+from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, BatchTraces, BridgeReport, quantile_ms
+from tidegate_bridge.status.edge_reports import EdgeReports
+from tidegate_bridge.uplink.authorization import Admission
+from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
+from tidegate_bridge.uplink.handshake import Handshakes
+from tidegate_bridge.uplink.in_flight_window import InFlightWindow
+from tidegate_bridge.uplink.producers import Producers
+from tidegate_runtime.address import Address
+from tidegate_runtime.observability.metric import Distribution
+from tidegate_runtime.tasks import closing_timeout
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.uplink.event import BRIDGES_STREAM
+from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusReport
+from tidegate_wire.uplink.topics import UplinkKind, topic
+
+HELLO_BYTES_MAX: Final = 256 * 1024
+"""A thousand streams with the longest names Kafka allows."""
+
+NAME_LENGTH_MAX: Final = 128
+"""Of what an edge calls its process and its address."""
+
+WINDOW_EXCEEDED: Final = "window_exceeded"
+"""The edge has more in flight than it was told it may; it is to send this batch again later."""
+
+SHUTDOWN_MS: Final = 5_000
+"""How long a bridge that stops waits for batches that are with the core."""
+
+GOODBYE_S: Final = 1.0
+"""How long a bridge that stops tries to say so; whoever watches it finds out by its silence otherwise."""
+
+LOGGED_REFUSALS_MAX: Final = 10_000
+"""Kinds of refusal (edge and code) that were logged once; beyond it the memory of them starts again."""
+
+_log = structlog.get_logger()
+
+Publish = Callable[[str, bytes], None]
+"""Sends a payload to a topic's subscribers with QoS 0: an edge that misses an answer asks again."""
+
+Done = Callable[[], None]
+
+
+def _nothing() -> None:
+    """For transports that need not know when a message was dealt with."""
+
+
+class BridgeStopping(TidegateError):  # noqa: N818  # says what happens
+    """The bridge takes nothing more."""
+
+
+@dataclass(slots=True)
+class UplinkStats:
+    """What happened since the start."""
+
+    batches: int = 0
+    stored: int = 0
+    stored_events: int = 0
+    stored_bytes: int = 0
+    refused: Counter[str] = field(default_factory=Counter)
+    """By code; those that the edge is to send again are counted too."""
+    unreadable: int = 0
+    """Messages that are no uplink message, or of an edge that they do not name."""
+    passed_over: int = 0
+    """Hellos, presences and polls beyond a limit."""
+
+    def to_log(self) -> dict[str, object]:
+        """The counters as fields of a log line."""
+        return asdict(self) | {"refused": dict(self.refused)}
+
+
+class UplinkService:
+    """One bridge's work; `async with` starts and stops it."""
+
+    def __init__(self, settings: BridgeSettings, publish: Publish, *, chance: Chance) -> None:
+        self.shut_out: Container[str] = ()
+        """Sites that were removed: a broker may still let them in."""
+        self.forget: Callable[[str], None] = lambda _edge: None
+        """Clears what is retained of one."""
+        self._cleared: set[str] = set()
+        """Not tried again at each subscription: a broker that forbids it may end the connection for it."""
+        self.stats = UplinkStats()
+        self._publish = publish
+        self._batch_bytes_max = settings.batch_bytes_max
+        self._window = InFlightWindow(
+            batches_max=settings.in_flight_batches_max,
+            bytes_max=settings.in_flight_bytes_max,
+            edge_batches_max=settings.window_batches_max,
+        )
+        core = [Address.parse(address) for address in settings.core]
+        connect = partial(KafkaClient, core, chance=chance, login=settings.login())
+        self.client = connect(request_timeout_ms=settings.request_timeout_ms, batch_bytes_max=settings.batch_bytes_max)
+        self.downlink = Downlink(
+            self.client,
+            partial(connect, request_timeout_ms=REQUEST_TIMEOUT_MS),
+            settings.command_channels,
+            lambda edge, payload: publish(topic(edge, UplinkKind.COMMAND), payload),
+        )
+        policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
+        self._producers = Producers(self.client)
+        is_behind_broker = settings.broker is not None
+        self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS} | (
+            {Feature.ROLL_CALL} if is_behind_broker else set()
+        )
+        self._presences = EdgeReports(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
+        self.roster = self._presences.roster
+        self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
+        self._journeys = BatchTraces(self.client, settings.name)
+        self._name = settings.name
+        self._started_ms = time.time_ns() // 1_000_000
+        self._dispatcher = Dispatcher(
+            self.client,
+            self._journeys,
+            produce_timeout_ms=settings.request_timeout_ms,
+            retry_ms=settings.retry_ms,
+            chance=chance,
+        )
+        self._admission = Admission(
+            self.client,
+            self._producers,
+            policy,
+            self._dispatcher.submit,
+            retry_ms=settings.retry_ms,
+            chance=chance,
+        )
+        self._hellos = Handshakes(
+            self.client,
+            self._producers,
+            policy,
+            self._send_welcome,
+            bridge=settings.name,
+            batch_bytes_max=settings.batch_bytes_max,
+            window_batches_max=settings.window_batches_max,
+            chance=chance,
+        )
+        self._has_reported = False
+        self._draining = False
+        self._tasks: list[asyncio.Task[None]] = []
+        self._logged_refusals: set[tuple[str, str]] = set()
+
+    async def __aenter__(self) -> Self:
+        self._tasks = [
+            asyncio.create_task(self._presences.run()),
+            asyncio.create_task(self._presences.writer.run()),
+            asyncio.create_task(self._reports.run()),
+            asyncio.create_task(self._report()),
+            asyncio.create_task(self._journeys.run()),
+            asyncio.create_task(self.downlink.run()),
+            asyncio.create_task(self._read_producers()),
+            asyncio.create_task(self._producers.run(self.roster.is_away)),
+        ]
+        return self
+
+    async def drain(self) -> None:
+        """Take nothing more, and wait for what is with the core, but not for long."""
+        self._draining = True
+        with contextlib.suppress(TimeoutError):
+            async with closing_timeout(SHUTDOWN_MS / 1000):
+                await self._window.empty()
+
+    async def __aexit__(self, *_: object) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._say_goodbye()
+        await self._hellos.close()
+        await self._admission.close()
+        await self._producers.close()
+        await self._dispatcher.close()
+        await self.client.close()
+
+    @property
+    def in_flight(self) -> tuple[int, int]:
+        """Batches taken and not yet answered, and their bytes."""
+        return self._window.batches, self._window.size_bytes
+
+    @property
+    def produce_seconds(self) -> Distribution:
+        """How long Produce requests took."""
+        return self._dispatcher.produce_seconds.distribution()
+
+    @property
+    def core_connections(self) -> int:
+        """Core nodes to which there is a connection."""
+        return self.client.connections
+
+    async def ask_core(self) -> None:
+        """Return when the core has answered a request.
+
+        Raises:
+            CoreUnreachable: none of its nodes does.
+        """
+        await self.client.refresh(())
+
+    @property
+    def has_room(self) -> bool:
+        """Whether one more batch may be handed to `receive` at once."""
+        return not self._draining and self._window.has_room
+
+    async def room(self) -> None:
+        """Return when there is room for one more batch.
+
+        Raises:
+            BridgeStopping: there never will be.
+        """
+        if not self._draining:
+            await self._window.room()
+        if self._draining:
+            raise BridgeStopping("the bridge is stopping")
+
+    def receive(
+        self,
+        edge: str,
+        kind: UplinkKind,
+        payload: bytes,
+        done: Done = _nothing,
+        *,
+        peer: str = "",
+        is_retained: bool = False,
+    ) -> None:
+        """Take one message of `edge`. `done` is called once it is dealt with, perhaps before this returns.
+
+        `peer` is the address that it came from, where that is known; `is_retained`: a broker had kept it.
+        """
+        if edge in self.shut_out:
+            if kind is not UplinkKind.PRESENCE:
+                self._log_once(
+                    "site_refused", edge, kind.value, "it was removed; `tidegate site add` lets it join again"
+                )
+            elif payload and not (is_retained and edge in self._cleared):
+                self._cleared.add(edge)
+                self.forget(edge)
+            done()
+            return
+        try:
+            if kind is UplinkKind.BATCH:
+                self._receive_batch(edge, payload, done)
+                return
+            if kind is UplinkKind.HELLO:
+                self._receive_hello(edge, payload, peer)
+            elif kind is UplinkKind.POLL:
+                self.stats.passed_over += not self.downlink.put(edge, payload)
+            elif kind is UplinkKind.PRESENCE and payload:  # an empty one clears what a broker retains
+                self._receive_presence(edge, payload, is_retained=is_retained)
+        except UplinkMessageError as error:
+            self.stats.unreadable += 1
+            self._log_once("uplink_message_unreadable", edge, kind.value, str(error))
+        done()
+
+    def _receive_hello(self, edge: str, payload: bytes, peer: str) -> None:
+        if len(payload) > HELLO_BYTES_MAX:
+            raise UplinkMessageError(f"hello: {len(payload)} bytes; the limit is {HELLO_BYTES_MAX}")
+        hello = Hello.decode(payload)
+        if hello.edge != edge:
+            raise UplinkMessageError("hello: it names another edge than its topic does")
+        own = hello.address[:NAME_LENGTH_MAX]
+        address = f"{peer} ({own})" if peer and own else peer or own
+        if not self._hellos.put(replace(hello, address=address, instance=hello.instance[:NAME_LENGTH_MAX])):
+            self.stats.passed_over += 1
+
+    def _receive_presence(self, edge: str, payload: bytes, *, is_retained: bool) -> None:
+        if len(payload) > PRESENCE_BYTES_MAX:
+            raise UplinkMessageError(f"presence: {len(payload)} bytes; the limit is {PRESENCE_BYTES_MAX}")
+        presence = StatusReport.decode(payload)
+        if presence.edge != edge:
+            raise UplinkMessageError("presence: it names another edge than its topic does")
+        if not self._presences.put(presence, payload, is_retained=is_retained):
+            self.stats.passed_over += 1
+
+    def _receive_batch(self, edge: str, payload: bytes, done: Done) -> None:
+        self.stats.batches += 1
+        batch = Batch.decode(payload)
+        checked = check_form(edge, batch, self._batch_bytes_max)
+        if isinstance(checked, AckError):
+            ack = make_ack(batch.stream, batch.partition, try_parse_header(batch), error=checked)
+            self._send_ack(edge, ack)
+            done()
+            return
+        size_bytes = len(payload)
+        if not self._window.take(edge, size_bytes):
+            error = AckError(code=WINDOW_EXCEEDED, reason="more in flight than the welcome allowed", retriable=True)
+            self._send_ack(edge, checked.ack(error=error))
+            done()
+            return
+        self._admit(checked, size_bytes, done)
+
+    def _admit(self, checked: CheckedBatch, size_bytes: int, done: Done) -> None:
+        edge = checked.edge
+
+        def settled(offset: int | None, error: AckError | None) -> None:
+            self._window.release(edge, size_bytes)
+            if error is None:
+                self._producers.progress.stored(checked, offset, time.monotonic())
+                self.stats.stored += 1
+                self.stats.stored_events += checked.header.record_count
+                self.stats.stored_bytes += size_bytes
+            self._send_ack(edge, checked.ack(offset=offset, error=error))
+            done()
+
+        self._admission.admit(checked, settled)
+
+    def _send_ack(self, edge: str, ack: Ack) -> None:
+        if ack.error is not None:
+            self.stats.refused[ack.error.code] += 1
+            if not ack.error.retriable:
+                self._log_once("batch_refused", edge, ack.error.code, ack.error.reason)
+            elif ack.error.code == ErrorCode.topic_authorization_failed.name:  # an operator has to do something
+                self._log_once("batch_not_allowed", edge, ack.error.code, ack.error.reason)
+        self._publish(topic(edge, UplinkKind.ACK), ack.encode())
+
+    def _send_welcome(self, hello: Hello, welcome: Welcome) -> None:
+        now_s = time.time()
+        twin = self.roster.hello(hello.edge, hello.instance, hello.address, now_s) if hello.instance else ""
+        if twin:
+            self._log_once("edge_twin", hello.edge, "twin", f"another edge has this id: {hello.address} and {twin}")
+        else:
+            self._logged_refusals.discard((hello.edge, "twin"))
+        welcome = replace(
+            welcome,
+            features=tuple(sorted(self._features.intersection(hello.features))),
+            time_ms=int(now_s * 1000),
+            address=hello.address,
+            twin_address=twin,
+        )
+        self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
+        self.downlink.greeted(hello.edge, knows_commands=Feature.COMMANDS in hello.features)
+
+    def _send_call(self, edge: str, call: Call) -> None:
+        self._publish(topic(edge, UplinkKind.WELCOME), call.encode())
+
+    async def _report(self) -> None:
+        before = self.produce_seconds
+        while True:
+            await asyncio.sleep(REPORT_INTERVAL_S)
+            now = self.produce_seconds
+            self._reports.put(self._name, self._own_report(online=True, before=before, now=now).encode())
+            self._has_reported = True
+            before = now
+
+    async def _say_goodbye(self) -> None:
+        """Write what edges said last, and that this bridge stops, if anybody knows that it ran."""
+        now = self.produce_seconds
+        if self._has_reported:
+            self._reports.put(self._name, self._own_report(online=False, before=now, now=now).encode())
+        with contextlib.suppress(TidegateError, TimeoutError):
+            async with closing_timeout(GOODBYE_S):
+                await asyncio.gather(self._presences.writer.flush(), self._reports.flush(), self._producers.flush())
+
+    def _own_report(self, *, online: bool, before: Distribution, now: Distribution) -> BridgeReport:
+        stats = self.stats
+        return BridgeReport(
+            bridge=self._name,
+            online=online,
+            time_ms=time.time_ns() // 1_000_000,
+            started_ms=self._started_ms,
+            software=SOFTWARE,
+            interval_ms=round(REPORT_INTERVAL_S * 1000),
+            edges_online=self.roster.online,
+            batches=stats.stored,
+            events=stats.stored_events,
+            size_bytes=stats.stored_bytes,
+            refused_batches=stats.refused.total(),
+            batches_in_flight=self.in_flight[0],
+            produce_p50_ms=quantile_ms(before, now, 0.5),
+            produce_p99_ms=quantile_ms(before, now, 0.99),
+        )
+
+    async def _read_producers(self) -> None:
+        """Be ready before the first batch; where that fails, the first batch asks again."""
+        try:
+            await self._producers.read_to_end()
+        except TidegateError as error:
+            _log.warning("producers_not_read", reason=str(error))
+
+    def _log_once(self, event: str, edge: str, kind: str, reason: str) -> None:
+        """One line for each edge and kind; the counters have the rest."""
+        if (edge, kind) in self._logged_refusals:
+            return
+        if len(self._logged_refusals) >= LOGGED_REFUSALS_MAX:
+            self._logged_refusals.clear()
+        self._logged_refusals.add((edge, kind))
+        _log.warning(event, edge=edge, kind=kind, reason=reason)

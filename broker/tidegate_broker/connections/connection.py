@@ -1,0 +1,472 @@
+"""One client's network connection on the server: sans-IO, from CONNECT to the last packet.
+
+Bytes go in through `receive`; `states` says which packets may come when. What the client publishes is its `Publisher`'s
+matter, what it is sent its `Session`'s, and both write to its `Output`. A client that breaks the protocol is closed,
+with the reason if it speaks MQTT 5; no other client notices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from tidegate_broker.access import Client, Login
+from tidegate_broker.connections.negotiation import agree, check_will, choose_client_id, session_expiry_s
+from tidegate_broker.connections.output import Link, Output
+from tidegate_broker.connections.publisher import Publisher
+from tidegate_broker.sessions.session import Session
+from tidegate_wire.mqtt.decode import Decoder
+from tidegate_wire.mqtt.encode import PINGRESP, encode
+from tidegate_wire.mqtt.errors import (
+    ConnectReturnCode,
+    MqttError,
+    ProtocolViolationError,
+    ReasonCode,
+    UnsupportedVersionError,
+)
+from tidegate_wire.mqtt.packets import (
+    Connack,
+    Connect,
+    Disconnect,
+    Oversized,
+    Packet,
+    Pingreq,
+    ProtocolVersion,
+    Puback,
+    Pubcomp,
+    Publish,
+    Pubrec,
+    Pubrel,
+    Suback,
+    Subscribe,
+    Unsuback,
+    Unsubscribe,
+)
+from tidegate_wire.mqtt.properties import PacketType, Properties
+from tidegate_wire.mqtt.states import SERVER, State, StateMachine
+
+if TYPE_CHECKING:
+    from tidegate_broker.connections.server import Server
+
+log = structlog.get_logger()
+
+_V5: Final = ProtocolVersion.V5
+_CONNECTED: Final = State.CONNECTED
+_CLOSED: Final = State.CLOSED
+_ACCESS_REFUSED: Final = (ReasonCode.BAD_USER_NAME_OR_PASSWORD, ReasonCode.NOT_AUTHORIZED)
+_OF_SERVERS: Final = frozenset((0x20, 0x90, 0xB0, 0xD0))
+"""First bytes of CONNACK, SUBACK, UNSUBACK and PINGRESP: whatever follows is not worth waiting for."""
+_REPEATS_PAUSE_S: Final = 1.0
+"""A client that is silent for so long has sent again all that it had in flight."""
+
+
+class ServerConnection:
+    """Compared by identity. Time is given in, in seconds of any monotonic clock."""
+
+    _connect: Connect
+    """From AUTHENTICATING on."""
+    _session: Session
+    _publisher: Publisher
+    """Both from CONNECTED on."""
+
+    def __init__(
+        self, server: Server, link: Link, *, peer: str, peer_name: str | None, rules: str, now_s: float
+    ) -> None:
+        self.client_id = ""
+        self.peer = peer
+        self.rules = rules
+        """Which of the server's `rules` hold at its listener."""
+        self.output = Output(server, link, self._on_release)
+        self._machine = StateMachine(SERVER)
+        self._deadline_s = now_s + server.limits.connect_timeout_ms / 1000
+        """When its state ends; CONNECTED ends by the keep-alive instead."""
+        self._server = server
+        self._link = link
+        self._peer_name = peer_name
+        self._decoder = Decoder(
+            packet_bytes_max=server.limits.packet_bytes_max,
+            topics=server.topics,
+            skips_oversized=server.journal.is_durable,
+        )
+        self._refusal = ""
+        self._is_paused = False
+        self._waits_for_intake = False
+        self._keep_alive_timeout_s = 0.0
+        self._last_received_s = now_s
+        self._socket_full_since_s: float | None = None
+
+    @property
+    def state(self) -> State:
+        """Where it stands."""
+        return self._machine.state
+
+    @property
+    def version(self) -> ProtocolVersion:
+        """What the client speaks."""
+        return self.output.version
+
+    # What the socket tells
+
+    def receive(self, data: bytes, now_s: float) -> None:
+        """Take bytes in from the socket."""
+        state = self._machine.state
+        self._last_received_s = now_s
+        if state is not _CLOSED:
+            self._server.stats.bytes_received += len(data)
+            may_come = state is _CONNECTED and not self._is_paused and self.output.writable
+            if may_come and self._publisher.take_lone(data, now_s):
+                return
+            self._decoder.append(data)
+            self._advance(now_s)
+
+    def connection_lost(self, now_s: float) -> None:
+        """The socket is gone."""
+        self.output.discard()
+        self._finish("connection lost", now_s)
+
+    def pause_writing(self, now_s: float) -> None:
+        """The socket holds more than it should: read nothing more from this client, and send no more than we must."""
+        self.output.set_socket_full(is_full=True)
+        self._socket_full_since_s = now_s
+        if self.state is not State.CLOSED:
+            self._pause()
+
+    def resume_writing(self, now_s: float) -> None:
+        """The socket took what it held."""
+        self.output.set_socket_full(is_full=False)
+        self._socket_full_since_s = None
+        if self.state is State.CONNECTED:
+            self._session.send_queued(now_s)
+            self._read_on(now_s)
+
+    def tick(self, now_s: float) -> None:
+        """End what took too long."""
+        state = self.state
+        if state is State.CONNECTED:
+            self._watch(now_s)
+        elif state is State.CLOSED:
+            silent_at_s = self._last_received_s + self._server.limits.linger_timeout_ms / 1000
+            if now_s > min(silent_at_s, self._deadline_s) and not self.output.is_held:
+                self._link.abort()
+        elif now_s <= self._deadline_s:
+            return
+        elif state is not State.REFUSING:
+            self._server.stats.connect_timeouts += 1
+            self._finish("no CONNECT", now_s)
+        elif not self._publisher.groups:  # what came before is acknowledged
+            self._finish(self._refusal, now_s, linger=True)
+
+    def _watch(self, now_s: float) -> None:
+        stats = self._server.stats
+        if self._socket_full_since_s is not None:
+            if now_s - self._socket_full_since_s > self._server.limits.write_stall_timeout_ms / 1000:
+                stats.write_stalls += 1
+                self._finish("the client does not read", now_s)
+                self._link.abort()
+        elif self._waits_for_intake:
+            # It may last for weeks, in which nobody would see the client die; one that lives gets no PINGRESP either.
+            if not self._server.host.has_room and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
+                stats.keep_alive_timeouts += 1
+                self.disconnect(ReasonCode.SERVER_BUSY, "no room for what it publishes", now_s)
+        elif not self.output.is_held:
+            silent_s = now_s - self._last_received_s
+            if 0 < self._keep_alive_timeout_s < silent_s:
+                stats.keep_alive_timeouts += 1
+                self.disconnect(ReasonCode.KEEP_ALIVE_TIMEOUT, "keep alive timeout", now_s)
+            elif silent_s > _REPEATS_PAUSE_S and not self._decoder.buffered_bytes:
+                self._publisher.stop_waiting(now_s)
+
+    # What the server tells
+
+    def admit(self, client: Client, now_s: float) -> None:
+        """The client is let in: answer its CONNECT, and go on with what it sent behind it."""
+        if self.state is State.AUTHENTICATING:
+            try:
+                self._begin(client, now_s)
+            except MqttError as error:
+                self._fail(error, now_s)
+            else:
+                self._read_on(now_s)
+
+    def turn_away(self, error: MqttError, now_s: float) -> None:
+        """The client is not let in."""
+        if self.state is State.AUTHENTICATING:
+            self._server.stats.logins_refused += 1
+            self._fail(error, now_s)
+
+    def judge_again(self, revoked: Set[str], now_s: float) -> None:
+        """Its rules have changed; users in `revoked` would not be let in any more."""
+        self._publisher.judge_again()
+        if self._session.client.username in revoked:
+            self.disconnect(ReasonCode.NOT_AUTHORIZED, "its account is gone or has changed", now_s)
+
+    def refuse(self, text: str, *, until_s: float) -> None:
+        """Take nothing more, and close once what came before is acknowledged, not before `until_s`."""
+        self._machine.enter(State.REFUSING)
+        self._refusal, self._deadline_s = text, until_s
+        self._pause()
+
+    def disconnect(self, reason: ReasonCode, text: str, now_s: float, *, explanation: str | None = None) -> None:
+        """Close from our side; an MQTT 5 client is told why."""
+        is_told = self.version is _V5 and self.state is State.CONNECTED
+        if is_told:
+            packet = encode(Disconnect(reason_code=reason, properties=Properties(reason_string=explanation)), _V5)
+            if len(packet) > self.output.packet_bytes_max:
+                packet = encode(Disconnect(reason_code=reason), _V5)
+            self.output.send(packet)
+        self._finish(text, now_s, linger=is_told)
+
+    def shut_down(self, now_s: float) -> None:
+        """Close because the server ends. It is not the client that fails: its will stays on disk for the next start."""
+        if self._has_session:
+            self._session.will = None
+        self.disconnect(ReasonCode.SERVER_SHUTTING_DOWN, "server shutting down", now_s)
+
+    def resume(self, now_s: float) -> None:
+        """There may be room in the intake again."""
+        self._waits_for_intake = False
+        self._read_on(now_s)
+
+    def _on_release(self, now_s: float) -> None:
+        if self.state is State.CONNECTED:
+            self._session.send_queued(now_s)
+            self._read_on(now_s)
+        elif self.state is State.CLOSED:
+            self._close_link(now_s, linger=True)
+
+    # What comes in
+
+    @property
+    def _has_session(self) -> bool:
+        return self.state in (State.CONNECTED, State.REFUSING)
+
+    def _read_on(self, now_s: float) -> None:
+        """Go on where reading paused, and pause again if it must."""
+        if not self._is_paused:
+            return
+        self._last_received_s = now_s
+        self._advance(now_s)
+        if self._machine.may_come and self.output.writable and not self._waits_for_intake:
+            self._is_paused = False
+            self._link.resume_reading()
+
+    def _pause(self) -> None:
+        self._is_paused = True
+        self._link.pause_reading()
+
+    def _advance(self, now_s: float) -> None:
+        """Handle what the decoder has, until it has no whole packet or the client must wait."""
+        machine, output = self._machine, self.output
+        try:
+            while machine.may_come:
+                if output.gathered_bytes > self._server.limits.outbound_bytes_max:
+                    output.flush()
+                if not output.writable or self._waits_for_intake:
+                    self._pause()
+                    return
+                if self._decoder.is_drained:
+                    return
+                if machine.state is State.CONNECTED and self._take_run(now_s):
+                    continue
+                packet = self._decoder.next_received()
+                if packet is None:
+                    return
+                machine.check(packet)
+                self._handle(packet, now_s)
+        except MqttError as error:
+            self._fail(error, now_s)
+
+    def _take_run(self, now_s: float) -> bool:
+        """The fast ways, for a run of plain PUBLISH or of PUBACK packets; returns whether anything has changed."""
+        first_byte = self._decoder.first_byte
+        if first_byte >> 4 == 3:
+            if not self._publisher.must_wait(first_byte >> 1 & 3):
+                return not first_byte & 0x0D and self._publisher.take_plain(now_s)
+            self._server.stats.read_pauses += 1
+            self._server.intake.pause(self._publisher)
+            self._waits_for_intake = True
+            return True
+        if first_byte == 0x40 and (packet_ids := self._decoder.take_pubacks()):
+            self._session.acknowledge(packet_ids, now_s)
+            return True
+        if first_byte in _OF_SERVERS:
+            raise ProtocolViolationError(f"{PacketType(first_byte >> 4).name} may not come from a client")
+        return False
+
+    def _handle(self, packet: Packet | Oversized, now_s: float) -> None:
+        match packet:
+            case Publish():
+                self._publisher.on_publish(packet, now_s)
+            case Oversized():
+                self._publisher.on_oversized(packet, now_s)
+            case Pubrel():
+                self._publisher.on_pubrel(packet.packet_id)
+            case Puback():
+                self._session.acknowledge((packet.packet_id,), now_s, packet.reason_code)
+            case Pubrec():
+                self._session.receive(packet.packet_id, packet.reason_code, now_s)
+            case Pubcomp():
+                self._session.complete(packet.packet_id, now_s)
+            case Pingreq():
+                self._publisher.on_pingreq()
+                self.output.send(PINGRESP)
+            case Subscribe():
+                self._on_subscribe(packet, now_s)
+            case Unsubscribe():
+                self._on_unsubscribe(packet)
+            case Connect():
+                self._on_connect(packet, now_s)
+            case Disconnect():
+                self._on_disconnect(packet, self._session, now_s)
+
+    def _on_connect(self, packet: Connect, now_s: float) -> None:
+        server = self._server
+        self._machine.enter(State.AUTHENTICATING)
+        self._connect = replace(packet, password=None)
+        self.output.version = packet.version
+        self.output.packet_bytes_max = packet.properties.maximum_packet_size or self.output.packet_bytes_max
+        self.client_id = choose_client_id(packet, server.limits, server.make_client_id)
+        if packet.properties.authentication_method is not None:
+            raise ProtocolViolationError("enhanced authentication is not offered", ReasonCode.BAD_AUTHENTICATION_METHOD)
+        if server.rules[self.rules] is None:
+            self._begin(Client(self.client_id, None), now_s)
+        else:
+            self._pause()
+            server.judge_login(self, Login(self._peer_name, self.client_id, packet.username, packet.password))
+
+    def _begin(self, client: Client, now_s: float) -> None:
+        """Answer CONNECT: the client has its session, and publishes and subscribes."""
+        server, packet, output = self._server, self._connect, self.output
+        self.client_id = client_id = client.client_id
+        check_will(packet, client_id, server.limits, server.topics)
+        expiry_s = session_expiry_s(packet, server.limits)
+        agreement = agree(packet, client_id, expiry_s, server.limits)
+        writes = server.journal.writes
+        server.make_room(self, now_s)
+        session, present = server.broker.open_session(client, self.rules, now_s, clean_start=packet.clean_start)
+        self._keep_alive_timeout_s = 1.5 * agreement.keep_alive_s
+        output.send_window = agreement.send_window
+        server.broker.wills.make_way(session, packet.will, now_s)
+        session.attach(output, expiry_s, packet.properties.topic_alias_maximum or 0)
+        server.broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
+        self._session, self._publisher = session, Publisher(server, self, session, self._decoder)
+        self._machine.enter(State.CONNECTED)
+        server.connections[client_id] = self
+        server.stats.clients_admitted += 1
+        if server.journal.writes != writes:
+            output.wait_for_journal()
+        self._say(replace(agreement.connack, session_present=present and not packet.is_v31), self.version)
+        session.send_queued(now_s)
+        log.debug("mqtt_connected", client_id=client_id, peer=self.peer, session_present=present)
+        if server.on_connect is not None:
+            server.on_connect(client_id)
+
+    def _on_subscribe(self, packet: Subscribe, now_s: float) -> None:
+        broker = self._server.broker
+        if self._connect.is_bridge:  # what it brought must not go back to it, round and round
+            wanted = (replace(one, no_local=True, retain_as_published=True) for one in packet.subscriptions)
+            packet = replace(packet, subscriptions=tuple(wanted))
+        answers, due = broker.subscribe(self._session, packet)
+        if self.version is not _V5:
+            answers = [ReasonCode.UNSPECIFIED_ERROR if answer.is_error else answer for answer in answers]
+        self._confirm(Suback(packet_id=packet.packet_id, reason_codes=tuple(answers)))
+        for subscription in due:
+            broker.deliver_retained(self._session, subscription, now_s)
+        if self._server.on_subscribe is not None:
+            self._server.on_subscribe(self.client_id)
+
+    def _on_unsubscribe(self, packet: Unsubscribe) -> None:
+        answers = self._server.broker.unsubscribe(self._session, packet.topic_filters)
+        self._confirm(Unsuback(packet_id=packet.packet_id, reason_codes=tuple(answers) if self.version is _V5 else ()))
+
+    def _confirm(self, answer: Suback | Unsuback) -> None:
+        if self._session.is_kept:
+            self.output.wait_for_journal()
+        self._say(answer, self.version)
+
+    def _say(self, packet: Packet, version: ProtocolVersion) -> None:
+        """Unless it is more than the client takes (MQTT 5, section 3.1.2.11.4)."""
+        if len(data := encode(packet, version)) <= self.output.packet_bytes_max:
+            self.output.send(data)
+
+    def _on_disconnect(self, packet: Disconnect, session: Session, now_s: float) -> None:
+        expiry_s = packet.properties.session_expiry_interval_s
+        if expiry_s is not None:
+            if expiry_s and not session.expiry_interval_s:
+                raise ProtocolViolationError("DISCONNECT prolongs a session that CONNECT ended with the connection")
+            session.expiry_interval_s = min(expiry_s, self._server.limits.session_expiry_max_s)
+        self._publisher.on_disconnect(now_s)
+        publish_will = packet.reason_code is not ReasonCode.SUCCESS
+        self._finish("disconnect", now_s, publish_will=publish_will)
+
+    # The end
+
+    def _fail(self, error: MqttError, now_s: float) -> None:
+        """The client broke the protocol, or is not let in."""
+        stats = self._server.stats
+        if error.reason_code in _ACCESS_REFUSED:
+            self._server.warnings.add(
+                "mqtt_not_authorized",
+                self.client_id,
+                now_s,
+                username=self._connect.username,
+                peer=self.peer,
+                reason=str(error),
+            )
+        elif error.reason_code is ReasonCode.SERVER_BUSY:
+            self._server.warnings.add("mqtt_server_busy", self.client_id, now_s, peer=self.peer, reason=str(error))
+        else:
+            log.info(
+                "mqtt_protocol_error",
+                client_id=self.client_id,
+                peer=self.peer,
+                reason=error.reason_code.name,
+                error=str(error),
+            )
+        if self._has_session:
+            stats.protocol_errors += 1
+            self.disconnect(error.reason_code, "protocol error", now_s, explanation=str(error))
+            return
+        version = self._decoder.version
+        if isinstance(error, UnsupportedVersionError):
+            version = _V5 if error.level & 0x7F >= _V5 else ProtocolVersion.V311
+        if version is None:
+            stats.protocol_errors += 1
+        else:
+            stats.connections_refused += 1
+            reason = error.reason_code if version is _V5 else ConnectReturnCode.for_reason(error.reason_code)
+            self._say(Connack(reason_code=reason), version)
+        self._finish("refused", now_s, linger=version is not None)
+
+    def _finish(self, text: str, now_s: float, *, publish_will: bool = True, linger: bool = False) -> None:
+        """Close, once, and leave the session."""
+        if self.state is State.CLOSED:
+            return
+        server, had_session = self._server, self._has_session
+        self._machine.enter(State.CLOSED)
+        if had_session:
+            self._publisher.close(now_s)
+        self._close_link(now_s, linger=linger)
+        if not had_session:
+            return
+        del server.connections[self.client_id]
+        server.broker.leave(self._session, publish_will=publish_will, now_s=now_s)
+        log.debug("mqtt_disconnected", client_id=self.client_id, peer=self.peer, reason=text)
+        if server.on_disconnect is not None:
+            server.on_disconnect(self.client_id, text)
+
+    def _close_link(self, now_s: float, *, linger: bool) -> None:
+        """Once nothing waits for the journal. `linger` reads on, and drops what comes, until the client closes too: a
+        socket closed with unread bytes is reset, and the client would lose our last packet.
+        """
+        self._last_received_s, self._deadline_s = now_s, now_s + self._server.limits.linger_ms_max / 1000
+        self.output.flush()
+        if self.output.is_held:
+            return
+        if linger:
+            self._link.close_for_writing()
+        else:
+            self._link.close()

@@ -1,0 +1,1 @@
+"""Accepts TCP, TLS and WebSocket connections and runs the broker on asyncio."""

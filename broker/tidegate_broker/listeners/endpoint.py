@@ -1,0 +1,551 @@
+"""The asyncio shell: sockets in, groups of messages and pages of the journal out to the host, answers back."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import secrets
+import select
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import structlog
+
+from tidegate_broker.access import Access, Login
+from tidegate_broker.connections.connection import ServerConnection
+from tidegate_broker.connections.intake import Group
+from tidegate_broker.connections.server import Server
+from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.sessions.session import Delivery, Receipt, Session
+from tidegate_broker.stats import EndpointStats
+from tidegate_broker.storage.host import Append, Host, MemoryHost, PublishRefused
+from tidegate_broker.storage.journal import Kept, Page
+from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import closing_timeout
+from tidegate_runtime.tls.acceptor import TlsAcceptor
+from tidegate_runtime.tls.identity import ServerTls, peer_name
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.mqtt.errors import MqttError
+from tidegate_wire.mqtt.messages import ReceivedMessage
+
+log = structlog.get_logger()
+
+_READ_BYTES_MAX: Final = 65_536
+"""Bytes of one read: some 600 messages of 100 bytes, enough that the system call does not count."""
+_TICK_S: Final = 0.25
+"""How often timeouts are looked at; the shortest that anyone sets is a keep-alive of 1 s, which ends after 1.5 s."""
+_RIDE_WAIT_S: Final = 1.0
+"""How long changes that nobody waits for wait for events to ride with, before they get a transaction of their own."""
+_BACKLOG: Final = 512
+"""Connections the kernel holds until we accept them: a site whose devices all come back at once."""
+_CLOSE_TIMEOUT_S: Final = 5.0
+"""How long `close` waits for what is being appended, and then for sockets to take what is written."""
+
+
+class MqttEndpoint:
+    """An MQTT 3.1, 3.1.1 and 5 server whose PUBACK waits for `append`, or that of a whole `Host`.
+
+    `commit_interval_ms` is how long a group fills before it is appended, unless it is full before: it trades latency
+    for fewer commits. `on_connect(client_id)` and `on_disconnect(client_id, reason)` are told of clients as they come
+    and go. `access` says who may connect, publish and hear what; without it everybody may do everything. `rules`
+    has others, by name, for listeners with their own. `on_subscribe(client_id)` is told of each SUBSCRIBE.
+    """
+
+    def __init__(
+        self,
+        append: Append | Host,
+        *,
+        limits: EndpointLimits | None = None,
+        appends_in_flight_max: int = 1,
+        commit_interval_ms: int = 0,
+        on_connect: Callable[[str], None] | None = None,
+        on_disconnect: Callable[[str, str], None] | None = None,
+        on_subscribe: Callable[[str], None] | None = None,
+        access: Access | None = None,
+        rules: Mapping[str, Access | None] | None = None,
+    ) -> None:
+        assert appends_in_flight_max >= 1, "nothing would ever be appended"
+        limits = limits if limits is not None else EndpointLimits()
+        self.stats = EndpointStats()
+        self._limits = limits
+        self._host: Host = MemoryHost(append) if callable(append) else append
+        self._appends_in_flight_max = appends_in_flight_max
+        self._commit_interval_s = commit_interval_ms / 1000
+        self._appending: deque[asyncio.Task[None]] = deque()
+        self._keeping: deque[asyncio.Task[None]] = deque()
+        self._start_handle: asyncio.Handle | None = None
+        self._start_at_s = 0.0
+        """0 for as soon as can be."""
+        self._group_since_s: float | None = None
+        self._page_since_s: float | None = None
+        """When the first message, and the first change, came that the host was not given yet."""
+        self._is_round_open = False
+        self._closing = False
+        self._all_gone = asyncio.Event()
+        self._all_gone.set()
+        self._protocols: set[_ClientProtocol] = set()
+        self._listeners: list[asyncio.Server] = []
+        self._acceptors: list[TlsAcceptor] = []
+        self._tick_handle: asyncio.TimerHandle | None = None
+        self._read_buffer = bytearray(_READ_BYTES_MAX)
+        self._poller = _Poller(partial(self._end_turn, at_once=True))
+        self._logins: dict[ServerConnection, asyncio.Task[None]] = {}
+        """Clients that `access` looks at, until it has decided or they are gone."""
+        self._server = Server(
+            limits,
+            self.stats,
+            self._host,
+            make_client_id=lambda: f"auto-{secrets.token_hex(8)}",
+            on_connect=on_connect,
+            on_disconnect=on_disconnect,
+            on_subscribe=on_subscribe,
+            rules={"": access, **(rules or {})},
+            judge_login=self._judge_login,
+        )
+
+    def restore(self, kept: Kept) -> None:
+        """Begin with what the host has kept for an endpoint before this one."""
+        now_s = asyncio.get_running_loop().time()
+        self._server.journal.unix_offset_s = time.time() - now_s
+        self._server.restore(kept, now_s)
+
+    def retain(self, messages: Iterable[ReceivedMessage]) -> None:
+        """Begin with these messages retained."""
+        now_s = asyncio.get_running_loop().time()
+        for message in messages:
+            self._server.broker.publish(replace(message, retain=True), now_s)
+
+    async def start(
+        self, address: Address, tls: ServerTls | None = None, *, rules: str = "", websocket: bool = False
+    ) -> Address:
+        """Listen, in TLS with a certificate; returns the address it really listens on (port 0 asks for a free port). An
+        endpoint may listen on several.
+
+        Raises:
+            ConfigError: a file of the identity can't be used.
+            OSError: the address can't be listened on.
+        """
+        loop = asyncio.get_running_loop()
+        is_plain = tls is None and not websocket
+        make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules, is_plain=is_plain)
+        if websocket:
+            from tidegate_broker.listeners.websocket import WebSocket  # noqa: PLC0415 - most sites start without its library
+
+            make = partial(WebSocket, make, memoryview(bytearray(_READ_BYTES_MAX)))
+        if tls is not None:
+            make = TlsAcceptor(
+                tls.server_context(), make, handshakes_max=self._limits.connections_max, on_refused=self._tls_refused
+            )
+            self._acceptors.append(make)
+        listener = await loop.create_server(make, address.host, address.port, backlog=_BACKLOG)
+        self._listeners.append(listener)
+        if self._tick_handle is None:
+            self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
+        host, port = listener.sockets[0].getsockname()[:2]
+        return Address(host, port)
+
+    @property
+    def connected(self) -> Set[str]:
+        """The client ids that are connected now; a view."""
+        return self._server.connections.keys()
+
+    def peer(self, client_id: str) -> str:
+        """HOST:PORT from which a client is connected; empty if it is not."""
+        connection = self._server.connections.get(client_id)
+        return "" if connection is None else connection.peer
+
+    def publish(self, topic: str, payload: bytes, *, qos: int = 0, retain: bool = False) -> None:
+        """Deliver a message of the host program to subscribers; it is not appended.
+
+        Raises:
+            ProtocolViolationError: `topic` is not a topic name.
+        """
+        assert qos in (0, 1, 2), qos
+        now_s = asyncio.get_running_loop().time()
+        self._server.publish(ReceivedMessage("", topic, payload, qos, retain), now_s)
+        self._server.flush()
+
+    @property
+    def sessions(self) -> Mapping[str, Session]:
+        """By client id, connected or not; a view, to be read only."""
+        return self._server.broker.sessions
+
+    def hand(self, client_id: str, message: ReceivedMessage, identifiers: tuple[int, ...], receipt: Receipt) -> None:
+        """Send a message of the host program to one client that is connected; see `Session.hand`."""
+        now_s, interval_s = asyncio.get_running_loop().time(), message.message_expiry_interval_s
+        expires_at_s = None if interval_s is None else now_s + interval_s
+        self.sessions[client_id].hand(Delivery(message, message.qos, False, identifiers, expires_at_s), receipt, now_s)
+        self._end_turn()
+
+    def judge_again(self, revoked: Set[str], rules: str = "") -> None:
+        """Some rules have changed; users in `revoked` would not be let in any more, and are closed."""
+        self._server.judge_again(revoked, asyncio.get_running_loop().time(), rules)
+        self._end_turn()
+
+    async def close(self) -> None:
+        """Stop reading, let what was received be appended and acknowledged, say goodbye (MQTT 5: server shutting
+        down), and close the sockets. An `append` that does not come to its end in time is cancelled.
+        """
+        loop = asyncio.get_running_loop()
+        self._closing = True
+        for listener in self._listeners:
+            listener.close()
+        for acceptor in self._acceptors:
+            acceptor.close()
+        for protocol in self._protocols:
+            protocol.pause_reading()
+        deadline_s = loop.time() + _CLOSE_TIMEOUT_S
+        await self._drain(deadline_s)
+        for protocol in list(self._protocols):
+            protocol.connection.shut_down(loop.time())
+        if not self._host.has_room:
+            self._server.shed_waiting(loop.time())
+        await _finish(self._appending, deadline_s)  # only now: a client whose append fails has its will published
+        self._server.write_down_shed()
+        self._start()
+        await _finish(self._keeping, loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else 0.0))
+        with contextlib.suppress(TimeoutError):
+            async with closing_timeout(deadline_s - loop.time()):
+                await self._all_gone.wait()
+        for protocol in list(self._protocols):
+            protocol.abort()
+        await self._all_gone.wait()
+        if self._tick_handle is not None:
+            self._tick_handle.cancel()
+        for listener in self._listeners:
+            await listener.wait_closed()
+
+    async def _drain(self, deadline_s: float) -> None:
+        """Append what waits, until the deadline; then begin no more."""
+        loop = asyncio.get_running_loop()
+        while (self._appending or not self._server.intake.is_empty) and loop.time() < deadline_s:
+            self._start()
+            await asyncio.wait(self._appending, timeout=deadline_s - loop.time())
+        self._appends_in_flight_max = 0
+
+    # A turn: something happened, then everyone writes once
+
+    def _end_turn(self, *, at_once: bool = False) -> None:
+        server = self._server
+        server.flush()
+        is_starting = self._start_handle is not None and not self._start_at_s
+        if not is_starting and not (server.intake.is_empty and server.journal.is_empty):
+            self._schedule(at_once=at_once)
+
+    def _end_read(self, loop: asyncio.AbstractEventLoop) -> None:
+        """The first socket of a round of the loop ends its turn at once; the others share one, so that a subscriber of
+        a hundred devices is written to twice, not a hundred times.
+        """
+        if self._is_round_open:
+            return
+        if self._server.unflushed:
+            self._server.flush()
+            self._is_round_open = True
+            loop.call_soon(self._end_round)
+        else:
+            self._end_turn()
+
+    def _end_round(self) -> None:
+        self._is_round_open = False
+        self._end_turn()
+
+    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
+        now_s = loop.time()
+        self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
+        self._server.journal.unix_offset_s = time.time() - now_s
+        for protocol in list(self._protocols):
+            protocol.connection.tick(now_s)
+        self._server.tick(now_s)
+        self._end_turn()
+
+    # Groups and pages
+
+    def _schedule(self, *, at_once: bool) -> None:
+        """Start when the group or the page has filled long enough; unless `at_once`, no sooner than all sockets that
+        are readable now were read.
+        """
+        loop, intake, journal = asyncio.get_running_loop(), self._server.intake, self._server.journal
+        now_s, at_s = loop.time(), math.inf
+        if not intake.is_empty:
+            self._group_since_s = self._group_since_s or now_s
+            if len(self._appending) < self._appends_in_flight_max:
+                wait_s = 0.0 if intake.has_full_group else max(self._commit_interval_s, self._host.gather_s())
+                at_s = self._group_since_s + wait_s
+        if not journal.is_empty:
+            self._page_since_s = self._page_since_s or now_s
+            if not self._keeping:
+                wait_s = self._host.gather_s() if journal.is_awaited else max(_RIDE_WAIT_S, self._commit_interval_s)
+                at_s = min(at_s, self._page_since_s + wait_s)
+        if at_s == math.inf or (self._start_handle is not None and self._start_at_s <= max(at_s, now_s)):
+            return
+        if at_once and at_s <= now_s:
+            self._start()
+            return
+        if self._start_handle is not None:
+            self._start_handle.cancel()
+        self._start_at_s = at_s if at_s > now_s else 0.0
+        self._start_handle = loop.call_soon(self._start) if at_s <= now_s else loop.call_at(at_s, self._start)
+
+    def _start(self) -> None:
+        """Give the host what waits. The page goes first: a message whose receipt is on disk is not delivered again,
+        so what it added to the queues of sessions has to be there too.
+        """
+        loop, server = asyncio.get_running_loop(), self._server
+        if self._start_handle is not None:
+            self._start_handle.cancel()
+            self._start_handle = None
+        self._page_since_s = None
+        if not server.journal.is_empty:
+            self._keeping.append(loop.create_task(self._keep(server.journal.take())))
+        while len(self._appending) < self._appends_in_flight_max and (group := server.intake.take()) is not None:
+            self._appending.append(loop.create_task(self._append(group, [*self._keeping, *self._appending])))
+        if server.intake.is_empty:
+            self._group_since_s = None
+
+    async def _keep(self, page: Page) -> None:
+        """A host that fails here has failed for good: the task stays in `_keeping`, and no more is promised."""
+        try:
+            await self._host.keep(page)
+        except TidegateError as error:
+            log.error("mqtt_state_not_kept", reason=str(error))  # noqa: TRY400 - it says itself what happened
+            return
+        self._keeping.popleft()
+        self._server.kept(page.number, asyncio.get_running_loop().time())
+        self._end_turn()
+
+    async def _append(self, group: Group, earlier: Iterable[asyncio.Task[None]]) -> None:
+        """Have a group appended, and answer it once the groups and pages before it are done."""
+        server = self._server
+        error: BaseException | None = None
+        try:
+            if group.arrivals or group.receipts:
+                await self._host.append(group.arrivals, group.receipts)
+        except (Exception, asyncio.CancelledError) as raised:
+            error = raised
+        if not isinstance(error, asyncio.CancelledError) and (pending := [task for task in earlier if not task.done()]):
+            await asyncio.wait(pending)
+        if error is None and self._keeping and self._keeping[0].done():
+            error = TidegateError("what the messages changed in sessions was not kept")
+        self._appending.popleft()
+        now_s = asyncio.get_running_loop().time()
+        if error is None:
+            server.appended(group, now_s)
+        elif isinstance(error, PublishRefused):
+            log.warning("mqtt_publish_refused", client_ids=sorted(error.client_ids), reason=str(error))
+            server.refused(group, error.client_ids, now_s)
+        else:
+            trace = None if isinstance(error, TidegateError | asyncio.CancelledError) else error
+            log.error("mqtt_append_failed", messages=group.count, reason=str(error), exc_info=trace)
+            server.failed(group, now_s)
+        self._end_turn(at_once=True)  # what has waited does not wait for further reads
+
+    # Connections
+
+    def _connected(self, protocol: _ClientProtocol) -> bool:
+        """Take a new connection, unless there are too many."""
+        if len(self._protocols) >= self._limits.connections_max + self._limits.spare_sockets_max:
+            self.stats.connections_refused += 1
+            reason = f"server busy: connections_max is {self._limits.connections_max}"
+            now_s = asyncio.get_running_loop().time()
+            self._server.warnings.add("mqtt_server_busy", "", now_s, peer=protocol.connection.peer, reason=reason)
+            return False
+        self._protocols.add(protocol)
+        self._all_gone.clear()
+        self.stats.connections_accepted += 1
+        self.stats.connections_now = len(self._protocols)
+        return True
+
+    def _judge_login(self, connection: ServerConnection, login: Login) -> None:
+        self._logins[connection] = asyncio.get_running_loop().create_task(self._log_in(connection, login))
+
+    async def _log_in(self, connection: ServerConnection, login: Login) -> None:
+        access = self._server.rules[connection.rules]
+        assert access is not None
+        loop = asyncio.get_running_loop()
+        try:
+            client = await access.admit(login)
+        except MqttError as error:
+            connection.turn_away(error, loop.time())
+        else:
+            connection.admit(client, loop.time())
+        finally:
+            self._logins.pop(connection, None)
+        self._end_turn()
+
+    def _tls_refused(self, peer: str, reason: str) -> None:
+        self.stats.connections_refused += 1
+        log.warning("mqtt_tls_refused", peer=peer, reason=reason)
+
+    def _disconnected(self, protocol: _ClientProtocol) -> None:
+        self._protocols.discard(protocol)
+        login = self._logins.pop(protocol.connection, None)
+        if login is not None:
+            login.cancel()
+        self.stats.connections_now = len(self._protocols)
+        if not self._protocols:
+            self._all_gone.set()
+
+
+async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> None:
+    """Wait for tasks; at the deadline cancel them."""
+    if pending := set(tasks):
+        _, pending = await asyncio.wait(pending, timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
+    for task in pending:
+        task.cancel()
+    await asyncio.gather(*pending, return_exceptions=True)
+
+
+class _Poller:
+    """Reads all plain sockets that are ready in one callback of the loop, and in one turn. asyncio's way from a socket
+    to its protocol costs more than passing on the one message that a device has sent.
+    """
+
+    def __init__(self, end_turn: Callable[[], None]) -> None:
+        self._end_turn = end_turn
+        self._watched: dict[int, _ClientProtocol] = {}
+        self._epoll: select.epoll
+        """Open while any is watched."""
+
+    def watch(self, descriptor: int, protocol: _ClientProtocol, loop: asyncio.AbstractEventLoop) -> None:
+        if not self._watched:
+            self._epoll = select.epoll()
+            loop.add_reader(self._epoll.fileno(), self._read, loop)
+        self._epoll.register(descriptor, select.EPOLLIN)
+        self._watched[descriptor] = protocol
+
+    def forget(self, descriptor: int, loop: asyncio.AbstractEventLoop) -> None:
+        del self._watched[descriptor]
+        self._epoll.unregister(descriptor)
+        if not self._watched:
+            loop.remove_reader(self._epoll.fileno())
+            self._epoll.close()
+
+    def _read(self, loop: asyncio.AbstractEventLoop) -> None:
+        now_s, watched = loop.time(), self._watched
+        for descriptor, _ in self._epoll.poll(0, len(watched)):
+            protocol = watched.get(descriptor)
+            if protocol is None:  # paused or closed by what another has sent
+                continue
+            try:
+                if data := os.read(descriptor, _READ_BYTES_MAX):
+                    protocol.connection.receive(data, now_s)
+                else:
+                    protocol.close()
+            except BlockingIOError:
+                pass
+            except OSError:
+                protocol.abort()
+            except Exception as error:  # a fault of ours costs one connection, as in asyncio
+                loop.call_exception_handler({"message": "an MQTT connection failed", "exception": error})
+                protocol.abort()
+        self._end_turn()
+
+
+class _ClientProtocol(asyncio.BufferedProtocol):
+    """One socket. All of them read into one buffer: what was read is handled before anyone reads again.
+
+    A plain one, without TLS or WebSocket, goes over to the `_Poller` with its first read, and again after each pause.
+    """
+
+    connection: ServerConnection
+
+    def __init__(self, endpoint: MqttEndpoint, loop: asyncio.AbstractEventLoop, rules: str, *, is_plain: bool) -> None:
+        self._endpoint = endpoint
+        self._is_plain = is_plain
+        self._polled: int | None = None
+        """Its descriptor, while the poller reads it."""
+        self._rules = rules
+        self._loop = loop
+        self._view = memoryview(endpoint._read_buffer)
+        self._transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+        limits = self._endpoint._limits
+        peer = transport.get_extra_info("peername")
+        self.connection = self._endpoint._server.accept(
+            self,
+            peer=str(peer and Address(*peer[:2])),
+            peer_name=peer_name(transport),
+            rules=self._rules,
+            now_s=self._loop.time(),
+        )
+        if not self._endpoint._connected(self):
+            transport.abort()
+            return
+        transport.set_write_buffer_limits(high=limits.outbound_bytes_max)
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
+        return self._view
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.connection.receive(bytes(self._view[:nbytes]), self._loop.time())
+        self._endpoint._end_read(self._loop)
+        assert self._transport is not None
+        if self._is_plain and self._transport.is_reading():
+            descriptor = self._transport.get_extra_info("socket").fileno()
+            self._endpoint._poller.watch(descriptor, self, self._loop)
+            self._polled = descriptor
+            self._transport.pause_reading()
+
+    def _leave_poller(self) -> None:
+        if self._polled is not None:
+            self._endpoint._poller.forget(self._polled, self._loop)
+            self._polled = None
+
+    def pause_writing(self) -> None:
+        self.connection.pause_writing(self._loop.time())
+
+    def resume_writing(self) -> None:
+        self.connection.resume_writing(self._loop.time())
+        self._endpoint._end_turn()
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - Protocol's signature
+        self._leave_poller()
+        self._endpoint._disconnected(self)
+        self.connection.connection_lost(self._loop.time())
+        self._endpoint._end_turn()
+
+    # What the connection asks for (Link)
+
+    def write(self, data: bytes) -> None:
+        assert self._transport is not None
+        self._transport.write(data)
+
+    def close(self) -> None:
+        assert self._transport is not None
+        self._leave_poller()
+        self._transport.close()
+
+    def close_for_writing(self) -> None:
+        assert self._transport is not None
+        self._leave_poller()
+        try:
+            self._transport.write_eof()
+        except OSError:  # the client is gone already, and asyncio has not noticed
+            self._transport.abort()
+        self._transport.resume_reading()
+
+    def abort(self) -> None:
+        assert self._transport is not None
+        self._leave_poller()
+        self._transport.abort()
+
+    def pause_reading(self) -> None:
+        assert self._transport is not None
+        self._leave_poller()
+        self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        assert self._transport is not None
+        if not self._endpoint._closing and self._polled is None:
+            self._transport.resume_reading()

@@ -1,0 +1,499 @@
+"""A client's session on the server: what is on its way to it, what waits, and what it has half sent (QoS 2).
+
+It may outlive its connection (MQTT 5, section 4.1). Messages for a subscriber wait here while its window is full, its
+socket does not take more, or it is away; the queue is bounded, and what does not fit is dropped and counted.
+
+A message gets its number, and with it its packet id, when it is queued. So sending it changes nothing on disk, and
+after a restart it goes out under the same id.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
+from itertools import compress
+from typing import Final, NamedTuple
+
+from tidegate_broker.access import Access, Client
+from tidegate_broker.connections.output import Output
+from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.sessions.subscriptions import Grant
+from tidegate_broker.stats import EndpointStats, Warnings
+from tidegate_broker.storage.journal import Journal, Row
+from tidegate_wire.mqtt.encode import TopicAliases, encode, publish_parts
+from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
+from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.packets import PACKET_ID_MAX, ProtocolVersion, Pubrel, Will
+from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
+from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
+
+QUEUED_OVERHEAD_BYTES: Final = 300
+"""What a queued message takes in memory beside topic and payload (measured: 290)."""
+
+_V5: Final = ProtocolVersion.V5
+_DUP: Final = 0x08
+_U32_MAX: Final = 0xFFFF_FFFF
+_RELEASED: Final = (None,) * 9
+"""The row of a delivery whose PUBREC came."""
+
+Receipt = Callable[[ReasonCode | None], None]
+"""Is told a PUBACK's code, or that the packet is too large; None: the connection ended, or the message expired."""
+
+
+class Shared(NamedTuple):
+    """What all parts of one broker keep to and report to."""
+
+    limits: EndpointLimits
+    stats: EndpointStats
+    journal: Journal
+    warnings: Warnings
+
+
+class Qos2(Enum):
+    """Where an inbound QoS 2 message stands between PUBLISH and PUBREL."""
+
+    DELIVERED = auto()
+    """Subscribers have it, but it was not stored: when it comes again it is only appended."""
+    APPENDING = auto()
+    """Not safe yet; PUBREC is not sent."""
+    STORED = auto()
+    """PUBREC is sent; a PUBLISH with this packet id is a repetition."""
+
+
+class Delivery:
+    """A message on its way to subscribers; one for all that get it alike, so that it is encoded once."""
+
+    __slots__ = ("_parts", "expires_at_s", "identifiers", "message", "page", "qos", "retain", "size_bytes")
+
+    def __init__(
+        self, message: ReceivedMessage, qos: int, retain: bool, identifiers: tuple[int, ...], expires_at_s: float | None
+    ) -> None:
+        self.message = message
+        self.qos = qos
+        self.retain = retain
+        self.identifiers = identifiers
+        self.expires_at_s = expires_at_s
+        self.size_bytes = message.content_bytes + QUEUED_OVERHEAD_BYTES if qos else 0
+        """What it counts against the limits of a queue; 0 for a retained message, which is in memory anyway."""
+        self.page = 0
+        """Of the journal, on which it was queued."""
+        self._parts: tuple[ProtocolVersion, bytes, bytes] | None = None
+
+    def parts(self, version: ProtocolVersion, now_s: float) -> tuple[ProtocolVersion, bytes, bytes]:
+        """The version, and its PUBLISH in the two parts between which a packet id stands."""
+        parts = self._parts
+        if parts is not None and parts[0] is version and self.expires_at_s is None:
+            return parts
+        message, properties = self.message, NO_PROPERTIES
+        if version is _V5 and (self.identifiers or self.expires_at_s is not None or message.has_properties):
+            expiry_s = None if self.expires_at_s is None else max(1, round(self.expires_at_s - now_s))
+            properties = Properties(
+                payload_format_indicator=message.payload_format_indicator,
+                message_expiry_interval_s=expiry_s and min(expiry_s, _U32_MAX),
+                content_type=message.content_type,
+                response_topic=message.response_topic,
+                correlation_data=message.correlation_data,
+                subscription_identifiers=self.identifiers,
+                user_properties=message.user_properties,
+            )
+        first_byte = 0x30 | self.qos << 1 | self.retain
+        head, tail = publish_parts(
+            message.topic, message.payload, first_byte=first_byte, properties=properties, version=version
+        )
+        parts = self._parts = version, head, tail
+        return parts
+
+
+class Session:
+    """Compared by identity. `output` is None while the client is away."""
+
+    def __init__(self, number: int, client: Client, rules: str, access: Access | None, shared: Shared) -> None:
+        self.number = number
+        """Its key on disk; a client's next session has another."""
+        self.client = client
+        self.client_id = client.client_id
+        self.rules = rules
+        self.access = access
+        self.subscriptions: dict[str, Grant] = {}
+        self.expiry_interval_s = 0
+        self.is_kept = False
+        """Whether it is in the journal."""
+        self.will: Will | None = None
+        self.output: Output | None = None
+        self._limits, self._stats, self._journal, self._warnings = shared
+        self._aliases: TopicAliases | None = None
+        """Of this connection, if its client takes any."""
+        self._qos2: dict[int, Qos2] = {}
+        self._qos2_crcs: dict[int, int] = {}
+        """Of their topics and payloads."""
+        self._queue: deque[tuple[int, Delivery]] = deque()
+        """Each behind its number."""
+        self._inflight: dict[int, tuple[int, Delivery | None]] = {}
+        """By packet id in the order sent, until PUBACK or PUBCOMP; None once PUBREC came."""
+        self._to_resend: dict[int, None] = {}
+        """Packet ids in flight that this connection has not been sent yet."""
+        self._receipts: dict[int, Receipt] = {}
+        """Of what was handed to this connection, by number."""
+        self._next_number = 0
+        self._bytes = 0
+        self._assured_bytes = min(self._limits.queued_bytes_max, self._limits.outbound_bytes_max)
+        """What it may hold while it is connected, whatever the others do."""
+        self._retained_queued = 0
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a message would go out now."""
+        return self.output is not None and self.output.writable
+
+    def may_publish(self, topic: str) -> bool:
+        """Whether the client may publish there."""
+        return self.access is None or self.access.may_publish(self.client, topic)
+
+    def may_hear(self, topic: str) -> bool:
+        """Whether the client may be sent what is published there."""
+        return not topic.startswith(self._limits.reserved_topics) and self.may_be_handed(topic)
+
+    def may_be_handed(self, topic: str) -> bool:
+        """Whether its rules let the client read there."""
+        return self.access is None or self.access.may_hear(self.client, topic)
+
+    # Coming and going
+
+    def attach(self, output: Output, expiry_interval_s: int, aliases_max: int = 0) -> None:
+        """A connection begins; `send_queued` first sends what was not acknowledged, in its order and with DUP."""
+        self.output = output
+        aliases_max = min(aliases_max, self._limits.topic_alias_maximum)
+        self._aliases = TopicAliases(aliases_max, output.packet_bytes_max) if aliases_max else None
+        self.expiry_interval_s = expiry_interval_s
+        self._to_resend = dict.fromkeys(self._inflight)
+        self.is_kept |= self._journal.is_durable and expiry_interval_s > 0
+        self._write(None, None)
+
+    def detach(self, ends_at_s: float) -> None:
+        """The connection is gone, and the session stays."""
+        self.output = self._aliases = None
+        if self._receipts:
+            self._withdraw_handed()
+        self._write(ends_at_s, max((number for number, _ in self._inflight.values()), default=-1))
+
+    def discard(self) -> None:
+        """Give back what queue and packet ids hold: the session ends."""
+        self.output = None
+        for packet_id in list(self._qos2):
+            self.set_qos2(packet_id, None)
+        for number, delivery in (*self._inflight.values(), *self._queue):
+            self._drop(number, delivery)
+        self._queue.clear()
+        self._inflight.clear()
+        if self.is_kept:
+            self._journal.delete(("sessions", self.number))
+        self.is_kept = False
+
+    def restore_delivery(self, row: Row, last_sent: int | None) -> None:
+        """Take up a row of `deliveries`. Without `last_sent` the client was connected, and may have had a window."""
+        _, number, qos, retain, identifiers, *columns = row
+        self._next_number = number + 1
+        packet_id = number % PACKET_ID_MAX + 1
+        if qos is None:
+            self._inflight[packet_id] = (number, None)
+            return
+        message, expires_at_s = self._journal.message(columns, retain=bool(retain))
+        delivery = Delivery(message, qos, bool(retain), tuple(map(int, identifiers.split())), expires_at_s)
+        self._bytes += delivery.size_bytes
+        self._stats.queued_bytes += delivery.size_bytes
+        self._stats.queued_now += 1
+        was_sent = len(self._inflight) < self._limits.inflight_max if last_sent is None else number <= last_sent
+        if was_sent and not self._queue and packet_id not in self._inflight:
+            self._inflight[packet_id] = (number, delivery)
+        elif self.may_hear(message.topic):
+            self._queue.append((number, delivery))
+        else:
+            self._drop(number, delivery)
+
+    def _write(self, ends_at_s: float | None, last_sent: int | None) -> None:
+        if self.is_kept:
+            row = (*self.client, self.rules, self.expiry_interval_s, self._journal.unix_ms(ends_at_s), last_sent)
+            self._journal.put(("sessions", self.number), row)
+
+    # What the client sends at QoS 2
+
+    @property
+    def qos2_count(self) -> int:
+        """QoS 2 messages of the client between PUBLISH and PUBREL."""
+        return len(self._qos2)
+
+    def qos2_state(self, packet_id: int) -> Qos2 | None:
+        """Where the client's QoS 2 message stands; None if there is none with this packet id."""
+        return self._qos2.get(packet_id)
+
+    def forget_stale_qos2(self, packet_id: int, crc: int) -> None:
+        """Other bytes under a packet id that is taken are no repetition: the client has lost its half of the session,
+        or ours comes from a backup.
+        """
+        if self._qos2_crcs.get(packet_id, crc) != crc:
+            self.set_qos2(packet_id, None)
+
+    def set_qos2(self, packet_id: int, state: Qos2 | None, crc: int = 0) -> None:
+        """Say where it stands, the first time with its `crc`; None frees the packet id."""
+        before = self._qos2.pop(packet_id, None)
+        self._stats.qos2_now += (state is not None) - (before is not None)
+        crc = self._qos2_crcs.pop(packet_id, crc)
+        if state is not None:
+            self._qos2[packet_id], self._qos2_crcs[packet_id] = state, crc
+        if self.is_kept and state is not before:
+            key = ("qos2_received", self.number, packet_id)
+            if state is None:
+                self._journal.delete(key)
+            else:
+                self._journal.put(key, (state is Qos2.STORED, crc))
+
+    def qos2_receipt(self, packet_id: int) -> tuple[Row, Row]:
+        """The change to keep in the transaction that stores the message."""
+        return ("qos2_received", self.number, packet_id), (True, self._qos2_crcs[packet_id])
+
+    def qos2_appended(self, packet_id: int) -> None:
+        """It is safe, and so is its receipt. A session that ended meanwhile does not remember it."""
+        if self._qos2.get(packet_id) is Qos2.APPENDING:
+            self._qos2[packet_id] = Qos2.STORED
+
+    # What the client is sent
+
+    @property
+    def queued(self) -> int:
+        """Messages that wait, sent ones not counted."""
+        return len(self._queue)
+
+    def deliver_qos0(
+        self, packets: Sequence[bytes], payloads_bytes: Sequence[int], *, is_retained: bool = False
+    ) -> None:
+        """Send encoded PUBLISH packets if the client takes them, or drop them; retained ones it has just asked for."""
+        output = self.output
+        assert output is not None
+        if not output.writable and not is_retained:
+            self._stats.qos0_dropped += len(packets)
+            return
+        if output.packet_bytes_max < PACKET_BYTES_MAX:
+            fits = [len(packet) <= output.packet_bytes_max for packet in packets]
+            packets, payloads_bytes = list(compress(packets, fits)), list(compress(payloads_bytes, fits))
+        output.send(b"".join(packets if self._aliases is None else map(self._aliases.apply, packets)))
+        self._stats.messages_delivered += len(packets)
+        self._stats.payload_bytes_delivered += sum(payloads_bytes)
+
+    def pass_on(self, message: ReceivedMessage, packet: bytes, version: ProtocolVersion) -> bool:
+        """Send a plain PUBLISH as it came, but for its packet id; returns False if it has to be encoded or queued."""
+        output, stats = self.output, self._stats
+        if output is None or output.version is not version or not output.writable:
+            return False
+        if len(packet) > output.packet_bytes_max:
+            return False
+        if message.qos:
+            number, inflight = self._next_number, self._inflight
+            packet_id = number % PACKET_ID_MAX + 1
+            if self._queue or self._to_resend or len(inflight) >= output.send_window or packet_id in inflight:
+                return False
+            delivery = Delivery(message, 1, False, (), None)
+            size = delivery.size_bytes
+            if self._bytes + size > self._assured_bytes:
+                return False
+            if self.is_kept:
+                self._keep(number, delivery)
+            inflight[packet_id] = (number, delivery)
+            self._next_number += 1
+            self._bytes += size
+            stats.queued_bytes += size
+            stats.queued_now += 1
+            id_end = len(packet) - len(message.payload) - (version is _V5)
+            packet = packet_id.to_bytes(2).join((packet[: id_end - 2], packet[id_end:]))
+        output.send(packet if self._aliases is None else self._aliases.apply(packet))
+        stats.messages_delivered += 1
+        stats.payload_bytes_delivered += len(message.payload)
+        return True
+
+    def deliver(self, deliveries: Sequence[Delivery], now_s: float) -> None:
+        """Send at QoS 1 or 2, or queue behind what waits."""
+        size = sum([delivery.size_bytes for delivery in deliveries])
+        limit = self._limit_met(len(deliveries), size)
+        if limit is None:
+            self._enqueue(deliveries, size)
+            self.send_queued(now_s)
+        elif len(deliveries) > 1:
+            for delivery in deliveries:
+                self.deliver([delivery], now_s)
+        else:
+            self._stats.queue_dropped += 1
+            self._warnings.add("mqtt_queue_full", self.client_id, now_s, topic=deliveries[0].message.topic, limit=limit)
+
+    def hand(self, delivery: Delivery, receipt: Receipt, now_s: float) -> None:
+        """Send at QoS 0 or 1 on this connection alone: the host keeps the message, and decides on another attempt."""
+        output = self.output
+        assert output is not None
+        _, head, tail = delivery.parts(output.version, now_s)
+        if len(head) + 2 * delivery.qos + len(tail) > output.packet_bytes_max:
+            receipt(ReasonCode.PACKET_TOO_LARGE)
+        elif not delivery.qos:
+            output.send(head + tail)
+            self._stats.messages_delivered += 1
+            self._stats.payload_bytes_delivered += len(delivery.message.payload)
+            receipt(ReasonCode.SUCCESS)
+        else:
+            self._enqueue([delivery], delivery.size_bytes)
+            number = self._next_number - 1
+            if self.is_kept:  # on the page on which it was put, so the disk never has it
+                self._journal.delete(("deliveries", self.number, number))
+            self._receipts[number] = receipt
+            self.send_queued(now_s)
+
+    def _withdraw_handed(self) -> None:
+        handed = [entry for entry in (*self._inflight.values(), *self._queue) if entry[0] in self._receipts]
+        self._inflight = {key: entry for key, entry in self._inflight.items() if entry[0] not in self._receipts}
+        self._queue = deque(entry for entry in self._queue if entry[0] not in self._receipts)
+        for entry in handed:
+            self._drop(*entry)
+
+    def acknowledge(self, packet_ids: Iterable[int], now_s: float, code: ReasonCode = ReasonCode.SUCCESS) -> None:
+        """The client's PUBACKs: QoS 1 messages are delivered, and the window has room."""
+        inflight = self._inflight
+        for packet_id in packet_ids:
+            number, delivery = inflight.get(packet_id, (0, None))
+            if delivery is not None and delivery.qos == 1:
+                del inflight[packet_id]
+                self._to_resend.pop(packet_id, None)  # it may answer what the connection before this one sent
+                self._drop(number, delivery, code)
+            elif packet_id in inflight:
+                raise ProtocolViolationError(f"PUBACK for packet id {packet_id}, which was sent with QoS 2")
+        self.send_queued(now_s)
+
+    def receive(self, packet_id: int, reason: ReasonCode, now_s: float) -> None:
+        """The client's PUBREC: it has a QoS 2 message, or refuses it. After PUBREL it would take the message for a new
+        one, so by then the disk must know that it is not to be sent again.
+        """
+        output = self.output
+        assert output is not None
+        number, delivery = self._inflight.get(packet_id, (0, None))
+        if delivery is not None:
+            if delivery.qos != 2:
+                raise ProtocolViolationError(f"PUBREC for packet id {packet_id}, which was sent with QoS 1")
+            self._drop(number, delivery)
+            self._inflight[packet_id] = (number, None)
+            if self.is_kept:
+                self._journal.put(("deliveries", self.number, number), _RELEASED)
+                output.wait_for_journal()
+        if reason.is_error:
+            self.complete(packet_id, now_s)
+            return
+        output.send(encode(Pubrel(packet_id=packet_id), output.version))
+
+    def complete(self, packet_id: int, now_s: float) -> None:
+        """The client's PUBCOMP: a QoS 2 message is delivered, and the window has room."""
+        if packet_id in self._inflight:
+            if self._inflight[packet_id][1] is not None:
+                raise ProtocolViolationError(f"PUBCOMP for packet id {packet_id}, for which no PUBREL was sent")
+            self._drop(*self._inflight.pop(packet_id))
+            self._to_resend.pop(packet_id, None)
+            self.send_queued(now_s)
+
+    def send_queued(self, now_s: float) -> None:
+        """Send what waits, as far as window and socket allow."""
+        output, queue, inflight = self.output, self._queue, self._inflight
+        if output is None or not output.writable or not (queue or self._to_resend):
+            return
+        parts = self._resend(output, now_s) if self._to_resend else []
+        room = 0 if self._to_resend else output.send_window - len(inflight)
+        version, before = output.version, len(inflight)
+        while queue and room > 0:
+            number, delivery = entry = queue[0]
+            packet_id = number % PACKET_ID_MAX + 1
+            if packet_id in inflight:
+                break
+            queue.popleft()
+            _, head, tail = delivery.parts(version, now_s)
+            if delivery.expires_at_s is not None and delivery.expires_at_s <= now_s:
+                self._stats.queue_expired += 1
+                self._drop(number, delivery)
+            elif len(head) + 2 + len(tail) > output.packet_bytes_max:
+                self._drop(number, delivery)  # counts as delivered (MQTT 5, section 3.1.2.11.4)
+            else:
+                if delivery.qos == 2 and self.is_kept:  # after a crash it would go out again under another id
+                    output.wait_for_journal(delivery.page)
+                inflight[packet_id] = entry
+                pieces = (head, packet_id.to_bytes(2), tail)
+                parts += pieces if self._aliases is None else (self._aliases.apply(b"".join(pieces)),)
+                self._stats.payload_bytes_delivered += len(delivery.message.payload)
+                room -= 1
+        if parts:
+            self._stats.messages_delivered += len(inflight) - before
+            output.send(b"".join(parts))
+
+    def _resend(self, output: Output, now_s: float) -> list[bytes]:
+        parts: list[bytes] = []
+        for packet_id in list(self._to_resend):
+            if len(self._inflight) - len(self._to_resend) >= output.send_window:
+                break
+            del self._to_resend[packet_id]
+            _, delivery = self._inflight[packet_id]
+            if delivery is None:
+                parts.append(encode(Pubrel(packet_id=packet_id), output.version))
+                continue
+            _, head, tail = delivery.parts(output.version, now_s)
+            if len(head) + 2 + len(tail) > output.packet_bytes_max:
+                self._drop(*self._inflight.pop(packet_id))
+            else:
+                parts += (bytes([head[0] | _DUP]), head[1:], packet_id.to_bytes(2), tail)
+                self._stats.messages_delivered += 1
+                self._stats.payload_bytes_delivered += len(delivery.message.payload)
+        return parts
+
+    def _limit_met(self, count: int, size: int) -> str | None:
+        """The limit that leaves no room for so many messages more, as an edge's settings call it."""
+        limits, stats = self._limits, self._stats
+        if not size:
+            is_full = stats.retained_queued_now + count > limits.retained_queued_max
+            return "retained messages that wait for all subscribers" if is_full else None
+        if max(0, len(self._queue) - self._retained_queued) + count > limits.queued_messages_max:
+            return "queue_messages_max"
+        if self._bytes + size > limits.queued_bytes_max and (self._bytes or count > 1):
+            return "queue_bytes_max"
+        has_share = self.output is not None and self._bytes + size <= limits.outbound_bytes_max
+        if stats.queued_bytes + size > limits.queued_bytes_total_max and not has_share:  # the absent starve nobody
+            return "queue_total_bytes_max"
+        return None
+
+    def _enqueue(self, deliveries: Sequence[Delivery], size: int) -> None:
+        stats = self._stats
+        self._bytes += size
+        stats.queued_bytes += size
+        stats.queued_now += len(deliveries)
+        if not size:
+            self._retained_queued += len(deliveries)
+            stats.retained_queued_now += len(deliveries)
+        number = self._next_number
+        for delivery in deliveries:
+            while number % PACKET_ID_MAX + 1 in self._inflight:
+                number += 1
+            self._queue.append((number, delivery))
+            if self.is_kept:
+                self._keep(number, delivery)
+            number += 1
+        self._next_number = number
+
+    def _keep(self, number: int, delivery: Delivery) -> None:
+        journal = self._journal
+        delivery.page = journal.page
+        grant = (delivery.qos, delivery.retain, " ".join(map(str, delivery.identifiers)))
+        row = grant + journal.message_row(delivery.message, delivery.expires_at_s)
+        journal.put(("deliveries", self.number, number), row, is_new=True)
+
+    def _drop(self, number: int, delivery: Delivery | None, code: ReasonCode | None = None) -> None:
+        if number in self._receipts:
+            self._receipts.pop(number)(code)
+        elif self.is_kept:
+            self._journal.delete(("deliveries", self.number, number))
+        if delivery is not None:
+            stats, size = self._stats, delivery.size_bytes
+            self._bytes -= size
+            stats.queued_bytes -= size
+            stats.queued_now -= 1
+            if not size:
+                self._retained_queued -= 1
+                stats.retained_queued_now -= 1

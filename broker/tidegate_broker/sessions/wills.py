@@ -1,0 +1,152 @@
+"""Wills: what is published for a client that goes without a goodbye (MQTT 5, section 3.1.2.5).
+
+A will is on disk from CONNECT on. After a restart its client has the time of its keep-alive to come back, so that a
+device that died meanwhile is said to be dead, and one that lives is not. Some programs take a new client id at each
+start, and never come back under the old one: see `make_way`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from tidegate_broker.access import Access, Client
+from tidegate_broker.sessions.session import Session, Shared
+from tidegate_broker.storage.journal import Row
+from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.packets import Will
+
+RETURN_S_MIN: Final = 5.0
+"""What a client has at least to come back after a restart: libraries pause between their attempts."""
+RETURN_S_WITHOUT_KEEP_ALIVE: Final = 90.0
+"""As with the usual keep-alive of a minute."""
+
+
+class _Pending(NamedTuple):
+    message: ReceivedMessage
+    client: Client
+    rules: str
+    due_s: float
+    has_failed: bool
+    """False where it was the server that went."""
+
+
+class Wills:
+    """Those of connected clients are in their sessions, those that wait are here; `publish` takes one that is due."""
+
+    def __init__(
+        self, shared: Shared, rules: Mapping[str, Access | None], publish: Callable[[ReceivedMessage, float], None]
+    ) -> None:
+        self._stats, self._journal = shared.stats, shared.journal
+        self._rules = rules
+        self._publish = publish
+        self._pending: dict[str, _Pending] = {}
+        self._awaited: dict[str, dict[str, _Pending]] = {}
+        """By topic and client id, those of the clients that were connected when the server went."""
+
+    def restore(self, rows: Iterable[Row], now_s: float) -> None:
+        """Begin with what was kept."""
+        for client_id, username, rules, wait_s, due_ms, retain, interval_s, *columns in rows:
+            message, _ = self._journal.message(columns, retain=bool(retain))
+            due_s = self._journal.time_s(due_ms)
+            self._pending[client_id] = _Pending(
+                replace(message, message_expiry_interval_s=interval_s),
+                Client(client_id, username),
+                rules if rules in self._rules else "",
+                now_s + wait_s if due_s is None else min(due_s, now_s + wait_s),  # the clock may have gone back
+                has_failed=due_s is not None,
+            )
+            if due_s is None:
+                self._awaited.setdefault(message.topic, {})[client_id] = self._pending[client_id]
+
+    def make_way(self, session: Session, will: Will | None, now_s: float) -> None:
+        """A new client id with a will on the topic of an awaited client is taken for its successor. The old will is
+        published now: later its "offline" would stand over the successor's "online", for good.
+        """
+        if will is None or session.client_id in self._awaited.get(will.topic, ()):
+            return
+        if will.topic in self._awaited and session.may_publish(will.topic):
+            for client_id, pending in self._awaited.pop(will.topic).items():
+                if self._pending.get(client_id) is pending:
+                    self._execute(client_id, now_s)
+
+    def deposit(self, session: Session, will: Will | None, keep_alive_timeout_s: float) -> None:
+        """A client has connected."""
+        session.will = will
+        if will is not None:
+            wait_s = max(RETURN_S_MIN, keep_alive_timeout_s or RETURN_S_WITHOUT_KEEP_ALIVE, _delay_s(session, will))
+            self._write(session, will_message(session.client_id, will), wait_s, None)
+
+    def leave(self, session: Session, now_s: float, *, has_failed: bool) -> None:
+        """A connection is gone; its will is published, now or after its delay, or dropped."""
+        will, session.will = session.will, None
+        if will is None:
+            return
+        if not has_failed:
+            self._erase(session.client_id)
+            return
+        message, delay_s = will_message(session.client_id, will), _delay_s(session, will)
+        self._pending[session.client_id] = _Pending(message, session.client, session.rules, now_s + delay_s, True)
+        if delay_s:
+            self._write(session, message, delay_s, now_s + delay_s)
+        else:
+            self._execute(session.client_id, now_s)
+
+    def come_back(self, client_id: str) -> None:
+        """A client is there again before its will was due."""
+        if self._pending.pop(client_id, None) is not None:
+            self._erase(client_id)
+
+    def session_ended(self, client_id: str, now_s: float) -> None:
+        """A will does not wait for its delay longer than its session lasts."""
+        if client_id in self._pending and self._pending[client_id].has_failed:
+            self._execute(client_id, now_s)
+
+    def tick(self, now_s: float) -> None:
+        """Publish those that are due."""
+        if not self._pending:
+            self._awaited.clear()
+        for client_id in [client_id for client_id, pending in self._pending.items() if pending.due_s <= now_s]:
+            self._execute(client_id, now_s)
+
+    def _execute(self, client_id: str, now_s: float) -> None:
+        pending = self._pending.pop(client_id)
+        self._erase(client_id)
+        access = self._rules[pending.rules]
+        if access is None or access.may_publish(pending.client, pending.message.topic):
+            self._publish(pending.message, now_s)
+        else:
+            self._stats.publishes_refused += 1
+
+    def _write(self, session: Session, message: ReceivedMessage, wait_s: float, due_s: float | None) -> None:
+        journal = self._journal
+        terms = (wait_s, journal.unix_ms(due_s), message.retain, message.message_expiry_interval_s)
+        row = (session.client.username, session.rules, *terms, *journal.message_row(message, None))
+        journal.put(("wills", session.client_id), row, is_new=due_s is None)
+
+    def _erase(self, client_id: str) -> None:
+        self._journal.delete(("wills", client_id))
+        self._journal.is_awaited |= self._journal.is_durable
+
+
+def _delay_s(session: Session, will: Will) -> int:
+    return min(will.properties.will_delay_interval_s or 0, session.expiry_interval_s)
+
+
+def will_message(client_id: str, will: Will) -> ReceivedMessage:
+    """What a client's will says when its time has come."""
+    properties = will.properties
+    return ReceivedMessage(
+        client_id=client_id,
+        topic=will.topic,
+        payload=will.payload,
+        qos=will.qos,
+        retain=will.retain,
+        user_properties=properties.user_properties,
+        content_type=properties.content_type,
+        response_topic=properties.response_topic,
+        correlation_data=properties.correlation_data,
+        payload_format_indicator=properties.payload_format_indicator,
+        message_expiry_interval_s=properties.message_expiry_interval_s,
+    )

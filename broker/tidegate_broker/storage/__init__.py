@@ -1,0 +1,1 @@
+"""Defines what the broker asks of the program that stores its messages and its state."""

@@ -1,0 +1,176 @@
+"""Keeping one part running: started, watched, started again with growing pauses when it ends, and killed on request."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import Callable
+from enum import StrEnum
+from pathlib import Path
+from typing import Final
+
+from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity, identify
+from tidegate_runtime.address import Address
+
+FIRST_S: Final = 0.5
+LONGEST_S: Final = 30.0
+STEADY_S: Final = 60.0
+"""A part that ran this long has recovered: what ended it then is something new."""
+
+
+class Restarts:
+    """The pauses of one part: each twice as long as the one before, until it runs steadily again."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        """How often it was started again."""
+        self._pause_s = FIRST_S
+
+    def after(self, ran_s: float) -> float:
+        """The pause after it ended, having run for `ran_s`."""
+        self.count += 1
+        if ran_s >= STEADY_S:
+            self._pause_s = FIRST_S
+        pause_s = self._pause_s
+        self._pause_s = min(LONGEST_S, 2 * pause_s)
+        return pause_s
+
+
+LOG_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Weeks of a healthy part; with the one before, two such files a part."""
+
+
+def bound_log(path: Path) -> None:
+    """Begin a log anew that has grown too long; what it held is kept as PATH.1 until the next time."""
+    if not path.exists() or path.stat().st_size <= LOG_BYTES_MAX:
+        return
+    shutil.copyfile(path, path.with_name(f"{path.name}.1"))
+    os.truncate(path, 0)
+
+
+Tell = Callable[[str], None]
+
+
+class PartState(StrEnum):
+    """Where a part is in its life."""
+
+    STARTING = "starting"
+    UP = "up"
+    KILLED = "killed"
+    """By kill -9, on request; it is started again."""
+    ENDED = "ended"
+    """By itself; it is started again after a pause."""
+    STOPPED = "stopped"
+
+
+class ProcessSupervisor:
+    """Keeps `part` running.
+
+    Args:
+        part: the process.
+        what: what it is, in words.
+        tell: told what a person should know.
+        changed: called when there is another process.
+        on_ready: told where it listens, each time it does.
+    """
+
+    def __init__(
+        self,
+        part: Process,
+        *,
+        what: str,
+        tell: Tell,
+        changed: Callable[[], None],
+        on_ready: Callable[[Address], None] | None = None,
+    ) -> None:
+        self.part = part
+        self.what = what
+        self.state = PartState.STARTING
+        self.address: Address | None = None
+        self.identity: ProcessIdentity | None = None
+        self.up = asyncio.Event()
+        """Set while it is up."""
+        self._tell = tell
+        self._changed = changed
+        self._on_ready = on_ready
+        self._restarts = Restarts()
+        self._down_s: float | None = None
+        """For how long it stays down after the kill that was asked for."""
+        self._since_s = time.monotonic()
+
+    @property
+    def restarts(self) -> int:
+        """How often it was started again."""
+        return self._restarts.count
+
+    @property
+    def state_s(self) -> float:
+        """For how long it has been in its state."""
+        return time.monotonic() - self._since_s
+
+    async def run(self) -> None:
+        """Keep it running until cancelled.
+
+        Raises:
+            PartFailedError: it did not come up the first time: then something is wrong that trying again won't mend.
+        """
+        first = True
+        while True:
+            started_s = time.monotonic()
+            try:
+                await self._start()
+            except PartFailedError:
+                if first:
+                    raise
+                self.part.kill()
+            else:
+                if not first:
+                    self._tell(f"{self.part.name} is up again")
+                first = False
+            code = await self.part.ended()
+            self.up.clear()
+            await asyncio.sleep(self._pause_s(code, time.monotonic() - started_s))
+
+    async def kill(self, down_s: float) -> float:
+        """kill -9, and start it again `down_s` later; returns when it was killed, by time.monotonic()."""
+        self._down_s = down_s
+        killed_s = time.monotonic()
+        self.part.kill()
+        self.up.clear()
+        self._enter(PartState.KILLED)
+        return killed_s
+
+    async def stop(self) -> None:
+        """SIGTERM; `run` has to be cancelled before."""
+        await self.part.stop()
+        self._enter(PartState.STOPPED)
+
+    async def _start(self) -> None:
+        self._enter(PartState.STARTING)
+        bound_log(self.part.log_path)
+        self.part.start()
+        self.identity = identify(self.part.pid)
+        self._changed()
+        if isinstance(self.part, Part):
+            self.address = await self.part.ready()
+            if self._on_ready is not None:
+                self._on_ready(self.address)
+        self._enter(PartState.UP)
+        self.up.set()
+
+    def _pause_s(self, code: int, ran_s: float) -> float:
+        if self._down_s is not None:
+            pause_s, self._down_s = self._down_s, None
+            self._tell(f"{self.part.name} is killed with kill -9, as asked; it is started again in {pause_s:.1f} s")
+            return pause_s
+        pause_s = self._restarts.after(ran_s)
+        self._enter(PartState.ENDED)
+        how = f"signal {-code}" if code < 0 else f"exit code {code}"
+        self._tell(f"{self.part.name} ended by itself ({how}; see {self.part.log_path}); again in {pause_s:.1f} s")
+        return pause_s
+
+    def _enter(self, state: PartState) -> None:
+        self.state = state
+        self._since_s = time.monotonic()

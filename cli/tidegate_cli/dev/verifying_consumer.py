@@ -1,0 +1,138 @@
+"""A consumer that reads everything from now on, and the edge's own count beside it: both together are the proof."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+from tidegate.consumer import Consumer
+from tidegate.verification import SequenceSet
+from tidegate_cli.dev.data_dir import EDGE, EdgeLog, Stored
+from tidegate_cli.local.topology import STREAM
+
+
+class SequenceCheck:
+    """Follows the sequences of one edge in one stream from `begin` on; lower ones are not looked at.
+
+    The partitions of a stream are read side by side, so numbers come mixed; those of one device must rise.
+    """
+
+    def __init__(self, begin: int) -> None:
+        self.begin = begin
+        self.through = begin - 1
+        """Every number from `begin` to here was read."""
+        self.doubled = 0
+        self.out_of_order = 0
+        self._seen = SequenceSet()
+        self._last_of: dict[str, int] = {}
+
+    @property
+    def read(self) -> int:
+        """How many different events were read."""
+        return len(self._seen)
+
+    def take(self, device: str, sequence: int) -> None:
+        """A consumer read the event with this number."""
+        if sequence < self.begin:
+            return
+        if not self._seen.add(sequence):
+            self.doubled += 1
+            return
+        if sequence < self._last_of.get(device, 0):
+            self.out_of_order += 1
+        self._last_of[device] = sequence
+        while self.through + 1 in self._seen:
+            self.through += 1
+
+    def faults(self, end: int) -> list[str]:
+        """What is wrong with the numbers from `begin` to `end`, all of them acknowledged; nothing if all is well."""
+        lost = sum(number not in self._seen for number in range(self.through + 1, end + 1))
+        found = [(lost, "lost"), (self.doubled, "read twice"), (self.out_of_order, "read out of order")]
+        return [f"{count:,} {what}" for count, what in found if count > 0]
+
+
+QUIET_START_S: Final = 3.0
+"""The first event has to be read within this time after the start; where none comes, nothing is being published."""
+
+
+class VerifyingConsumer:
+    """Reads and counts what the edge stores from now on.
+
+    Args:
+        edge_log: the edge's event log.
+        stored: what is in it now; the consumer has its place already, so that nothing newer escapes it.
+    """
+
+    def __init__(self, edge_log: EdgeLog, stored: Stored) -> None:
+        self.check = SequenceCheck(stored.last_sequence + 1)
+        self.stored = stored
+        self.most_buffered = stored.buffered
+        """The largest `stored.buffered` that was seen."""
+        self.longest_pause_s = 0.0
+        """Between two reads since `start_clock`."""
+        self.flowing = asyncio.Event()
+        """Set once something was read."""
+        self._edge_log = edge_log
+        self._read_at_s: float | None = None
+
+    @property
+    def acknowledged(self) -> int:
+        """Events that the edge acknowledged."""
+        return max(0, self.stored.last_sequence - self.check.begin + 1)
+
+    async def look(self) -> None:
+        """Bring `stored` up to date."""
+        self.stored = await asyncio.to_thread(self._edge_log.read)
+        self.most_buffered = max(self.most_buffered, self.stored.buffered)
+
+    def start_clock(self) -> None:
+        """Measure pauses from now on."""
+        self.longest_pause_s = 0.0
+
+    async def read(self, consumer: Consumer) -> None:
+        """Read until cancelled."""
+        take = self.check.take
+        async for events in consumer.batches():
+            now_s = time.monotonic()
+            if self._read_at_s is not None:
+                self.longest_pause_s = max(self.longest_pause_s, now_s - self._read_at_s)
+            self._read_at_s = now_s
+            self.flowing.set()
+            for event in events:
+                if event.edge == EDGE and event.sequence is not None:
+                    take(event.device, event.sequence)
+
+
+@asynccontextmanager
+async def watching(core: str, path: Path) -> AsyncIterator[VerifyingConsumer]:
+    """A witness that has seen events flow, if any do. `path`: the edge's event log.
+
+    Raises:
+        UnreachableError: the core does not answer.
+        UnknownStreamError: there is no stream yet.
+        IntegrityError: (at the end) a record batch is damaged, or the stream lost its end.
+    """
+    edge_log = EdgeLog(path)
+    async with Consumer(STREAM, core=core, start="latest") as consumer:
+        witness = VerifyingConsumer(edge_log, await asyncio.to_thread(edge_log.read))
+        reading = asyncio.create_task(witness.read(consumer), name="witness")
+        try:
+            await _until_events_flow(witness, reading)
+            yield witness
+        finally:
+            failed = reading.done()
+            reading.cancel()
+            await asyncio.gather(reading, return_exceptions=True)
+        if failed:
+            reading.result()
+
+
+async def _until_events_flow(witness: VerifyingConsumer, reading: asyncio.Task[None]) -> None:
+    flowing = asyncio.create_task(witness.flowing.wait())
+    await asyncio.wait([flowing, reading], timeout=QUIET_START_S, return_when=asyncio.FIRST_COMPLETED)
+    flowing.cancel()
+    await witness.look()

@@ -1,0 +1,1 @@
+"""Carries and stores votes, and tracks the leader of each partition."""

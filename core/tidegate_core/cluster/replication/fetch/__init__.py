@@ -1,0 +1,1 @@
+"""Copies records from leaders to followers, which fetch them."""

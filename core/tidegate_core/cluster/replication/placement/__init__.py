@@ -1,0 +1,1 @@
+"""Decides which nodes host, lead and vote on each partition."""

@@ -1,0 +1,219 @@
+"""A quorum as operators see and change it: how far the replicas of a partition are, and who votes on the metadata.
+
+The controller changes the metadata's voters one at a time (KIP-853). A node that is to vote follows the metadata
+already, as every node does, and becomes a voter once it has all of it. `caretaker` does what is left after a change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+from tidegate_core.cluster.metadata.image import MetadataImage
+from tidegate_core.cluster.replication.hosted_replica import HostedReplica
+from tidegate_core.cluster.replication.replicas import ReplicaManager
+from tidegate_core.cluster.replication.transport.messages import METADATA_KEY
+from tidegate_core.errors import NotLeader
+from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_core.raft.messages import ReplicaKey, is_unsure
+from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.kafka.messages import ErrorCode
+
+POLL_S: Final = 0.05
+"""Between two looks at whether a change can begin; it is rare, and waits for disks and elections."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaProgress:
+    """How far a replica is. Times are Unix times in milliseconds, -1 for never."""
+
+    node: NodeId
+    end_offset: Offset
+    """Of what it has on its disk; -1 while that is not known."""
+    last_fetch_ms: int
+    last_caught_up_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QuorumState:
+    """A partition as its leader sees it, in the offsets that clients see."""
+
+    epoch: LeaderEpoch
+    leader: NodeId
+    high_watermark: Offset
+    """-1 while it is not known."""
+    voters: tuple[ReplicaProgress, ...]
+    observers: tuple[ReplicaProgress, ...]
+
+
+def describe_quorum(replicas: ReplicaManager, key: ReplicaKey) -> QuorumState | None:
+    """A partition that this node leads; None if it does not."""
+    hosted = replicas.hosted(key)
+    if hosted is None or not hosted.replica.is_leader:
+        return None
+    replica, voters = hosted.replica, hosted.partition.voters
+    unix_ms, loop_ms = replicas.wall_clock_ms(), replicas.now_ms()
+
+    def told(offset: Offset) -> Offset:
+        return offset if offset < 0 or key == METADATA_KEY else hosted.partition.log.client_offsets.end_at(offset)
+
+    def progress_of(node: NodeId) -> ReplicaProgress:
+        if node == replicas.node_id:
+            end_offset = told(hosted.partition.synced_offset)
+            return ReplicaProgress(node=node, end_offset=end_offset, last_fetch_ms=unix_ms, last_caught_up_ms=unix_ms)
+        progress = replica.progress.get(node)
+        if progress is None:
+            return ReplicaProgress(node=node, end_offset=Offset(-1), last_fetch_ms=-1, last_caught_up_ms=-1)
+
+        def unix(at_ms: int) -> int:
+            return -1 if at_ms < 0 else unix_ms - (loop_ms - at_ms)
+
+        # While nothing is new a follower's fetches do not name the partition, and it has all there is.
+        fetched_ms = replicas.sessions.last_fetch_ms.get(node, -1)
+        has_all = progress.end_offset >= hosted.partition.log_end_offset
+        return ReplicaProgress(
+            node=node,
+            end_offset=told(progress.end_offset),
+            last_fetch_ms=unix(fetched_ms),
+            last_caught_up_ms=unix(fetched_ms if has_all else progress.last_caught_up_ms),
+        )
+
+    return QuorumState(
+        epoch=replica.epoch,
+        leader=replicas.node_id,
+        high_watermark=told(replica.high_watermark) if replica.is_settled else Offset(-1),
+        voters=tuple(progress_of(node) for node in voters),
+        observers=tuple(
+            progress_of(node) for node in sorted({replicas.node_id, *replica.progress}) if node not in voters
+        ),
+    )
+
+
+def low_watermark(replicas: ReplicaManager, hosted: HostedReplica) -> Offset:
+    """The lowest log start of the replicas in step, of a partition that this node leads (KIP-107)."""
+    starts = [hosted.partition.log_start_offset]
+    for session in hosted.sessions:
+        followed = session.followed.get(hosted.key)
+        if followed is not None and replicas.followers.is_in_step(hosted, session.follower):
+            starts.append(followed.log_start_offset)
+    return min(starts)
+
+
+class VoterChanges:
+    """Every node has one; `image` says which nodes there are, and which disks they have."""
+
+    def __init__(self, replicas: ReplicaManager, image: MetadataImage) -> None:
+        self._replicas = replicas
+        self._image = image
+        self._changing = asyncio.Lock()
+
+    async def add(self, node: NodeId, directory_id: UUID | None, timeout_s: float, *, awaits_commit: bool) -> None:
+        """Let a node vote that runs as a part of the cluster; `directory_id` is of its disk, None for the one it has.
+
+        Raises:
+            KafkaError: DUPLICATE_VOTER, BROKER_ID_NOT_REGISTERED: it votes, or is no node of the cluster.
+                INVALID_VOTER_KEY: it has another disk. REQUEST_TIMED_OUT: it does not catch up, or the change is not
+                committed; the message says which. NOT_CONTROLLER: another node has to do it.
+            PartitionError: the disk failed.
+        """
+        began_ms = self._replicas.now_ms()  # it has to say something after that: two voters can't do without one
+        async with self._turn(timeout_s, f"node {node} has not caught up with the metadata"):
+            while True:
+                hosted = self._led()
+                voters = hosted.partition.voters
+                if node in voters:
+                    raise KafkaError(ErrorCode.duplicate_voter, f"node {node} votes already")
+                self._check_new(node, directory_id)
+                is_alive = self._replicas.sessions.last_fetch_ms.get(node, -1) > began_ms
+                has_all = self._replicas.followers.has_everything(hosted, node)
+                if is_alive and has_all and hosted.replica.can_change_voters:
+                    break
+                await asyncio.sleep(POLL_S)
+            await self._change(hosted, (*voters, node), awaits_commit=awaits_commit)
+
+    def _check_new(self, node: NodeId, directory_id: UUID | None) -> None:
+        info = self._image.nodes.get(node)
+        if info is None:
+            raise KafkaError(
+                ErrorCode.broker_id_not_registered, f"there is no node {node}: start it first, as a part of the cluster"
+            )
+        if directory_id is not None and directory_id != info.directory_id:
+            raise KafkaError(
+                ErrorCode.invalid_voter_key, f"node {node} has the directory {info.directory_id}, not {directory_id}"
+            )
+
+    async def remove(self, node: NodeId, directory_id: UUID | None, timeout_s: float) -> None:
+        """Let a node vote no more, which may be gone for good, or be the controller itself; it stays in the cluster.
+
+        Raises:
+            KafkaError: VOTER_NOT_FOUND: it does not vote, or has another disk. POLICY_VIOLATION: it is the last one,
+                or too few of the others are there to go on without it. REQUEST_TIMED_OUT, NOT_CONTROLLER: as `add`.
+            PartitionError: the disk failed.
+        """
+        async with self._turn(timeout_s, "the change before is not committed"):
+            while True:
+                hosted = self._led()
+                voters = hosted.partition.voters
+                info = self._image.nodes.get(node)
+                if node not in voters:
+                    raise KafkaError(ErrorCode.voter_not_found, f"node {node} does not vote")
+                if info is not None and directory_id not in (None, info.directory_id):
+                    raise KafkaError(ErrorCode.voter_not_found, f"voter {node} has the directory {info.directory_id}")
+                remaining = tuple(voter for voter in voters if voter != node)
+                self._check_majority(hosted, node, remaining)
+                if hosted.replica.can_change_voters:
+                    break
+                await asyncio.sleep(POLL_S)
+            await self._change(hosted, remaining, awaits_commit=True)
+
+    def _check_majority(self, hosted: HostedReplica, node: NodeId, remaining: tuple[NodeId, ...]) -> None:
+        if not remaining:
+            raise KafkaError(ErrorCode.policy_violation, f"node {node} is the only voter")
+        followers, me = self._replicas.followers, self._replicas.node_id
+        there = [
+            voter
+            for voter in remaining
+            if voter == me or (followers.is_there(voter) and followers.is_in_step(hosted, voter))
+        ]
+        if len(there) <= len(remaining) // 2:
+            raise KafkaError(
+                ErrorCode.policy_violation,
+                f"without node {node} there would be {len(remaining)} voters, and {len(there)} of them are in step: "
+                "add one first, or bring one back",
+            )
+
+    def _led(self) -> HostedReplica:
+        hosted = self._replicas.hosted(METADATA_KEY)
+        if hosted is None or not self._replicas.is_controller():
+            raise KafkaError(ErrorCode.not_controller, "another node is the controller, or nobody is just now")
+        return hosted
+
+    async def _change(self, hosted: HostedReplica, voters: tuple[NodeId, ...], *, awaits_commit: bool) -> None:
+        partition = hosted.partition
+        self._replicas.set_voters(hosted, voters)
+        if not awaits_commit:
+            return
+        try:
+            await partition.committed(partition.log_end_offset)
+            if hosted.replica.can_change_voters and is_unsure(partition):
+                self._replicas.set_voters(hosted, voters)
+            await partition.committed(partition.log_end_offset)
+        except NotLeader as error:
+            raise KafkaError(
+                ErrorCode.request_timed_out, "written, and not committed yet; look at the voters before trying again"
+            ) from error
+
+    @asynccontextmanager
+    async def _turn(self, timeout_s: float, else_what: str) -> AsyncIterator[None]:
+        """One change after the other."""
+        try:
+            async with asyncio.timeout(timeout_s), self._changing:
+                yield
+        except TimeoutError:
+            raise KafkaError(
+                ErrorCode.request_timed_out, f"{else_what}, or the change is not committed, after {timeout_s:g} s"
+            ) from None

@@ -1,0 +1,1 @@
+"""Detects a data directory that was rolled back to an earlier state."""

@@ -1,0 +1,111 @@
+"""What a node does on finding that a disk was put back, its own or that of another node (docs/adr/0023)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from tidegate_core.cluster.replication.hosted_replica import Committed, HostedReplica
+from tidegate_core.log.files import storage_error, sync_directory
+from tidegate_core.partition.partition import Partition
+from tidegate_core.raft.messages import ReplicaKey, Role
+from tidegate_wire.identifiers import Offset
+from tidegate_wire.records import BatchHeader, iter_batches
+
+COPY_BYTES: Final = 1024 * 1024
+"""Of diverged records, read at once."""
+
+_log = structlog.get_logger()
+
+
+class RollbackDetector:
+    """Owned by the replica manager, whose `halt` takes a replica's say, and whose `settle` ends its step."""
+
+    def __init__(
+        self,
+        hosted: Mapping[ReplicaKey, HostedReplica],
+        *,
+        settle: Callable[[HostedReplica], None],
+        halt: Callable[[HostedReplica], None],
+    ) -> None:
+        self.times_found = 0
+        """How often this node's disk was found to be a copy, or to lack what it had confirmed, since the start."""
+        self.records_diverged = 0
+        """Committed here, missing at a later leader, and put into files of their own, since the start."""
+        self._hosted = hosted
+        self._settle = settle
+        self._halt = halt
+
+    def report(self, evidence: str) -> None:
+        """This node's disk is from the past."""
+        self.times_found += 1
+        _log.warning(
+            "disk_from_the_past",
+            evidence=evidence,
+            hint="until it has caught up, this node helps to elect a leader only if all replicas agree: start them all",
+        )
+
+    def found_behind(self, hosted: HostedReplica) -> None:
+        """The leader says that a replica has less than it had confirmed: so may the others, whose leaders are gone."""
+        if not hosted.replica.may_vote:
+            return
+        partition = hosted.partition
+        self.report(f"it had confirmed more of {partition.topic}-{partition.index} to its leader than it has")
+        for one in list(self._hosted.values()):
+            if one.replica.role not in (Role.LEADER, Role.HALTED):
+                one.replica.forget_log()
+                one.replica.on_synced()  # it may have caught up already
+                self._settle(one)
+
+    def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
+        """Whether a log may be cut where its leader's leaves it. Before what is committed, other disks lost something.
+
+        Raises:
+            PartitionError: what would be cut has to be kept, and can't be.
+        """
+        partition, sealed = hosted.partition, hosted.sealed
+        where = {"topic": partition.topic, "partition": partition.index, "leader": hosted.replica.leader}
+        if offset < partition.high_watermark:
+            _log.error("committed_records_differ", **where, diverges_at=offset, high_watermark=partition.high_watermark)
+            self._halt(hosted)
+            self._settle(hosted)
+            return False
+        if offset < sealed.offset and hosted.replica.epoch >= sealed.epoch:
+            path = _keep_diverged(partition, offset)
+            hosted.sealed = Committed(sealed.epoch, offset)
+            self.records_diverged += sealed.offset - offset
+            _log.error(
+                "committed_records_diverged",
+                **where,
+                diverges_at=offset,
+                records=sealed.offset - offset,
+                kept_in=str(path),
+                hint="another node's disk was put back; docs/how-to/cluster.md says how to produce these records again",
+            )
+        return True
+
+
+def _keep_diverged(partition: Partition, offset: Offset) -> Path:
+    """Copy the batches from `offset` on, which are about to be cut, into a file in the data directory; returns it.
+
+    Raises:
+        PartitionError: they can't be read or written.
+    """
+    directory = partition.log.directory
+    path = directory.with_name(f"{partition.key.topic_id}-{partition.index}-{partition.last_epoch}-{offset}.diverged")
+    try:
+        with path.open("wb") as file:
+            while batches := b"".join(partition.read_for_replica(offset, COPY_BYTES)):
+                file.write(batches)
+                *_, last = iter_batches(batches)
+                offset = Offset(BatchHeader.parse(last).last_offset + 1)
+            file.flush()
+            os.fdatasync(file.fileno())
+        sync_directory(path.parent)
+    except OSError as error:
+        raise storage_error(error, f"{path} can't be written") from error
+    return path

@@ -1,0 +1,1 @@
+"""Defines, encodes and sends the messages that core nodes exchange."""

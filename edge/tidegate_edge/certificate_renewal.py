@@ -1,0 +1,35 @@
+"""An edge that has joined keeps its certificate fresh, and learns which of its devices are revoked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.enrolment.renewal import asking, keep_renewed
+from tidegate_runtime.tls.certificates import REVOKED
+from tidegate_wire.errors import ConfigError
+
+
+@asynccontextmanager
+async def credentials_kept(settings: EdgeSettings) -> AsyncIterator[None]:
+    """Around an edge's life, from before it listens.
+
+    Raises:
+        ConfigError: `join` is set without an identity, or the list of the revoked can't be read.
+    """
+    identity = settings.tls_identity
+    if identity is not None:
+        REVOKED.load(settings.data_dir)
+    if settings.join is None:
+        yield
+        return
+    if identity is None:
+        raise ConfigError("join is set without tls_certificate, tls_key and tls_authorities", hint="tidegate edge join")
+    revoked_in = settings.data_dir if settings.asks_for_certificates else None
+    keeper = asyncio.create_task(keep_renewed(identity, asking(settings.join, identity), revoked_in=revoked_in))
+    try:
+        yield
+    finally:
+        keeper.cancel()

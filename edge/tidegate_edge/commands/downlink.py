@@ -1,0 +1,366 @@
+"""An edge's part of the way down: the shell between the `Mailbox` and the uplink, the disk and the devices."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import sqlite3
+import time
+import zlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Final
+
+import structlog
+
+from tidegate_broker import MqttEndpoint
+from tidegate_broker.sessions.session import Session
+from tidegate_broker.sessions.subscriptions import Grant
+from tidegate_edge.commands.mailbox import Mailbox
+from tidegate_edge.event_log import Change, EventLog
+from tidegate_edge.event_log.schema import has_table
+from tidegate_edge.event_log.transaction import Transaction
+from tidegate_edge.settings import CommandRule, EdgeSettings
+from tidegate_wire.errors import RefusedError, TidegateError
+from tidegate_wire.mqtt import ReceivedMessage
+from tidegate_wire.mqtt.errors import ReasonCode
+from tidegate_wire.mqtt.topics import filter_matches
+from tidegate_wire.uplink.commands import (
+    ALL,
+    ANSWER_TOPICS,
+    COMMAND_TOPICS,
+    MESSAGE_BYTES_MAX,
+    Command,
+    Poll,
+    Reply,
+    Status,
+    commands_stream,
+)
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+BYTES_MAX: Final = 16 * 1024 * 1024
+_SHARE_OF_BACKLOG: Final = 8
+"""Commands that wait take no more than either."""
+
+ASK_FIRST_S: Final = 5.0
+"""How long commands from the disk wait for the core's word, before the site goes on without."""
+TICK_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 5.0
+RETRY_FIRST_S: Final = 2.0
+RETRY_MAX_S: Final = 60.0
+"""From a poll's PUBACK to its repetition."""
+HANG_UPS_MAX: Final = 3
+"""After so many connections in a row that ended over a poll, events get a while without: some brokers refuse so."""
+CLOCK_SLACK_MS: Final = 60_000
+_SPACE_LOOK_S: Final = 0.05
+
+Handler = Callable[[Command], Awaitable[bytes]]
+"""Carries out a command to the edge itself: returns the answer, or raises `RefusedError`. If the edge stops first, the
+next start hands the command over again."""
+
+log = structlog.get_logger()
+
+
+class _Site:
+    """See `Site`."""
+
+    def __init__(self, rules: Sequence[CommandRule], handlers: Mapping[str, Handler]) -> None:
+        self.sessions: Mapping[str, Session] = {}
+        self._rules = rules
+        self._handlers = handlers
+
+    def refusal(self, command: Command) -> str:
+        if not any(_allows(rule, command) for rule in self._rules):
+            whom = f"{command.device or 'the edge itself'}{command.topic and f' on {command.topic}'}"
+            return f"no rule of the edge's setting `commands` lets {commands_stream(command.channel)} command {whom}"
+        if not command.device and command.topic not in self._handlers:
+            return f"the edge itself takes the topics {', '.join(sorted(self._handlers))}"
+        session = None if command.device == ALL else self.sessions.get(command.device)
+        if session is not None and self.grant(command) and not session.may_be_handed(command.device_topic):
+            return f"the edge's acl_file does not let the device read {command.device_topic}"
+        return ""
+
+    def obstacle(self, command: Command) -> str:
+        if not command.device:
+            return ""
+        session = self.sessions.get(command.device)
+        if session is None or session.output is None:
+            return "the device is not connected"
+        wanted = command.topic or f"{COMMAND_TOPICS}{command.device}/+"
+        return "" if self.grant(command) else f"the device has not subscribed to {wanted}"
+
+    def listeners(self, command: Command) -> list[Command]:
+        commands = []
+        for device in self.sessions.keys() - {ALL}:
+            with suppress(UplinkMessageError):  # a client id that fits no topic
+                commands.append(replace(command, device=device))
+        return [one for one in commands if self.grant(one) and any(_allows(rule, one) for rule in self._rules)]
+
+    def grant(self, command: Command) -> Grant | None:
+        """Whoever listens to everything has not asked to be commanded."""
+        levels = command.device_topic.split("/")
+        beginning = levels[0] or "/" if command.topic else COMMAND_TOPICS
+        grants = (
+            grant
+            for topic_filter, grant in self.sessions[command.device].subscriptions.items()
+            if topic_filter.startswith(beginning) and filter_matches(topic_filter.split("/"), levels)
+        )
+        return max(grants, key=lambda grant: grant.qos, default=None)
+
+
+def _allows(rule: CommandRule, command: Command) -> bool:
+    if rule.channel != command.channel:
+        return False
+    if not command.device:
+        return rule.edge
+    if command.topic and not any(filter_matches(one.split("/"), command.topic.split("/")) for one in rule.topics):
+        return False
+    return command.device == ALL or any(fnmatchcase(command.device, pattern) for pattern in rule.devices)
+
+
+class Downlink:
+    """`load`, then `run`. An edge without commands sends nothing, writes nothing and sets no timer for them."""
+
+    def __init__(self, settings: EdgeSettings, event_log: EventLog, handlers: Mapping[str, Handler]) -> None:
+        self._handlers = {"ping": _ping, **handlers}
+        self._site = _Site(settings.commands, self._handlers)
+        bytes_max = min(BYTES_MAX, settings.backlog_bytes_max // _SHARE_OF_BACKLOG)
+        self.mailbox = Mailbox(self._site, secrets.token_hex(8), bytes_max)
+        self._edge = settings.id
+        self._log = event_log
+        self._wake = asyncio.Event()
+        self._write: asyncio.Task[None] | None = None
+        self._handling: asyncio.Task[None] | None = None
+        self._send: Callable[[bytes, Callable[[], None]], None] | None = None
+        self._bytes_max = MESSAGE_BYTES_MAX
+        self._poll: Poll | None = None
+        self._poll_due_s = 0.0
+        """Infinite until the PUBACK."""
+        self._retry_s = RETRY_FIRST_S
+        self._hang_ups = 0
+        self._started_s = self._heard_s = self._ticked_s = time.monotonic()
+        self._bridge_ms: int | None = None
+        """Its clock at `_heard_s`."""
+
+    async def load(self) -> None:
+        """Take up what is on disk.
+
+        Raises:
+            EventLogFailed: it can't be read.
+        """
+        if damaged := self.mailbox.restore(await self._log.query(_read_rows)):
+            log.error("commands.damaged", commands=damaged, hint="those that have not ended are fetched again")
+
+    async def run(self, endpoint: MqttEndpoint) -> None:
+        """Until cancelled.
+
+        Raises:
+            EventLogFailed: the log can't be written.
+        """
+        self._site.sessions, mailbox = endpoint.sessions, self.mailbox
+        self._heard_s = time.monotonic()
+        try:
+            while True:
+                self._wake.clear()
+                await self._step(endpoint)
+                is_idle = not (mailbox.waiting or mailbox.has_changes or self._poll)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if is_idle else TICK_S):
+                        await self._wake.wait()
+        finally:
+            if self._handling is not None:
+                self._handling.cancel()
+
+    async def flush(self) -> None:
+        """Return when all that has happened is on disk, or the disk has no byte left for it.
+
+        Then commands go on from memory. A crash leaves a disk that is like a backup, and the core knows the rest.
+
+        Raises:
+            EventLogFailed, EventLogClosed: the log can't be written.
+        """
+        await self._written()
+        if self._write is None and self.mailbox.has_changes:
+            self._write = asyncio.create_task(self._log.change(_WriteRows(self.mailbox.take_changes())))
+        await self._written()
+
+    async def close(self) -> None:
+        """After `run`: write what is left. With a failed or full disk it is as after a power cut."""
+        with suppress(TidegateError, TimeoutError):
+            await asyncio.wait_for(self.flush(), CLOSE_TIMEOUT_S)
+        if self._write is not None:
+            self._write.cancel()
+
+    async def _written(self) -> None:
+        if (write := self._write) is None:
+            return
+        while not (write.done() or self._log.out_of_space):
+            await asyncio.wait([write], timeout=_SPACE_LOOK_S)
+        if write.done():
+            if self._write is write:
+                self._write = None
+            write.result()
+
+    # What the uplink tells
+
+    def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
+        """See `CommandTaker`."""
+        self._send, self._bytes_max = send, min(bytes_max or MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX)
+        self._wake.set()
+
+    def disconnected(self) -> None:
+        """See `CommandTaker`."""
+        self._send, self._retry_s = None, RETRY_FIRST_S
+        if self._poll is not None:
+            self._hang_ups += self._poll_due_s == math.inf
+            self._poll_due_s = time.monotonic() + (RETRY_MAX_S if self._hang_ups >= HANG_UPS_MAX else 0)
+            self._hang_ups %= HANG_UPS_MAX
+            if self._poll.bytes_max > self._bytes_max:
+                self._poll = None
+                self.mailbox.rung()
+
+    def received(self, payload: bytes) -> None:
+        """See `CommandTaker`."""
+        reply = Reply.decode(payload)
+        if reply is None:
+            self.mailbox.rung()
+            if self._poll_due_s < math.inf and self._retry_s > 4 * RETRY_FIRST_S:  # the core is back
+                self._poll_due_s = min(self._poll_due_s, time.monotonic() + self._retry_s / 8)
+        elif any(command.edge != self._edge for command in reply.commands):
+            raise UplinkMessageError("reply: it has a command for another edge")
+        elif (poll := self._poll) is not None and reply.word == poll.word:
+            self._poll, self._poll_due_s, self._retry_s, self._hang_ups = None, 0.0, RETRY_FIRST_S, 0
+            self._heard_s, self._bridge_ms = time.monotonic(), reply.time_ms
+            self._set_clock()
+            self.mailbox.started_ms = reply.time_ms - round(1000 * (self._heard_s - self._started_s))
+            self.mailbox.replied(poll, reply)
+        self._wake.set()
+
+    # What the endpoint tells
+
+    def look_at(self, device: str) -> None:
+        """It has connected or subscribed."""
+        if self.mailbox.look_at(device):
+            self._wake.set()
+
+    def take_answer(self, message: ReceivedMessage) -> None:
+        """A device answers for itself alone."""
+        topic, _, name = message.topic.rpartition("/")
+        if topic == ANSWER_TOPICS + message.client_id:
+            self._set_clock()
+            self.mailbox.answered((name, message.client_id), message.payload)
+            self._wake.set()
+
+    async def flush_urgent(self) -> None:
+        """As `flush`, but for what can wait."""
+        if self.mailbox.is_urgent or self._write is not None:
+            await self.flush()
+
+    # Within
+
+    def _set_clock(self) -> None:
+        if self._bridge_ms is None:
+            self.mailbox.now_ms = time.time_ns() // 1_000_000
+        else:
+            self.mailbox.now_ms = self._bridge_ms + round(1000 * (time.monotonic() - self._heard_s))
+
+    async def _step(self, endpoint: MqttEndpoint) -> None:
+        mailbox, now_s = self.mailbox, time.monotonic()
+        self._set_clock()
+        has_no_clock = self._bridge_ms is None and mailbox.now_ms < mailbox.latest_ms - CLOCK_SLACK_MS
+        waits = not mailbox.is_sure and (has_no_clock or self._send is not None or now_s < self._heard_s + ASK_FIRST_S)
+        waits &= has_no_clock or now_s < self._heard_s + RETRY_MAX_S
+        if is_tick := now_s >= self._ticked_s + TICK_S:
+            self._ticked_s = now_s
+            if not waits:
+                mailbox.expire()
+        due = mailbox.take_due(waits_for_core=waits)
+        if self._poll is None and self._send is not None and mailbox.wants_poll:
+            self._poll = mailbox.poll(secrets.token_hex(6), self._bytes_max)
+        await (self.flush() if is_tick else self.flush_urgent())
+        for command in due:
+            self._hand(endpoint, command)
+        if self._poll is not None and self._send is not None and now_s >= self._poll_due_s:
+            self._poll_due_s = math.inf
+            self._send(self._poll.encode(), partial(self._confirmed, self._poll))
+
+    def _confirmed(self, poll: Poll) -> None:
+        if poll is self._poll:
+            self._poll_due_s = time.monotonic() + self._retry_s
+            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+
+    def _hand(self, endpoint: MqttEndpoint, command: Command) -> None:
+        if not command.device:
+            self._handling = asyncio.create_task(self._handle(command))
+            return
+        self._set_clock()
+        left_s = math.ceil((command.expires_ms - self.mailbox.now_ms) / 1000)
+        is_hindered = left_s <= 0 or self._site.obstacle(command) or self._site.refusal(command)
+        if is_hindered or (grant := self._site.grant(command)) is None:
+            self.mailbox.not_handed(command)
+            self._wake.set()
+            return
+        message = ReceivedMessage(
+            "",
+            command.device_topic,
+            command.payload,
+            min(grant.qos, 1),
+            response_topic=f"{ANSWER_TOPICS}{command.device}/{command.id}",
+            correlation_data=command.id.encode(),
+            message_expiry_interval_s=left_s,
+        )
+        endpoint.hand(command.device, message, grant.identifiers, partial(self._receipt, command, message.qos))
+
+    def _receipt(self, command: Command, qos: int, code: ReasonCode | None) -> None:
+        if code is None:
+            self._handed(command, None)
+        elif code.is_error:
+            self._handed(command, Status.REFUSED, f"the device does not take it: {code.name.lower().replace('_', ' ')}")
+        else:
+            self._handed(command, Status.DELIVERED, "" if qos else "unconfirmed: the device subscribed with QoS 0")
+
+    async def _handle(self, command: Command) -> None:
+        try:
+            answer = await self._handlers[command.topic](command)
+        except RefusedError as error:
+            self._handed(command, Status.REFUSED, str(error))
+        except Exception as error:
+            log.exception("commands.handler_failed", id=command.id, topic=command.topic)
+            self._handed(command, Status.REFUSED, f"the edge failed over it: {error!r}")
+        else:
+            self._handed(command, None)
+            self.mailbox.answered(command.key, answer)
+
+    def _handed(self, command: Command, status: Status | None, reason: str = "") -> None:
+        self._set_clock()
+        self.mailbox.handed(command, status, reason.encode(errors="replace").decode())
+        self._wake.set()
+
+
+async def _ping(command: Command) -> bytes:
+    return command.payload
+
+
+class _WriteRows(Change[None]):
+    def __init__(self, rows: Mapping[int, bytes | None]) -> None:
+        self._rows = rows
+
+    def apply(self, transaction: Transaction) -> None:
+        connection, rows = transaction.connection, self._rows.items()
+        connection.execute("CREATE TABLE IF NOT EXISTS commands (number INTEGER PRIMARY KEY, crc, entry)")
+        connection.executemany("DELETE FROM commands WHERE number = ?", [(number,) for number, row in rows if not row])
+        connection.executemany(
+            "REPLACE INTO commands VALUES (?, ?, ?)", [(number, zlib.crc32(row), row) for number, row in rows if row]
+        )
+
+
+def _read_rows(connection: sqlite3.Connection) -> list[tuple[int, bytes]]:
+    """One that the card has garbled is empty."""
+    if not has_table(connection, "commands"):
+        return []
+    rows = connection.execute("SELECT number, crc, CAST(entry AS BLOB) FROM commands ORDER BY number")
+    return [(number, row if row and zlib.crc32(row) == crc else b"") for number, crc, row in rows]

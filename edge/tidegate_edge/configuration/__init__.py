@@ -1,0 +1,1 @@
+"""Applies the desired configuration that an operator sends to this edge."""

@@ -1,0 +1,324 @@
+"""Wanted settings at an edge: checked, tried, and then kept or given up.
+
+    a document comes --wrong--> refused
+          |
+    the attempt is counted on disk, the agent is replaced --it can't start, or the uplink does not hold--> refused,
+          |                                                                                     and replaced again
+    the document is written to disk: kept, answered
+
+Settings on trial are in memory only, so whatever ends the process brings back those that were kept. The command stays
+open all the while, and each new agent hands it in again; that is how it gets its answer, or another attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import difflib
+import time
+import zlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self, get_args
+
+import structlog
+from pydantic import AliasChoices, ValidationError
+from pydantic_core import ErrorDetails
+
+from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.address import hide_password
+from tidegate_runtime.files import replace_file
+from tidegate_wire.errors import RefusedError
+from tidegate_wire.uplink.commands import Command
+from tidegate_wire.uplink.desired_config import DEVICES_HANDLER, SETTINGS_TOPICS, DeviceStandings, Document, as_text
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
+
+if TYPE_CHECKING:
+    from tidegate_edge.agent import Agent, Running
+
+FILE_NAME: Final = "wanted-settings.json"
+FORMAT: Final = 1
+
+ATTEMPTS_MAX: Final = 3
+"""One end of the process in a trial is a power cut; so many may well be the settings' doing."""
+LOOK_INTERVAL_S: Final = 0.1
+REASON_LENGTH_MAX: Final = 500
+"""It travels in every presence."""
+
+SITE_ONLY: Final = frozenset(
+    {"id", "join", "commands", "listeners", "allow_anonymous", "tls_require_certificate", "use_username_as_clientid"}
+    | {"log_level", "log_format"}
+    | {
+        name
+        for name, info in EdgeSettings.model_fields.items()
+        if Path in (info.annotation, *get_args(info.annotation))
+    }
+)
+"""Who the edge is, whom it obeys and lets in, what belongs to its process, and all that names a file."""
+
+TODAYS_NAMES: Final = {
+    str(alias): name
+    for name, info in EdgeSettings.model_fields.items()
+    for alias in (info.validation_alias.choices if isinstance(info.validation_alias, AliasChoices) else [name])
+}
+
+log = structlog.get_logger()
+
+
+def mistake_in(name: str, value: Any) -> str:
+    """What is wrong with wanting this of any edge; empty: nothing."""
+    if name in SITE_ONLY:
+        return "can only be set at the site"
+    if name not in TODAYS_NAMES:
+        near = difflib.get_close_matches(name.replace("-", "_").lower(), EdgeSettings.model_fields, 1)
+        return "is no setting of an edge" + (f"; did you mean {near[0]}?" if near else "")
+    try:
+        EdgeSettings.model_validate({name: value})
+    except ValidationError as error:
+        return _in_words(one for one in error.errors() if one["loc"][:1] == (name,))
+    return ""
+
+
+def overlaid(own: EdgeSettings, wanted: Mapping[str, Any]) -> EdgeSettings:
+    """An edge's own settings with the wanted ones in their place.
+
+    Raises:
+        RefusedError: they are wrong, or do not fit together.
+    """
+    if not wanted:
+        return own
+    if mistakes := [f"{name}: {why}" for name, value in wanted.items() if (why := mistake_in(name, value))]:
+        raise RefusedError("; ".join(mistakes))
+    given = {name: getattr(own, name) for name in own.model_fields_set}
+    try:
+        return own.model_validate(given | {TODAYS_NAMES[name]: value for name, value in wanted.items()})
+    except ValidationError as error:
+        raise RefusedError(_in_words(error.errors())) from error
+
+
+def _in_words(errors: Iterable[ErrorDetails]) -> str:
+    return hide_password(
+        "; ".join(
+            "".join(f"{key}: " for key in error["loc"][1:])
+            + error["msg"].removeprefix("Value error, ").removeprefix("Input ").replace("valid tuple", "list")
+            for error in errors
+        )
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stored:
+    """What outlives the process."""
+
+    kept: Document = field(default_factory=Document)
+    device_versions: Mapping[str, int] = field(default_factory=dict)
+    """The version that last changed each device's settings; the newest may have taken them away."""
+    command: str = ""
+    """The id of the last command that was not kept."""
+    attempts: int = 0
+    refusal: str = ""
+
+    def keeping(self, document: Document) -> Stored:
+        """With a document that has proved itself."""
+        old, new = self.kept.devices, document.devices
+        versions = {
+            name: self.device_versions[name] if as_text(old.get(name)) == as_text(new.get(name)) else document.version
+            for name in (*old, *new)
+        }
+        return Stored(kept=document, device_versions=versions)
+
+    def device_payload(self, device: str) -> bytes:
+        """What is retained for a device; empty takes that away."""
+        if device not in self.kept.devices:
+            return b""
+        return to_json({"version": self.device_versions[device], "settings": self.kept.devices[device]})
+
+    def encode(self) -> bytes:
+        """The file. A flipped bit in a number would still be JSON, hence the checksum."""
+        state = asdict(self)
+        return to_json({"format": FORMAT, "crc32": zlib.crc32(to_json(state)), "state": state})
+
+    @classmethod
+    def decode(cls, content: bytes) -> Self:
+        """Read the file.
+
+        Raises:
+            UplinkMessageError: it is damaged, or of a later version.
+        """
+        whole = from_json(content, "it is damaged")
+        if get(whole, "format", int) != FORMAT:
+            raise UplinkMessageError("another version of Tidegate wrote it")
+        state = get(whole, "state", dict)
+        if get(whole, "crc32", int) != zlib.crc32(to_json(state)):
+            raise UplinkMessageError("it is damaged, or was edited")
+        return cls(**state | {"kept": Document(**state["kept"])})
+
+
+class Trial:
+    """Judges an uplink under new settings; time comes in as seconds."""
+
+    def __init__(self, document: Document, now_s: float) -> None:
+        self._hold_s = document.hold_s
+        self._ends_s = now_s + document.trial_s
+        self._connection: int | None = None
+        self._since_s = now_s
+
+    def look(self, now_s: float, connection: int | None) -> bool | None:
+        """Whether it has held; None: too early to say. `connection` numbers the one on which a bridge answers."""
+        if connection != self._connection:
+            self._connection, self._since_s = connection, now_s
+        if connection is not None and now_s - self._since_s >= self._hold_s:
+            return True
+        return False if now_s >= self._ends_s else None
+
+
+class DesiredConfiguration:
+    """Says what each agent of one process runs with, and when it is to be replaced."""
+
+    def __init__(self, own: EdgeSettings) -> None:
+        self.path = own.data_dir / FILE_NAME
+        self.stored = Stored()
+        self.on_trial: Document | None = None
+        self._own = self._kept_settings = own
+        self._requests: asyncio.Queue[tuple[Command, asyncio.Future[str]]] = asyncio.Queue()
+        self.unusable = ""
+        try:
+            stored = Stored.decode(self.path.read_bytes())
+            self._kept_settings, self.stored = overlaid(own, stored.kept.settings), stored
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except (OSError, ValueError, RefusedError) as error:
+            self.unusable = f"{FILE_NAME} can't be used, so its own settings hold: {error}"[:REASON_LENGTH_MAX]
+            # The wanted limit of the backlog may have been higher than its own.
+            self._kept_settings = own.model_copy(update={"when_full": "refuse"})
+
+    @property
+    def settings(self) -> EdgeSettings:
+        """For the next agent."""
+        return self._kept_settings if self.on_trial is None else overlaid(self._own, self.on_trial.settings)
+
+    def introduce(self, agent: Agent) -> None:
+        """Before an agent starts: the log and its presence say what it runs with, and it can tell of its devices."""
+        kept = self.stored.kept
+        if self.unusable:
+            log.error("settings.unusable", reason=self.unusable, hint="tidegate config apply sends them again")
+        elif kept.version and self.on_trial is None:
+            log.info("settings.wanted", version=kept.version, names=sorted(kept.settings), file=str(self.path))
+        agent.handlers[DEVICES_HANDLER] = partial(self._tell_of_devices, agent)
+        self._report(agent)
+
+    async def handle(self, command: Command) -> bytes:
+        """The agents' handler; `accompany` does the work, so that closing an agent interrupts no write.
+
+        Raises:
+            RefusedError: the document is wrong, or has failed its trial.
+        """
+        verdict: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._requests.put_nowait((command, verdict))
+        if refusal := await verdict:
+            raise RefusedError(refusal)
+        return self.stored.kept.encode()
+
+    async def accompany(self, agent: Agent) -> None:
+        """Beside an agent that has started; returns when it is to be replaced."""
+        running = agent.running
+        assert running is not None
+        self._publish(running, self.stored.device_versions)
+        if self.on_trial is not None:
+            try:
+                await self._try(self.on_trial, running)
+            except RefusedError as error:
+                await self.go_back(str(error))
+                return
+        while True:
+            self._report(agent)
+            command, verdict = await self._requests.get()
+            if verdict.cancelled():  # with the agent before this one
+                continue
+            try:
+                await self._take(command, running)
+            except (RefusedError, UplinkMessageError) as error:
+                await self._refuse(command.id, str(error))
+            if self.on_trial is not None:
+                return
+            if not verdict.cancelled():
+                verdict.set_result(self.stored.refusal if self.stored.command == command.id else "")
+
+    async def go_back(self, reason: str) -> None:
+        """End the trial: the next agent runs with what was kept."""
+        assert self.on_trial is not None
+        version, self.on_trial = self.on_trial.version, None
+        await self._refuse(self.stored.command, f"went back from version {version}: {reason}")
+
+    async def _tell_of_devices(self, agent: Agent, _command: Command) -> bytes:
+        assert agent.running is not None
+        versions = {device: self.stored.device_versions[device] for device in self.stored.kept.devices}
+        return DeviceStandings.of(versions, agent.running.store.applied).encode()
+
+    async def _take(self, command: Command, running: Running) -> None:
+        stored = self.stored
+        is_known = stored.command == command.id
+        if not command.payload or (is_known and stored.refusal):
+            return
+        document = Document.decode(command.payload)
+        if document == stored.kept:
+            return
+        if document.version <= stored.kept.version:
+            raise RefusedError(f"version {document.version} is not above {stored.kept.version}, which the edge has")
+        settings = overlaid(self._own, document.settings)
+        _check_room_for_devices(document, settings)
+        if dict(settings) == dict(self._kept_settings):
+            await self._keep(document, running)
+            return
+        attempts = stored.attempts if is_known else 0
+        if attempts >= ATTEMPTS_MAX:
+            raise RefusedError(f"went back from version {document.version}: the edge ended in {attempts} trials of it")
+        while not running.uplink.is_up:  # noqa: ASYNC110 # a link that is gone anyway says nothing of the settings
+            await asyncio.sleep(LOOK_INTERVAL_S)
+        await self._store(replace(stored, command=command.id, attempts=attempts + 1, refusal=""))
+        self.on_trial = document
+        log.info("settings.on_trial", version=document.version, attempt=attempts + 1, names=sorted(document.settings))
+
+    async def _try(self, document: Document, running: Running) -> None:
+        trial, uplink = Trial(document, time.monotonic()), running.uplink
+        while (held := trial.look(time.monotonic(), uplink.condition.connects if uplink.is_up else None)) is None:  # noqa: ASYNC110 # for minutes in a site's life
+            await asyncio.sleep(LOOK_INTERVAL_S)
+        if not held:
+            why = uplink.condition.trouble or f"it never lasted {document.hold_s:g} s"
+            raise RefusedError(f"no steady uplink within {document.trial_s:g} s ({why})")
+        await self._keep(document, running)
+
+    async def _keep(self, document: Document, running: Running) -> None:
+        await self._store(self.stored.keeping(document))
+        self._kept_settings, self.on_trial, self.unusable = overlaid(self._own, document.settings), None, ""
+        versions = self.stored.device_versions
+        self._publish(running, [device for device in versions if versions[device] == document.version])
+        log.info("settings.applied", version=document.version)
+
+    async def _refuse(self, command: str, reason: str) -> None:
+        self.stored = replace(self.stored, command=command, refusal=reason[:REASON_LENGTH_MAX])
+        log.warning("settings.refused", reason=self.stored.refusal, goes_on_with=self.stored.kept.version)
+        with suppress(RefusedError):  # at worst it is judged once more
+            await self._store(self.stored)
+
+    async def _store(self, stored: Stored) -> None:
+        try:
+            await asyncio.to_thread(replace_file, self.path, stored.encode(), mode=0o600)
+        except OSError as error:
+            raise RefusedError(f"{self.path} can't be written: {error.strerror}") from error
+        self.stored = stored
+
+    def _publish(self, running: Running, devices: Iterable[str]) -> None:
+        for device in devices:
+            running.endpoint.publish(SETTINGS_TOPICS + device, self.stored.device_payload(device), qos=1, retain=True)
+
+    def _report(self, agent: Agent) -> None:
+        agent.settings_version = self.stored.kept.version
+        agent.settings_trouble = self.stored.refusal or self.unusable
+
+
+def _check_room_for_devices(document: Document, settings: EdgeSettings) -> None:
+    if len(document.devices) > (settings.retained_messages_max if settings.retain_available else 0):
+        raise RefusedError("devices get their settings retained: set retain_available, or raise retained_messages_max")

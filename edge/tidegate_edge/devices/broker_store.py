@@ -1,0 +1,363 @@
+"""The endpoint's `Host`: events go into the event log, and the broker's state into tables beside them.
+
+Each table that a transaction touches costs the card a page. So changes are first written as notes, which ride on the
+events' own page, and are folded into the tables now and then and at each start. What came and went in between, such as
+a message that its subscriber acknowledged, never reaches them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import pickle
+import sqlite3
+import time
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from functools import lru_cache
+from itertools import chain
+from typing import Final, NoReturn
+
+import structlog
+
+from tidegate_broker.connections.retransmissions import merge_rows
+from tidegate_broker.stats import Warnings
+from tidegate_broker.storage import journal
+from tidegate_broker.storage.journal import Changes, Kept, Loss, Page, Row
+from tidegate_edge.commands.downlink import Downlink
+from tidegate_edge.devices.router import Route, Router
+from tidegate_edge.devices.table import DeviceTable
+from tidegate_edge.event_log import Change, EventLog, LoseMessage
+from tidegate_edge.event_log.transaction import Transaction, committed_notes
+from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
+from tidegate_wire.mqtt import ReceivedMessage
+from tidegate_wire.mqtt.messages import Arrival
+from tidegate_wire.mqtt.topics import filter_matches
+from tidegate_wire.uplink.commands import ANSWER_TOPICS
+from tidegate_wire.uplink.desired_config import APPLIED_TOPICS, Applied
+from tidegate_wire.uplink.event import batch_bytes
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+TABLES: Final = {
+    **journal.TABLES,
+    "devices": ("device", "last_event_time_ms"),
+    "applied_settings": ("device", "version, error"),
+}
+_SHAPES: Final = {
+    table: ((key.count(",") + 2, columns.count(",") + 1), (key.count(",") + 2, 0))
+    for table, (key, columns) in TABLES.items()
+}
+"""The lengths of key and row of a change that sets a row, and of one that removes it."""
+_SELECT_WINDOW: Final = "SELECT * FROM repeats WHERE device = ?"
+
+NOTES_BYTES_MAX: Final = 2 * 1024 * 1024
+"""Between two folds: more is a longer pause and a longer start, less is more wear."""
+_NOTES_SHARE_OF_BACKLOG: Final = 32
+_ROWS_PER_STATEMENT: Final = 256
+"""sqlite3 waits for the interpreter lock after each statement."""
+APPLIED_MAX: Final = 10_000
+"""Devices whose word on their settings is kept: more than a document can name."""
+_TOPICS_REMEMBERED: Final = 8_192
+_LOOK_INTERVAL_S: Final = 0.05
+"""How often a start that waits for its fold looks whether the disk has room for it at all."""
+
+_DEFLATED: Final = b"z"
+_DEFLATED_BYTES_MAX: Final = 512
+"""Small notes are mostly names and framing, and decide how many events share a page."""
+_DICTIONARY: Final = b"\x80\x04\x95\0\0\0\0\0\0\0]\x94\x8c\x07repeats\x94\x8c\x94\x86\x94(\0\0\x94t\x94\x86\x94a."
+"""Part of the format."""
+
+log = structlog.get_logger()
+
+
+class BrokerStore:
+    """See `Host`. `uplink_bytes_max()` is the largest record batch that the uplink takes, once that is known."""
+
+    is_durable = True
+    own_topics: tuple[str, ...] = (ANSWER_TOPICS, APPLIED_TOPICS)
+
+    def __init__(
+        self,
+        settings: EdgeSettings,
+        log: EventLog,
+        devices: DeviceTable,
+        uplink_bytes_max: Callable[[], int | None],
+        downlink: Downlink,
+    ) -> None:
+        self.applied: dict[str, Applied] = {}
+        """What each device last said of its wanted settings."""
+        self._unkept: Changes = {}
+        self._warnings = Warnings()
+        self._downlink = downlink
+        self._pages_in_order = asyncio.Lock()
+        self._settings = settings
+        self._log = log
+        self._devices = devices
+        self._uplink_bytes_max = uplink_bytes_max
+        self._router = Router(
+            [Route(stream=stream.name, filters=stream.topics) for stream in settings.streams], settings.default_stream
+        )
+        self._forward = [topic_filter.split("/") for topic_filter in settings.forward]
+        self._local = [topic_filter.split("/") for topic_filter in settings.local]
+        self._goes_up = lru_cache(_TOPICS_REMEMBERED)(self._judge_topic)
+        self._notes_bytes = 0
+        self._notes_bytes_max = min(NOTES_BYTES_MAX, settings.backlog_bytes_max // _NOTES_SHARE_OF_BACKLOG)
+        is_raised = settings.message_bytes_max > MESSAGE_BYTES_DEFAULT
+        self._assumed_bytes_max = settings.endpoint_limits.packet_bytes_max if is_raised else MESSAGE_BYTES_DEFAULT
+        """Until the uplink knows: a bridge's default, unless the operator says that it takes more."""
+
+    async def load(self) -> Kept:
+        """What was kept, also on a disk that has no room to fold it.
+
+        Raises:
+            EventLogFailed: it can't be read.
+        """
+        folding = asyncio.create_task(self._log.change(_Fold(self._log)))
+        try:
+            while not (folding.done() or self._log.out_of_space):
+                await asyncio.wait([folding], timeout=_LOOK_INTERVAL_S)
+            is_folded = folding.done() and folding.result()
+        finally:
+            folding.cancel()
+        kept = await self._log.query(read_tables if is_folded else _fold_in_memory)
+        self.applied.update((device, Applied(*said)) for device, *said in kept["applied_settings"])
+        return kept
+
+    @property
+    def has_room(self) -> bool:
+        """See `Host`."""
+        return not self._log.blocked
+
+    @property
+    def can_keep(self) -> bool:
+        """See `Host`."""
+        return not self._log.out_of_space
+
+    @property
+    def event_bytes_max(self) -> int:
+        """See `Host`."""
+        return self._uplink_bytes_max() or self._assumed_bytes_max
+
+    def event_bytes(self, message: ReceivedMessage) -> int:
+        """See `Host`."""
+        return batch_bytes(self._settings.id, message)
+
+    def is_event(self, topic: str, /) -> bool:
+        """See `Host`."""
+        return self._goes_up(topic)
+
+    def take_own(self, message: ReceivedMessage, /) -> None:
+        """See `Host`."""
+        if message.topic == APPLIED_TOPICS + message.client_id:
+            self._take_applied(message.client_id, message.payload)
+        else:
+            self._downlink.take_answer(message)
+
+    def gather_s(self) -> float:
+        """See `Host`."""
+        return self._log.gather_s()
+
+    async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
+        """See `Host`."""
+        now_ms = time.time_ns() // 1_000_000
+        events = self._router.events(arrivals, now_ms)
+        heard = self._devices.heard_in(events)
+        await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
+        self._devices.note(heard)
+        if self._is_fold_due():
+            await self._log.change(_Fold(self._log))
+
+    async def keep(self, page: Page) -> None:
+        """See `Host`."""
+        note, self._unkept = self._note([*page.changes.items(), *self._unkept.items()]), {}
+        others: list[Change[object]] = [self._loss_record(loss) for loss in page.losses]
+        await self._log.change(_KeepPage(note, [*others, _Fold(self._log)] if self._is_fold_due() else others))
+        async with self._pages_in_order:
+            await self._downlink.flush_urgent()  # answers are acknowledged with the page
+
+    def _take_applied(self, device: str, payload: bytes) -> None:
+        try:
+            said = Applied.decode(payload)
+        except UplinkMessageError as error:
+            self._warnings.add("settings.device_not_understood", device, time.monotonic(), reason=str(error))
+            return
+        if self.applied.pop(device, None) != said:
+            self._unkept["applied_settings", device] = tuple(said)
+            if said.error:
+                self._warnings.add("settings.device_refused", device, time.monotonic(), reason=said.error)
+        self.applied[device] = said
+        if len(self.applied) > APPLIED_MAX:
+            del self.applied[oldest := next(iter(self.applied))]
+            self._unkept["applied_settings", oldest] = None
+
+    def _judge_topic(self, topic: str) -> bool:
+        levels = topic.split("/")
+        return (
+            self._router.stream_of(topic) is not None
+            and any(filter_matches(topic_filter, levels) for topic_filter in self._forward)
+            and not any(filter_matches(topic_filter, levels) for topic_filter in self._local)
+        )
+
+    def _note(self, changes: list[tuple[Row, Row | None]]) -> bytes:
+        note = encode_note(changes) if changes else b""
+        self._notes_bytes += len(note)
+        return note
+
+    def _is_fold_due(self) -> bool:
+        is_due = self._notes_bytes >= self._notes_bytes_max
+        if is_due:
+            self._notes_bytes = 0
+        return is_due
+
+    def _loss_record(self, loss: Loss) -> LoseMessage:
+        return LoseMessage(
+            stream=self._router.stream_of(loss.topic) or self._settings.default_stream,
+            device=loss.client_id,
+            topic=loss.topic,
+            size_bytes=loss.size_bytes,
+            reason=loss.reason,
+            count=loss.messages,
+            why="backlog_full" if loss.reason == journal.NO_ROOM else "too_large",
+        )
+
+
+def encode_note(changes: list[tuple[Row, Row | None]]) -> bytes:
+    """Pickle's protocol 4, of plain values alone: it holds a payload once, however many sessions have queued it."""
+    note = pickle.dumps(changes, protocol=4)
+    if len(note) > _DEFLATED_BYTES_MAX:
+        return note
+    deflater = zlib.compressobj(wbits=-10, memLevel=1, zdict=_DICTIONARY)
+    return _DEFLATED + deflater.compress(note) + deflater.flush()
+
+
+def decode_note(note: bytes) -> list[tuple[Row, Row | None]]:
+    """What `encode_note` was given.
+
+    Raises:
+        Exception: of many kinds, where the bytes are no note.
+    """
+    if note.startswith(_DEFLATED):
+        note = zlib.decompressobj(wbits=-10, zdict=_DICTIONARY).decompress(note[1:])
+    changes: list[tuple[Row, Row | None]] = _PlainUnpickler(io.BytesIO(note)).load()
+    if any((len(key), len(row or ())) not in _SHAPES[key[0]] for key, row in changes):
+        raise ValueError("a change does not fit its table")
+    return changes
+
+
+class _PlainUnpickler(pickle.Unpickler):
+    def find_class(self, module_name: str, global_name: str, /) -> NoReturn:
+        raise pickle.UnpicklingError(f"a note names {module_name}.{global_name}")
+
+
+class _KeepPage(Change[None]):
+    def __init__(self, note: bytes, others: Sequence[Change[object]]) -> None:
+        self._note = note
+        self._others = others
+
+    def apply(self, transaction: Transaction) -> None:
+        if self._note:
+            transaction.add_note(self._note)
+        for change in self._others:
+            change.apply(transaction)
+
+
+class _Fold(Change[bool]):
+    """Gives whether it was done. It is left out on a full disk, where it would hold up the changes that make room."""
+
+    def __init__(self, log: EventLog) -> None:
+        self._log = log
+
+    def apply(self, transaction: Transaction) -> bool:
+        if self._log.out_of_space:
+            return False
+        fold(transaction.connection, transaction.take_notes())
+        return True
+
+
+def _fold_in_memory(connection: sqlite3.Connection) -> Kept:
+    """What `read_tables` would give after a fold."""
+    with closing(sqlite3.connect(":memory:")) as copy, connection:
+        connection.execute("BEGIN")
+        for table, statement in connection.execute("SELECT name, sql FROM sqlite_master").fetchall():
+            if table in (*TABLES, "repeat_windows", "repeat_journal"):
+                copy.execute(statement)
+                rows = connection.execute(f"SELECT * FROM {table}")
+                copy.executemany(f"INSERT INTO {table} VALUES ({','.join('?' * len(rows.description))})", rows)
+        fold(copy, committed_notes(connection))
+        return read_tables(copy)
+
+
+def fold(connection: sqlite3.Connection, notes: Iterable[bytes]) -> None:
+    """Bring the tables up to what the notes say; make those that are missing."""
+    for table, (key_columns, columns) in TABLES.items():
+        connection.execute(
+            f"CREATE TABLE IF NOT EXISTS {table} ({key_columns}, {columns}, PRIMARY KEY ({key_columns}))"
+        )
+    _upgrade_repeats(connection)
+    changes: Changes = {}
+    windows: dict[Row, list[Row]] = {}
+    for key, row in chain.from_iterable(map(_readable, notes)):
+        if key[0] != "repeats":
+            changes[key] = row
+        elif row is None:
+            windows[key] = []
+        else:
+            if key not in windows:
+                windows[key] = [kept[1:] for kept in connection.execute(_SELECT_WINDOW, key[1:])]
+            windows[key].append(row)
+    changes.update((key, merge_rows(rows) if rows else None) for key, rows in windows.items())
+    _write(connection, changes)
+
+
+def _readable(note: bytes) -> list[tuple[Row, Row | None]]:
+    """A note that the card has garbled must not keep the edge from starting: the events do not depend on it."""
+    try:
+        return decode_note(note)
+    except Exception as error:
+        log.error("broker_state_damaged", reason=repr(error), hint="a session or retained message may be out of date")  # noqa: TRY400
+        return []
+
+
+def _write(connection: sqlite3.Connection, changes: Changes) -> None:
+    statements: defaultdict[tuple[str, bool], list[Row]] = defaultdict(list)
+    for key, row in changes.items():
+        statements[key[0], row is None].append(key[1:] + (row or ()))
+    for (table, is_removal), rows in statements.items():
+        for start in range(0, len(rows), _ROWS_PER_STATEMENT):
+            part = rows[start : start + _ROWS_PER_STATEMENT]
+            values = "VALUES " + ",".join([f"({','.join('?' * len(part[0]))})"] * len(part))
+            removal = f"DELETE FROM {table} WHERE ({TABLES[table][0]}) IN (SELECT * FROM ({values}))"
+            connection.execute(
+                removal if is_removal else f"REPLACE INTO {table} {values}", [*chain.from_iterable(part)]
+            )
+
+
+def read_tables(connection: sqlite3.Connection) -> Kept:
+    """All rows, as of the last fold."""
+    return {
+        table: connection.execute(f"SELECT {key}, {columns} FROM {table} ORDER BY {key}").fetchall()
+        for table, (key, columns) in TABLES.items()
+    }
+
+
+def _upgrade_repeats(connection: sqlite3.Connection) -> None:
+    """Take over the windows of a log of format 1, which does not say how far a device went on: assume all the way."""
+    if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'repeat_journal'").fetchall():
+        return
+    windows: defaultdict[str, bytearray] = defaultdict(bytearray)
+    for device, entries in connection.execute("SELECT device, entries FROM repeat_windows").fetchall():
+        windows[device] += entries
+    for devices, entries in connection.execute(
+        "SELECT devices, entries FROM repeat_journal ORDER BY number"
+    ).fetchall():
+        for number, device in enumerate(devices.split("\0")):
+            windows[device] += entries[8 * number : 8 * number + 8]
+    rows: Changes = {}
+    for device, entries in windows.items():
+        last = len(entries) // 8 - 1
+        rows["repeats", device] = (0, last, last, False, 0, bytes(entries))
+    _write(connection, rows)
+    connection.execute("DROP TABLE repeat_windows")
+    connection.execute("DROP TABLE repeat_journal")

@@ -1,0 +1,83 @@
+"""What an edge remembers of each device: how many events it sent, and when the last one was."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import islice
+from operator import itemgetter
+from typing import Final
+
+from tidegate_broker.storage.journal import Row
+from tidegate_edge.event_log.event import Incoming
+from tidegate_wire.uplink.status_report import DeviceStatus
+
+DEVICES_MAX: Final = 10_000
+"""Devices that are remembered, some 200 bytes each; the one that was heard longest ago is forgotten first."""
+
+KEPT_INTERVAL_MS: Final = 600_000
+"""How far behind the disk may be on when a device was last heard."""
+
+Heard = Mapping[str, tuple[int, int]]
+"""By device: how many events a group has, and the time of the last."""
+
+
+class DeviceTable:
+    """Told of each group of events that was stored. The names outlive a restart,
+    so that a device that does not come back is shown as gone.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[str, int] = {}
+        """Ordered by when they were last heard, the latest last."""
+        self._last_ms: dict[str, int] = {}
+        self._kept_ms: dict[str, int] = {}
+        """When each was last written to the table `devices`."""
+        self._forgotten: list[str] = []
+
+    def restore(self, rows: Iterable[Row]) -> None:
+        """Begin with the table `devices`."""
+        self.note({device: (0, time_ms) for device, time_ms in sorted(rows, key=itemgetter(1))})
+
+    @staticmethod
+    def heard_in(events: Sequence[Incoming]) -> Heard:
+        """What a group says of its devices."""
+        heard: dict[str, tuple[int, int]] = {}
+        for one in events:
+            heard[one.device] = (heard.get(one.device, (0, 0))[0] + len(one.packet_ids), one.event_time_ms)
+        return heard
+
+    def changes(self, heard: Heard, now_ms: int) -> list[tuple[Row, Row | None]]:
+        """What to keep with the group."""
+        changes: list[tuple[Row, Row | None]] = [(("devices", device), None) for device in self._forgotten]
+        self._forgotten.clear()
+        for device, (_, time_ms) in heard.items():
+            if device not in self._kept_ms or abs(now_ms - self._kept_ms[device]) >= KEPT_INTERVAL_MS:
+                self._kept_ms[device] = now_ms
+                changes.append((("devices", device), (time_ms,)))
+        return changes
+
+    def note(self, heard: Heard) -> None:
+        """The group was stored."""
+        counts, last_ms = self._counts, self._last_ms
+        for device, (count, time_ms) in heard.items():
+            counts[device] = counts.pop(device, 0) + count
+            last_ms[device] = time_ms
+        for device in list(islice(counts, max(0, len(counts) - DEVICES_MAX))):
+            del counts[device], last_ms[device]
+            self._kept_ms.pop(device, None)
+            self._forgotten.append(device)
+
+    def __len__(self) -> int:
+        return len(self._counts)
+
+    def latest(self, count_max: int, connected: Container[str]) -> tuple[DeviceStatus, ...]:
+        """The devices heard last, the latest first."""
+        return tuple(
+            DeviceStatus(
+                name=device,
+                connected=device in connected,
+                events=self._counts[device],
+                last_event_time_ms=self._last_ms[device],
+            )
+            for device in islice(reversed(self._counts), count_max)
+        )

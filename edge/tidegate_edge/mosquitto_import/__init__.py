@@ -1,0 +1,1 @@
+"""Converts a mosquitto configuration into an edge's settings."""

@@ -1,0 +1,256 @@
+"""What an operator should know of an uplink: kept for metrics and `/readyz`, logged, and reported to the core."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, Protocol
+
+import structlog
+
+from tidegate_edge.uplink.broker_client import BrokerClient, in_words
+from tidegate_edge.uplink.connector import UplinkOptions
+from tidegate_edge.uplink.link import FlowLimit, Meter
+from tidegate_edge.uplink.reports import ReportSchedule
+from tidegate_runtime.address import Address
+from tidegate_wire.mqtt.errors import ReasonCode
+from tidegate_wire.uplink.event import CLOCK_UNSET
+from tidegate_wire.uplink.messages import TWIN_MS, Welcome
+from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusReport
+from tidegate_wire.uplink.topics import UplinkKind, topic
+
+CLOCK_OFFSET_MS_MAX: Final = 10_000
+"""Beyond it no time service is at work."""
+TIME_S_MIN: Final = 1_735_689_600
+"""2025: a clock that shows less was never set."""
+TIME_SYNCHRONIZED: Final = Path("/run/systemd/timesync/synchronized")
+"""systemd-timesyncd has the folder while it runs, and makes the file once it has set the clock."""
+REASONS_MAX: Final = 100
+"""That are remembered as logged."""
+
+NO_BRIDGE: Final = "connected, but no bridge answers: is one running, does it reach the core, does the broker let it?"
+STALLED: Final = "the link seems to be cut: what was sent is not answered"
+
+log = structlog.get_logger()
+
+
+class Condition:
+    """One uplink, since the edge started."""
+
+    def __init__(self, address: Address) -> None:
+        self.trouble = "not connected yet"
+        """Why events do not get to the core; empty while they do."""
+        self.connects = 0
+        self.address = ""
+        """Where the uplink comes from, as the bridge sees it."""
+        self.sent = Meter(time.monotonic())
+        self.received = Meter(time.monotonic())
+        self._uplink = str(address)
+        self._logged: set[tuple[str, str]] = set()
+        self._twin = ""
+        self._twin_until_s = 0.0
+        self._bridge_clock_ms: tuple[float, float] | None = None
+        """How far the bridge's clock is ahead of the monotonic one here, at least and at most."""
+        self._is_clock_off = False
+        self._awaits_time = TIME_SYNCHRONIZED.parent.is_dir()
+
+    @property
+    def twin_address(self) -> str:
+        """Where another edge with this id connects from; empty: none did lately."""
+        return self._twin if time.monotonic() < self._twin_until_s else ""
+
+    @property
+    def clock_offset_ms(self) -> int | None:
+        """How far this machine's clock is certainly ahead of the bridge's; None before a bridge told the time."""
+        if self._bridge_clock_ms is None:
+            return None
+        least, most = self._bridge_clock_ms
+        own = 1000 * (time.time() - time.monotonic())
+        return round(own - min(max(own, least), most))
+
+    @property
+    def bytes_per_day(self) -> tuple[int, int]:
+        """Sent, and received."""
+        now_s = time.monotonic()
+        return self.sent.per_day(now_s), self.received.per_day(now_s)
+
+    def carried(self, sent_bytes: int, received_bytes: int) -> None:
+        """The link carried so many bytes."""
+        now_s = time.monotonic()
+        self.sent.add(now_s, sent_bytes)
+        self.received.add(now_s, received_bytes)
+
+    def fails(self, event: str, reason: str) -> None:
+        """Events do not get to the core."""
+        self.trouble = reason
+        self.warn(event, reason)
+
+    def warn(self, event: str, reason: str) -> None:
+        """Each reason is logged once, until the uplink has come back."""
+        if (event, reason) not in self._logged:
+            if len(self._logged) >= REASONS_MAX:
+                self._logged.clear()
+            self._logged.add((event, reason))
+            log.warning(event, address=self._uplink, reason=reason)
+
+    def published(self, name: str, code: ReasonCode) -> None:
+        """The broker's PUBACK for a message on that topic."""
+        if code.is_error:
+            self.warn("uplink.publish_refused", f"the broker refuses {name}: {in_words(code)}")
+
+    def works(self) -> None:
+        """A bridge answers."""
+        if self.trouble in (NO_BRIDGE, STALLED):
+            log.info("uplink.answered_again", address=self._uplink)
+        if self.trouble:
+            self.trouble = ""
+            self._logged.clear()
+
+    def welcomed(self, welcome: Welcome, asked_ms: float, answered_ms: float) -> None:
+        """Take what a bridge says of this edge; it did so between the two monotonic times."""
+        self.address = welcome.address or self.address
+        self.has_twin(welcome.twin_address)
+        if welcome.time_ms is not None:
+            self._bridge_clock_ms = (welcome.time_ms - answered_ms, welcome.time_ms + 1 - asked_ms)
+
+    def has_twin(self, twin_address: str) -> None:
+        """A bridge says where another edge with this id is; empty: it knows of none."""
+        if not twin_address:
+            return
+        if not self.twin_address:
+            log.error(
+                "uplink.twin",
+                reason="another edge has this id",
+                address=self.address,
+                twin_address=twin_address,
+                hint="a copied card? Give one of the two another id and an empty data directory",
+            )
+        self._twin, self._twin_until_s = twin_address, time.monotonic() + TWIN_MS / 1000
+
+    def clock_header(self) -> str:
+        """What an event that arrives now says of its time; empty while nothing speaks against the clock."""
+        offset_ms = self.clock_offset_ms
+        if offset_ms is not None:
+            return str(offset_ms) if abs(offset_ms) > CLOCK_OFFSET_MS_MAX else ""
+        self._awaits_time = self._awaits_time and not TIME_SYNCHRONIZED.exists()
+        return CLOCK_UNSET if self._awaits_time or time.time() < TIME_S_MIN else ""
+
+    def check_clock(self) -> None:
+        """Say when the clock has become wrong, or right."""
+        offset_ms = self.clock_offset_ms or 0
+        was_off, self._is_clock_off = self._is_clock_off, abs(offset_ms) > CLOCK_OFFSET_MS_MAX
+        if self._is_clock_off and not was_off:
+            way = "ahead of" if offset_ms > 0 else "behind"
+            log.warning(
+                "uplink.clock_off",
+                offset_ms=offset_ms,
+                reason=f"this clock is {abs(offset_ms) / 1000:.0f} s {way} the bridge's, and so are the events' times",
+                hint="timedatectl set-ntp true",
+            )
+        elif was_off and not self._is_clock_off:
+            log.info("uplink.clock_right", offset_ms=offset_ms)
+
+
+class StatusSource(Protocol):
+    """Who knows what the edge says of itself."""
+
+    async def online(self, session: str) -> StatusReport:
+        """How it does now, but for what the uplink knows.
+
+        Raises:
+            EventLogFailed: the log can't be read.
+        """
+
+    def offline(self, session: str) -> StatusReport:
+        """The last word of an edge that stops."""
+
+    def will(self, session: str) -> StatusReport:
+        """What the broker says for an edge that is gone without a word."""
+
+
+class Reporter:
+    """Sends the edge's presence as its `schedule` says. `has_batches()`: whether any are on their way."""
+
+    def __init__(
+        self,
+        status: StatusSource,
+        options: UplinkOptions,
+        condition: Condition,
+        flow: FlowLimit,
+        has_batches: Callable[[], bool],
+    ) -> None:
+        self.schedule = ReportSchedule(options.presence_interval_s, metered=options.metered)
+        self._status = status
+        self._options = options
+        self._condition = condition
+        self._flow = flow
+        self._has_batches = has_batches
+        self._topic = topic(options.edge, UplinkKind.PRESENCE)
+        self._report_now = asyncio.Event()
+
+    def begin(self) -> None:
+        """A bridge has answered on a new connection."""
+        self.schedule.begin()
+        self._report_now.set()
+
+    def called(self, call: Call) -> None:
+        """A bridge asks for reports."""
+        if self.schedule.called(time.monotonic(), call.watched_for_ms / 1000):
+            self._condition.has_twin(call.twin_address)
+            self._report_now.set()
+
+    async def run(self, client: BrokerClient, session: str, broker_bytes_max: int | None) -> None:
+        """Look at the figures again and again, and send those that are due."""
+        self._report_now.clear()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.schedule.look_interval_s):
+                    await self._report_now.wait()
+            self._report_now.clear()
+            self._condition.check_clock()
+            presence = self._with_uplink(await self._status.online(session))
+            slow_bytes_per_s = self._flow.slow_bytes_per_s if self._has_batches() else None
+            if self.schedule.is_due(time.monotonic(), presence, self._condition.sent.total_bytes, slow_bytes_per_s):
+                await self._say(client, presence, slow_bytes_per_s, broker_bytes_max)
+
+    def _with_uplink(self, presence: StatusReport) -> StatusReport:
+        options, condition = self._options, self._condition
+        watched = self.schedule.watched(time.monotonic())
+        sent, received = condition.bytes_per_day
+        return replace(
+            presence,
+            connects=condition.connects,
+            watched=watched,
+            metered=options.metered,
+            linger_ms=options.gather_ms,
+            hears_bridge=condition.trouble != NO_BRIDGE,
+            link_sent_bytes_day=sent,
+            link_received_bytes_day=received,
+            clock_offset_ms=condition.clock_offset_ms,
+            address=condition.address,
+            twin_address=condition.twin_address,
+            devices=() if options.metered and watched is False else presence.devices,
+        )
+
+    async def _say(
+        self, client: BrokerClient, presence: StatusReport, slow_bytes_per_s: float | None, broker_bytes_max: int | None
+    ) -> None:
+        """Returns when the broker has it: reports must not queue up before a slow link."""
+        now_s = time.monotonic()
+        bytes_max = min(
+            PRESENCE_BYTES_MAX if broker_bytes_max is None else broker_bytes_max,
+            PRESENCE_BYTES_MAX if slow_bytes_per_s is None else int(2 * slow_bytes_per_s),
+            self._flow.ceiling_bytes(1000 * now_s),
+            PRESENCE_BYTES_MAX,
+        )
+        size_bytes = len(presence.encode(bytes_max))
+        interval_ms = round(1000 * self.schedule.interval_s(now_s, size_bytes, slow_bytes_per_s))
+        self.schedule.sent(now_s, presence, size_bytes, self._condition.sent.total_bytes)
+        answers: asyncio.Queue[ReasonCode] = asyncio.Queue()
+        payload = replace(presence, interval_ms=interval_ms).encode(bytes_max)
+        client.publish(self._topic, payload, answers.put_nowait, retain=True)
+        self._condition.published(self._topic, await answers.get())

@@ -1,0 +1,227 @@
+"""Batches that have no final answer yet, and the chains in which the core expects them."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+from tidegate_edge.event_log.batches import CutBatch
+from tidegate_edge.uplink.outputs import Settle
+from tidegate_wire.identifiers import ProducerEpoch, ProducerId
+
+
+class ChainKey(NamedTuple):
+    """What numbers batches without gaps: a producer, in a partition."""
+
+    producer_id: ProducerId
+    producer_epoch: ProducerEpoch
+    stream: str
+    partition: int
+
+    @classmethod
+    def of(cls, batch: CutBatch) -> ChainKey:
+        """The chain that a batch is part of."""
+        return cls(batch.producer_id, batch.producer_epoch, batch.stream, batch.partition)
+
+
+Fate = Literal["stored", "returned", "refused"]
+
+TRIES_UNKNOWN: Final = 2
+"""Of a batch that an earlier process left behind: nobody knows how often it was sent, and whether that was taken."""
+
+OUT_OF_ORDER_MS: Final = 2_500.0
+"""`out_of_order_sequence_number` for a chain's first batch is believed when a later transmission gets it too, so much
+later: by then it is no answer from the time when a batch before it was missing, nor a deposed leader's."""
+
+GATHERED_BYTES: Final = 128 * 1024
+"""Of records: more would not travel cheaper together, and do not wait for `uplink_linger_ms`."""
+
+COMPRESSION_MAX: Final = 10.0
+"""How far a cut trusts that its records compress as the last one's did: should they not, the batch is ten times what
+the link was found good for, and the next cut knows."""
+
+
+@dataclass(slots=True, eq=False)
+class InFlightBatch:
+    """A batch between being written down and its cut being settled."""
+
+    batch: CutBatch
+    tries: int
+    """Transmissions; `TRIES_UNKNOWN` and more where an earlier process may have sent it."""
+    encoded_bytes: int = 0
+    """Before compression; 0 where it was cut by an earlier process."""
+    is_sent: bool = False
+    """On its way, as far as we know; False again when it has to be sent (again)."""
+    first_sent_ms: float | None = None
+    """On this connection."""
+    sent_ms: float = 0.0
+    confirmed_ms: float | None = None
+    """When the broker had it: the time for the core's answer runs from here, whatever the link's speed."""
+    queued_bytes: int = 0
+    """What the broker had not confirmed when it was sent, itself included."""
+    out_of_order: tuple[int, float] | None = None
+    """The transmission that was first answered `out_of_order_sequence_number` while it was the chain's first; when."""
+    is_inherited: bool = False
+    """An earlier process cut it, and may have probed it."""
+    is_absent: bool = False
+    """The core does not have it whole."""
+    too_large: str = ""
+    """Which limit keeps it from being sent as it is."""
+    was_refused_at_once: bool = False
+    """For its size, at its only transmission."""
+    is_probing: bool = False
+    """Its first record travels in its place."""
+    strikes: int = 0
+    """Connections that ended over it."""
+    size_strikes: int = 0
+    """The last so many of them ended as they do over a packet that is too large."""
+    stored_records: int = 0
+    fate: Fate | None = None
+    reason: str = ""
+
+    @property
+    def link_bytes(self) -> int:
+        """About what a transmission takes."""
+        return self.batch.size_bytes // (self.batch.record_count if self.is_probing else 1)
+
+    def is_meant_by(self, records: int | None) -> bool:
+        """Whether an ack about so many records answers what is being sent of it."""
+        return records == 1 if self.is_probing else records in (None, self.batch.record_count)
+
+
+@dataclass(slots=True, eq=False)
+class Chain:
+    """A chain's batches without a final answer, in the order of their base sequences."""
+
+    key: ChainKey
+    flights: deque[InFlightBatch] = field(default_factory=deque)
+    retries: int = 0
+    """Rounds of sending again since the last answer that says stored."""
+    not_before_ms: float = 0.0
+    is_broken: bool = False
+    """A batch of it was refused for good or returned: what follows it can't be stored any more."""
+
+    def next_to_send(self) -> InFlightBatch | None:
+        """What may be sent now. Behind a producer's first batch nothing goes out before that one is answered: a Kafka
+        cluster that has nothing of a producer yet takes any sequence (KIP-360), so that the second could be taken
+        without the first. Nor behind one that is too large.
+        """
+        for flight in self.flights:
+            if not flight.is_sent:
+                return None if flight.too_large and not flight.is_probing else flight
+            if flight.is_probing or flight.batch.base_sequence == 0:
+                return None
+        return None
+
+    def stays_out_of_order(self, now_ms: float, flight: InFlightBatch) -> bool:
+        """Note that a batch was answered as out of order; whether that is the last word on it."""
+        if flight is not self.flights[0]:
+            return False
+        if flight.out_of_order is None:
+            flight.out_of_order = (flight.tries, now_ms)
+            self.retries = 0
+        tries, since_ms = flight.out_of_order
+        return flight.tries > tries and (self.is_broken or now_ms - since_ms >= OUT_OF_ORDER_MS)
+
+    def first_sent(self) -> InFlightBatch | None:
+        """What has been on its way for longest."""
+        return next((flight for flight in self.flights if flight.is_sent), None)
+
+
+@dataclass(slots=True, eq=False)
+class Cut:
+    """The batches that were cut from the same rows; the rows leave the log together."""
+
+    number: int
+    ordinal: int
+    """Counts the stream's cuts."""
+    stream: str
+    producer_id: ProducerId
+    flights: list[InFlightBatch] = field(default_factory=list)
+    is_settling: bool = False
+
+    def is_resolved(self) -> bool:
+        """Whether each batch has its final answer."""
+        return all(flight.fate is not None for flight in self.flights)
+
+    def outcome(self) -> Settle:
+        """What the log has to do once it is resolved."""
+        return Settle(
+            cut=self.number,
+            returned=frozenset(item.batch.number for item in self.flights if item.fate == "returned"),
+            refused={item.batch.number: item.reason for item in self.flights if item.fate == "refused"},
+            stored_records={item.batch.number: item.stored_records for item in self.flights if item.stored_records},
+        )
+
+    def is_stored(self) -> bool:
+        """Whether the core has all of it."""
+        return all(flight.fate == "stored" for flight in self.flights)
+
+
+@dataclass(slots=True, eq=False)
+class StreamWindow:
+    """What the window knows of a stream."""
+
+    name: str
+    by_device: bool
+    partitions: int = 0
+    """0 until a welcome grants the stream."""
+    is_held: bool = False
+    """The bridge will not take it: its rows and batches wait until a later welcome grants it."""
+    is_registered: bool = False
+    """The bridge compared it with the core when it gave out the producer id, and notes how far that gets in it."""
+    uncut_rows: int = 0
+    uncut_since_ms: float = 0.0
+    due_rows: int = 0
+    """Of the uncut rows, so many have waited for company long enough."""
+    gathering_since_ms: float | None = None
+    """When the oldest of the others came; None before the rows were first counted."""
+    event_bytes: float = 200.0
+    """What an event takes in a batch, before compression, as of the last cut."""
+    compression: float = 1.0
+    """How many times smaller a batch is than its records, as of the last cut."""
+    target_bytes_max: int | None = None
+    """Before compression: the core found batches of twice this too large. Stays for as long as the process runs."""
+    cuts: dict[int, Cut] = field(default_factory=dict)
+    """Those that are not settled, in the order of cutting."""
+    cuts_made: int = 0
+
+    @property
+    def span(self) -> int:
+        """Cuts from the oldest one that is not settled on, settled ones included: how far back a batch may have to be
+        recognised.
+        """
+        oldest = next(iter(self.cuts.values()), None)
+        return 0 if oldest is None else self.cuts_made - oldest.ordinal
+
+    def count_rows(self, now_ms: float, count: int) -> None:
+        """It has so many uncut rows now. Those that a start finds have waited for nobody knows how long."""
+        if self.uncut_rows == 0:
+            self.uncut_since_ms = now_ms
+        is_first = self.gathering_since_ms is None
+        if self.uncut_rows <= self.due_rows:
+            self.gathering_since_ms = now_ms
+        gone = max(0, self.uncut_rows - count)
+        self.due_rows = count if is_first else max(0, self.due_rows - gone)
+        self.uncut_rows = count
+
+    def gathered_ms(self, gather_ms: float) -> float:
+        """When its oldest uncut row has waited for company long enough."""
+        if self.due_rows or self.gathering_since_ms is None or self.uncut_rows * self.event_bytes >= GATHERED_BYTES:
+            return 0.0
+        return self.gathering_since_ms + gather_ms
+
+    def measured(self, records: int, encoded_bytes: int, size_bytes: int) -> None:
+        """A cut of so many records was made, of so many bytes before and after compression."""
+        self.event_bytes = max(1.0, encoded_bytes / records)
+        self.compression = min(COMPRESSION_MAX, max(1.0, encoded_bytes / size_bytes))
+
+    def target_bytes(self, link_bytes: int) -> int:
+        """How many bytes of records to put into a batch that is to take `link_bytes` on the link."""
+        target_bytes = int(link_bytes * self.compression)
+        return target_bytes if self.target_bytes_max is None else min(target_bytes, self.target_bytes_max)
+
+    def too_large(self, encoded_bytes: int) -> None:
+        """The core does not take a batch of so many bytes before compression: batches get half as large."""
+        self.target_bytes_max = max(1, min(encoded_bytes, self.target_bytes_max or encoded_bytes) // 2)

@@ -1,0 +1,120 @@
+"""CSV files as spreadsheets and people write them: any separator, titles above the table, empty rows, local numbers."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from tidegate_runtime.files import TEXT_BYTES_MAX, read_text
+from tidegate_wire.errors import ConfigError
+
+_SEPARATORS: Final = "\t;|,"
+"""Of those that fit equally well the first wins: beside any other, commas are decimal ones."""
+_SAMPLE_LINES: Final = 200
+_TOTAL: Final = re.compile(r"(?i)(grand |sub-?)?(totals?|sum|summe|gesamt|average|mean|min|max|count)\s*:?")
+_NUMBERS: Final = {
+    mark: re.compile(rf"[-+]?(\d*|[1-9]\d{{0,2}}([{group} ']\d{{3}})+)([{mark}]\d*)?([eE][-+]?\d+)?")
+    for mark, group in (".,", ",.")
+}
+_TYPOGRAPHY: Final = str.maketrans("\u2212\u2019", "-'")
+
+
+class Row(NamedTuple):
+    """A row that has something in it; its cells are stripped."""
+
+    line: int
+    cells: list[str]
+
+    def cell(self, column: int) -> str:
+        """Empty where the row ends before it."""
+        return self.cells[column] if column < len(self.cells) else ""
+
+    @property
+    def is_total(self) -> bool:
+        """Whether it sums up the rows above it."""
+        return _TOTAL.fullmatch(next(filter(None, self.cells))) is not None
+
+    def column_of(self, *names: str) -> int | None:
+        """As a header: the column with the first of these names that it has, however spelt, with a unit or without."""
+        plain = [re.sub(r"[(\[].*|[\W_]", "", cell).casefold() for cell in self.cells]
+        return next((plain.index(name) for name in names if name in plain), None)
+
+
+def read_rows(path: Path, *, bytes_max: int = TEXT_BYTES_MAX) -> list[Row]:
+    """All rows of a file, titles and header too, but for empty ones and `#` comments.
+
+    Raises:
+        ConfigError: it can't be read, or is no CSV.
+    """
+    lines = io.StringIO(read_text(path, bytes_max=bytes_max, code_page="cp1252")).readlines()
+    lines = ["\n" if line.startswith("# ") else line for line in lines]
+    if lines and (told := re.fullmatch(r'"?sep=(.)"?\n', lines[0])):  # Excel's
+        separator, lines[0] = told[1], "\n"
+    else:
+        separator = _separator(lines[:_SAMPLE_LINES])
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
+    try:
+        rows = [Row(reader.line_num, [cell.strip() for cell in cells]) for cells in reader]
+        if reader.line_num and _ends_in_quotes(lines[rows[-2].line if rows[1:] else 0 :], separator):
+            raise ConfigError(f'{path}:{rows[-2].line + 1 if rows[1:] else 1}: a " is opened and never closed')
+    except csv.Error as error:
+        raise ConfigError(f"{path}:{reader.line_num}: is no CSV: {error}") from error
+    return [row for row in rows if any(row.cells)]
+
+
+def _ends_in_quotes(last_row: list[str], separator: str) -> bool:
+    return len(list(csv.reader([*last_row, "next\n"], delimiter=separator, skipinitialspace=True))) == 1
+
+
+def _separator(lines: Sequence[str]) -> str:
+    unquoted = [re.sub(r'"[^"]*"', "x", line).strip() for line in lines if line.strip()]
+
+    def lines_alike(separator: str) -> int:
+        return max(Counter(line.count(separator) for line in unquoted if separator in line).values(), default=0)
+
+    best = max(map(lines_alike, _SEPARATORS))
+    return next(separator for separator in _SEPARATORS if lines_alike(separator) >= 0.6 * best)
+
+
+def is_number(text: str) -> bool:
+    """Whether it is a finite one, with either decimal mark."""
+    return any(_number(text, mark) is not None for mark in _NUMBERS)
+
+
+def read_numbers(rows: Sequence[Row], column: int, *, source: str) -> list[float]:
+    """A column's numbers. The first cell that can be read in one way only tells the decimal mark of all.
+
+    Raises:
+        ConfigError: a cell holds no number, or nothing tells what its comma means.
+    """
+    fitting = ([mark for mark in _NUMBERS if _number(row.cell(column), mark) is not None] for row in rows)
+    mark = next((marks[0] for marks in fitting if len(marks) == 1), None)
+    numbers = []
+    for row in rows:
+        text = row.cell(column)
+        number = _number(text, mark or ".")
+        if number is None:
+            why = "has another decimal mark than the rows before" if is_number(text) else "is not a number"
+            raise ConfigError(f"{source}:{row.line}: {text!r} {why}")
+        if mark is None and "," in text:
+            raise ConfigError(f"{source}:{row.line}: is the comma of {text!r} a decimal one? Write a point, or none")
+        numbers.append(number)
+    return numbers
+
+
+def _number(text: str, mark: str) -> float | None:
+    text = unicodedata.normalize("NFKC", text).translate(_TYPOGRAPHY)
+    if _NUMBERS[mark].fullmatch(text) is None:
+        return None
+    try:
+        number = float(re.sub(rf"[^-+\deE{mark}]", "", text).replace(mark, "."))
+    except ValueError:  # a sign or a mark alone
+        return None
+    return number if math.isfinite(number) else None

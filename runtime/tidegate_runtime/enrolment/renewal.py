@@ -1,0 +1,83 @@
+"""A part keeps its certificate fresh, and an edge learns on the way which of its devices are revoked.
+
+It asks at its start and once a day; the bridge decides what is due, since its clock is the better one. Where devices
+show certificates the question stays open instead, so that a revocation comes at once.
+
+A site's next certificate is signed by the bridge. Those of nodes and bridges were signed with the first one, and lie
+behind it in its file, sealed: the bridge unseals the next when it is due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import structlog
+
+from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment import ask
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.tls.certificates import REVOKED, SUCCESSOR, pem_block, pem_blocks
+from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+
+RETRY_S_MAX: Final = 60.0
+REFUSED_RETRY_S: Final = 3_600.0
+"""Also after a disk that failed: each try costs a handshake, and a metered link should not pay for that all day."""
+
+Ask: TypeAlias = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
+
+_log = structlog.get_logger()
+
+
+def asking(bridge: str, identity: TlsIdentity) -> Ask:
+    """The way to a bridge's `join_listen`, with the certificate as it is at each question."""
+    return lambda question: ask(Address.parse(bridge), identity.client_context(), question)
+
+
+def successors_in(file: Path) -> list[bytes]:
+    """The sealed certificates that follow the one in this file, the next first.
+
+    Raises:
+        ConfigError: it can't be read.
+    """
+    try:
+        return pem_blocks(file.read_bytes(), SUCCESSOR)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"tls_certificate: {file} can't be read: {error}", hint="copy it again") from error
+
+
+async def keep_renewed(identity: TlsIdentity, ask: Ask, *, revoked_in: Path | None = None) -> None:
+    """Until cancelled. With `revoked_in`, a data directory, revocations are waited for and noted there."""
+    loop, wait = asyncio.get_running_loop(), revoked_in is not None
+    seen, retry_s, said = 0 if wait else None, 0.5, ""
+    while True:
+        began_s = loop.time()
+        try:
+            answer = await _check(identity, ask, {"ask": "check", "seen": seen, "wait": wait})
+            if revoked_in is not None and "revoked" in answer:
+                await asyncio.to_thread(REVOKED.save, revoked_in)
+            seen, retry_s, said = answer.get("seen", seen), 0.5, ""
+            pause_s = max(answer.get("again_s", REFUSED_RETRY_S), 1.0)
+        except (TidegateError, OSError) as error:
+            if str(error) != said:
+                said = str(error)
+                event = "certificate_refused" if isinstance(error, RefusedError) else "certificate_not_renewed"
+                _log.warning(event, reason=said, hint=getattr(error, "hint", "let this part write that folder"))
+            retry_s = 1.0 if loop.time() - began_s > RETRY_S_MAX else min(2 * retry_s, RETRY_S_MAX)
+            pause_s = retry_s if isinstance(error, UnreachableError | ConfigError) else REFUSED_RETRY_S
+        await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+
+
+async def _check(identity: TlsIdentity, ask: Ask, question: dict[str, Any]) -> Mapping[str, Any]:
+    successors = successors_in(identity.certificate)
+    answer = await ask(question | {"successor": successors[0].hex()} if successors else question)
+    REVOKED.add(answer.get("revoked", {}))
+    if "certificate" in answer and successors_in(identity.certificate) == successors:  # else a person was quicker
+        content = answer["certificate"].encode() + b"".join(pem_block(one, SUCCESSOR) for one in successors[1:])
+        await asyncio.to_thread(replace_file, identity.certificate, content, mode=0o644)
+        _log.info("certificate_renewed", ends=identity.validity().ends.isoformat())
+    return answer

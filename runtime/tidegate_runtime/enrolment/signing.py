@@ -1,0 +1,295 @@
+"""What an authority signs: certificates, and statements ("this site may join", "that one is revoked").
+
+A statement is `BODY.SIGNATURE` in URL-safe base64; the body is JSON. Since it proves itself, it may pass through
+anybody's hands and any stream.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import ipaddress
+import json
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Final, Literal, Self, TypeAlias
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, InvalidTag
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from tidegate_runtime.tls.certificates import DEVICE_OF, ROLE
+from tidegate_wire.errors import ConfigError, RefusedError
+
+PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
+
+_PURPOSE: Final = b"tidegate statement 1\0"
+"""Signed in front of a body, so that no signature of a certificate passes for one of a statement, or the other way."""
+_ECDSA: Final = ec.ECDSA(hashes.SHA256())
+_NONCE_BYTES: Final = 12
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Statement:
+    """All times are Unix time by the authority's clock."""
+
+    kind: Literal["join", "enrol", "revoke", "remove", "list"]
+    expires_s: int
+    """Until when a bridge acts on it. A revocation that was acted on holds for ever."""
+    name: str = ""
+    starts_s: int = 0
+    """join: when the site's certificates begin, renewed ones too. revoke: those that began until then are void."""
+    hosts: Sequence[str] = ()
+    join: str = ""
+    uplink: str = ""
+    authority: str = ""
+    """Its `fingerprint`."""
+    nonce: str = ""
+
+    @classmethod
+    def unverified(cls, text: str) -> Self:
+        """What it claims.
+
+        Raises:
+            RefusedError: it is no statement.
+        """
+        try:
+            return cls(**json.loads(_split(text)[0]))
+        except (ValueError, TypeError, RecursionError) as error:
+            raise RefusedError("this is no token of `tidegate site add`", hint="copy the whole line") from error
+
+    @classmethod
+    def verified(cls, text: str, authorities: Sequence[x509.Certificate]) -> Self:
+        """What one of the authorities has stated.
+
+        Raises:
+            RefusedError: none of them has.
+        """
+        for key in (authority.public_key() for authority in authorities):
+            if isinstance(key, ec.EllipticCurvePublicKey):
+                with suppress(ValueError, InvalidSignature):
+                    body, signature = _split(text)
+                    key.verify(signature, _PURPOSE + body, _ECDSA)
+                    return cls.unverified(text)
+        raise RefusedError("this is not signed by an authority in tls_authorities", hint="copy the whole line")
+
+
+@dataclass(frozen=True, slots=True)
+class Signer:
+    """An authority with its key."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    @classmethod
+    def new(cls, name: str, *, starts: datetime, ends: datetime) -> Self:
+        """One that answers to nobody, and can't make further authorities."""
+        key, subject = new_key(), _subject(name, None)
+        builder = _builder(subject, key.public_key(), starts, ends, is_authority=True)
+        return cls(_signed(builder, subject, key), key)
+
+    @classmethod
+    def read(cls, certificate_file: Path, key_file: Path) -> Self:
+        """From two PEM files, or one with both.
+
+        Raises:
+            ConfigError: they are not an authority's.
+        """
+        certificate, key = read_pem(certificate_file)[0], read_key(key_file)
+        if certificate.public_key() != key.public_key():
+            raise ConfigError(f"{key_file} is not the key of {certificate_file}")
+        return cls(certificate, key)
+
+    def named(self, name: str) -> Signer:
+        """Another authority with the same key: who believes one of the two does not believe the other."""
+        own, subject = self.certificate, _subject(name, None)
+        times = own.not_valid_before_utc, own.not_valid_after_utc
+        builder = _builder(subject, self.key.public_key(), *times, is_authority=True)
+        return Signer(_signed(builder, subject, self.key), self.key)
+
+    def certify(
+        self,
+        name: str,
+        key: PublicKey,
+        *,
+        starts: datetime,
+        ends: datetime,
+        hosts: Sequence[str] = (),
+        device_of: str | None = None,
+        role: str | None = None,
+    ) -> x509.Certificate:
+        """A certificate, which ends with the authority at the latest.
+
+        Raises:
+            ConfigError: one of the hosts is none.
+        """
+        ends = min(ends, self.certificate.not_valid_after_utc)
+        unit = DEVICE_OF + device_of if device_of else role and ROLE + role
+        builder = _builder(_subject(name, unit), key, starts, ends, is_authority=False)
+        if hosts:
+            builder = builder.add_extension(x509.SubjectAlternativeName(map(host_name, hosts)), critical=False)
+        uses = [*([] if device_of else [ExtendedKeyUsageOID.SERVER_AUTH]), ExtendedKeyUsageOID.CLIENT_AUTH]
+        builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+        return _signed(builder, self.certificate.subject, self.key)
+
+    def has_issued(self, certificate: x509.Certificate) -> bool:
+        """Whether it bears this authority's signature."""
+        try:
+            certificate.verify_directly_issued_by(self.certificate)
+        except (ValueError, TypeError, InvalidSignature):
+            return False
+        return True
+
+    def state(self, statement: Statement) -> str:
+        """The statement, signed."""
+        body = json.dumps({key: value for key, value in asdict(statement).items() if value}, separators=(",", ":"))
+        return f"{_text(body.encode())}.{_text(self.key.sign(_PURPOSE + body.encode(), _ECDSA))}"
+
+    def seal(self, successor: x509.Certificate, *, of: x509.Certificate, due_s: int) -> bytes:
+        """A certificate that only the holder of this key can hand out: to who shows `of`, from `due_s` on."""
+        nonce, der = os.urandom(_NONCE_BYTES), successor.public_bytes(serialization.Encoding.DER)
+        return nonce + self._cipher().encrypt(nonce, due_s.to_bytes(8) + der, pem(of))
+
+    def unseal(self, sealed_hex: str, *, of: x509.Certificate) -> tuple[x509.Certificate, int]:
+        """The certificate, and when it is due.
+
+        Raises:
+            RefusedError: it was sealed with another key or for another certificate, or is damaged.
+        """
+        try:
+            sealed = bytes.fromhex(sealed_hex)
+            content = self._cipher().decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], pem(of))
+        except (ValueError, InvalidTag) as error:
+            raise RefusedError(
+                "the certificate's successor is damaged, or was sealed for another site_authority",
+                hint="`tidegate pki issue NAME --renew` makes new files",
+            ) from error
+        return x509.load_der_x509_certificate(content[8:]), int.from_bytes(content[:8])
+
+    def _cipher(self) -> AESGCM:
+        secret = self.key.private_numbers().private_value.to_bytes((self.key.key_size + 7) // 8)
+        return AESGCM(HKDF(hashes.SHA256(), 32, salt=None, info=b"tidegate successors 1").derive(secret))
+
+
+def new_key() -> ec.EllipticCurvePrivateKey:
+    """On P-256, which the smallest devices know."""
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def pem(item: x509.Certificate | ec.EllipticCurvePrivateKey | PublicKey) -> bytes:
+    """As files hold it."""
+    encoding = serialization.Encoding.PEM
+    if isinstance(item, x509.Certificate):
+        return item.public_bytes(encoding)
+    if isinstance(item, PublicKey):
+        return item.public_bytes(encoding, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return item.private_bytes(encoding, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+def fingerprint(item: x509.Certificate | PublicKey) -> str:
+    """The SHA-256 of its PEM."""
+    return _text(hashlib.sha256(pem(item)).digest())
+
+
+def read_pem(file: Path) -> list[x509.Certificate]:
+    """The certificates of a file.
+
+    Raises:
+        ConfigError: it can't be read, or holds none.
+    """
+    try:
+        return x509.load_pem_x509_certificates(file.read_bytes())
+    except OSError as error:
+        raise ConfigError(f"{file} can't be read: {error.strerror}") from error
+    except ValueError as error:
+        raise ConfigError(f"{file} holds no certificate in PEM (text that begins with -----BEGIN)") from error
+
+
+def read_key(file: Path) -> ec.EllipticCurvePrivateKey:
+    """The key of a file.
+
+    Raises:
+        ConfigError: it can't be read, or holds none of our kind.
+    """
+    try:
+        with suppress(ValueError, TypeError):
+            key = serialization.load_pem_private_key(file.read_bytes(), password=None)
+            if isinstance(key, ec.EllipticCurvePrivateKey):
+                return key
+    except OSError as error:
+        raise ConfigError(f"{file} can't be read: {error.strerror}") from error
+    raise ConfigError(f"{file} holds no key that Tidegate made")
+
+
+def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
+    """The DNS names and addresses that it may listen on."""
+    lists = (one.value for one in certificate.extensions if isinstance(one.value, x509.SubjectAlternativeName))
+    return tuple(str(name.value) for names in lists for name in names)
+
+
+def host_name(text: str) -> x509.GeneralName:
+    """An address or a DNS name, as certificates hold it.
+
+    Raises:
+        ConfigError: it is neither.
+    """
+    with suppress(ValueError):
+        return x509.IPAddress(ipaddress.ip_address(text))
+    try:
+        return x509.DNSName(text)
+    except ValueError as error:
+        raise ConfigError(f"{text!r} is no host: give a DNS name or an address") from error
+
+
+def _subject(name: str, unit: str | None) -> x509.Name:
+    units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit)] if unit else []
+    return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, name)])
+
+
+def _builder(
+    subject: x509.Name, key: PublicKey, starts: datetime, ends: datetime, *, is_authority: bool
+) -> x509.CertificateBuilder:
+    usage = x509.KeyUsage(
+        digital_signature=not is_authority,
+        key_cert_sign=is_authority,
+        crl_sign=is_authority,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(starts)
+        .not_valid_after(ends)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+        .add_extension(x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None), critical=True)
+        .add_extension(usage, critical=True)
+    )
+
+
+def _signed(builder: x509.CertificateBuilder, issuer: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
+    issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+    return builder.issuer_name(issuer).add_extension(issuer_id, critical=False).sign(key, hashes.SHA256())
+
+
+def _text(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def _split(text: str) -> tuple[bytes, bytes]:
+    body, signature = (base64.urlsafe_b64decode(part + "==") for part in text.split("."))
+    return body, signature

@@ -1,0 +1,1 @@
+"""Connects and logs in to a Kafka cluster for the bridge, the administration commands and the core nodes."""

@@ -1,0 +1,194 @@
+"""The files that Kafka's own clients are set up with: properties, a JAAS line in them, and key stores.
+
+Sources: `java.util.Properties.load`, Kafka's client configuration, and KIP-651 for PEM in place of a key store.
+No message here shows a value: any of them may be a secret.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import io
+import re
+import warnings
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from tidegate_runtime.files import decode_text
+from tidegate_wire.errors import ConfigError
+
+FILE_BYTES_MAX: Final = 4 * 1024 * 1024
+"""All authorities of the world take a tenth of this."""
+
+_ENTRY: Final = re.compile(r"((?:\\.|[^\\=:\s])*)\s*[=:]?\s*(.*)", re.DOTALL)
+_ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
+_ESCAPED: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+_JAAS_OPTION: Final = re.compile(r"""([\w.$-]+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;"']+))""")
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
+_JKS_MAGIC: Final = bytes.fromhex("feedfeed")
+_JKS_KEY_ENTRY: Final = 1
+_SHA1_BYTES: Final = 20
+
+
+def read_bytes(path: Path) -> bytes:
+    """A small file's content.
+
+    Raises:
+        ConfigError: it can't be read, or is not small.
+    """
+    try:
+        with Path(path).open("rb") as stream:
+            content = stream.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ConfigError(f"{path} can't be read: {error.strerror}") from error
+    if len(content) > FILE_BYTES_MAX:
+        raise ConfigError(f"{path} is larger than {FILE_BYTES_MAX} bytes: is it the right file?")
+    return content
+
+
+def read_text(path: Path) -> str:
+    """A small file's text, as editors save it, or in Latin-1 as Java does."""
+    content = read_bytes(path)
+    try:
+        return decode_text(content, source=str(path))
+    except ConfigError:
+        return content.decode("latin-1")
+
+
+def parse_properties(text: str) -> dict[str, str]:
+    """Keys and values of a properties file; values are trimmed, as Kafka does."""
+    properties = {}
+    entry = ""
+    for indented in [*re.split(r"\r\n|\r|\n", text), ""]:
+        line = indented.lstrip()
+        if not entry and line.startswith(("#", "!")):
+            continue
+        entry += line
+        if (len(line) - len(line.rstrip("\\"))) % 2:
+            entry = entry[:-1]
+        elif entry and (match := _ENTRY.fullmatch(entry)):
+            properties[_unescape(match[1])] = _unescape(match[2]).strip()
+            entry = ""
+    return properties
+
+
+def jaas_options(line: str) -> dict[str, str]:
+    """The options of `sasl.jaas.config`: `SomeLoginModule required username="anna" password='...';`."""
+    return {name: _unescape("".join(values)) for name, *values in _JAAS_OPTION.findall(line)}
+
+
+def _unescape(text: str) -> str:
+    plain = _ESCAPE.sub(lambda m: chr(int(m[1][1:], 16)) if len(m[1]) > 1 else _ESCAPED.get(m[1], m[1]), text)
+    return plain.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # Java writes pairs beyond U+FFFF
+
+
+@dataclass(frozen=True, slots=True)
+class KeyStore:
+    """Certificates, and perhaps a key. It is read whenever it is needed, so that a renewed file is used."""
+
+    sources: tuple[Path | str, ...] = field(repr=False)
+    """Files in PEM, JKS or PKCS #12, told apart by their content; or PEM as text."""
+    password: str = field(default="", repr=False)
+    key_password: str = field(default="", repr=False)
+    """Where the key has another one than the store."""
+
+    def certificates(self) -> str:
+        """In PEM, the key's own first.
+
+        Raises:
+            ConfigError: a file can't be read, the password does not open it, or there is no certificate.
+        """
+        return self._blocks("CERTIFICATE")
+
+    def key(self) -> str:
+        """In PEM; encrypted with `key_password` if it was so in PEM. Raises as `certificates` does."""
+        return self._blocks("PRIVATE KEY")
+
+    def _blocks(self, kind: str) -> str:
+        text = "".join(source if isinstance(source, str) else self._as_pem(source) for source in self.sources)
+        found = "".join(_pem(label, body) for label, body in _PEM_BLOCK.findall(text) if label.endswith(kind))
+        if not found:
+            where = ", ".join("the PEM text" if isinstance(one, str) else str(one) for one in self.sources)
+            raise ConfigError(f"{where} holds no {kind.lower()} in PEM, JKS or PKCS #12")
+        return found
+
+    def _as_pem(self, path: Path) -> str:
+        content = read_bytes(path)
+        try:
+            if content.startswith(_JKS_MAGIC):
+                return _from_jks(content, self.key_password or self.password)
+            if content.startswith(b"\x30") and b"-----BEGIN" not in content:
+                return _from_pkcs12(content, self.password)
+        except ModuleNotFoundError as error:
+            raise ConfigError(f"{path} is PKCS #12, which needs cryptography: install tidegate[pki]") from error
+        except (ValueError, IndexError) as error:
+            raise ConfigError(f"{path} can't be opened: its password is another one, or it is damaged") from error
+        return content.decode("ascii", "replace")
+
+
+def _pem(label: str, body: str | bytes) -> str:
+    if isinstance(body, bytes):
+        body = base64.b64encode(body).decode()
+    if ":" not in body:  # else it has headers, and so its lines
+        body = "\n".join(re.findall(r".{1,64}", "".join(body.split())))
+    return f"-----BEGIN {label}-----\n{body.strip()}\n-----END {label}-----\n"
+
+
+def _from_pkcs12(content: bytes, password: str) -> str:
+    from cryptography.hazmat.primitives import serialization as forms  # noqa: PLC0415 # an extra that few need
+    from cryptography.hazmat.primitives.serialization import pkcs12  # noqa: PLC0415 # as above
+
+    with warnings.catch_warnings(action="ignore"):  # about the encodings of old authorities
+        key, own, others = pkcs12.load_key_and_certificates(content, password.encode() or None)
+    blocks = [one.public_bytes(forms.Encoding.PEM) for one in (own, *others) if one is not None]
+    if key is not None:
+        blocks.append(key.private_bytes(forms.Encoding.PEM, forms.PrivateFormat.PKCS8, forms.NoEncryption()))
+    return b"".join(blocks).decode()
+
+
+def _from_jks(content: bytes, password: str) -> str:
+    stream = io.BytesIO(content[8:])  # after magic and version
+
+    def take(size_bytes: int) -> bytes:
+        taken = stream.read(size_bytes)
+        if len(taken) < size_bytes:
+            raise ValueError("it ends early")
+        return taken
+
+    def number(size_bytes: int) -> int:
+        return int.from_bytes(take(size_bytes))
+
+    def certificate() -> str:
+        take(number(2))  # "X.509"
+        return _pem("CERTIFICATE", take(number(4)))
+
+    own, trusted = "", ""
+    for _ in range(number(4)):
+        kind = number(4)
+        take(number(2) + 8)  # alias and date
+        if kind == _JKS_KEY_ENTRY:
+            key, chain = take(number(4)), "".join(certificate() for _ in range(number(4)))
+            own = own or chain + _pem("PRIVATE KEY", _jks_key(key, password))
+        else:
+            trusted += certificate()
+    return own + trusted
+
+
+def _jks_key(der: bytes, password: str) -> bytes:
+    """The key in an EncryptedPrivateKeyInfo of JKS: a salt, the key XOR a chain of SHA-1 digests, and a check."""
+
+    def content_at(at: int) -> int:
+        return at + 2 + (der[at + 1] & 0x7F if der[at + 1] & 0x80 else 0)
+
+    algorithm = content_at(0)
+    protected = der[content_at(content_at(algorithm) + der[algorithm + 1]) :]
+    digest, hidden, check = protected[:_SHA1_BYTES], protected[_SHA1_BYTES:-_SHA1_BYTES], protected[-_SHA1_BYTES:]
+    secret, pad = password.encode("utf-16-be"), b""
+    while len(pad) < len(hidden):
+        digest = hashlib.sha1(secret + digest).digest()
+        pad += digest
+    key = bytes(a ^ b for a, b in zip(hidden, pad, strict=False))
+    if hashlib.sha1(secret + key).digest() != check:
+        raise ValueError("another password")
+    return key

@@ -1,0 +1,425 @@
+"""The asyncio shell of a `Conversation`, and a pool that opens connections when they are needed.
+
+A Kafka node answers the requests of one connection in order, so the oldest alone is timed. Whatever goes wrong closes
+the connection and fails every request on it: nothing is known then of what the node did with them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
+
+import structlog
+from kio.schema.api_versions.v0.request import ApiVersionsRequest
+
+from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.conversation import (
+    ApiMissing,
+    Conversation,
+    CoreUnreachable,
+    LoginRefused,
+    VersionRange,
+)
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.oauth import Tokens
+from tidegate_runtime.tls.identity import tls_failure
+from tidegate_wire.errors import ConfigError, TidegateError
+from tidegate_wire.kafka.messages import MessageError, decode_response, encode_request, response_type
+
+__all__ = ["ClientOptions", "ConnectionPool", "CoreUnreachable", "KafkaConnection"]
+
+WRITE_BUFFER_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Above this, `writable` is false until the node has taken some: several batches, and a second of a slow link."""
+
+SESSION_SHARE: Final = 0.7
+"""A client logs in again after so much of its session."""
+
+SESSION_S_MIN: Final = 1.1
+"""Kafka takes no second login on a connection within a second."""
+
+UNACKNOWLEDGED_MS_MAX: Final = 2_000
+"""Between nodes: how long the other kernel may leave what was sent unacknowledged. Without it TCP would wait ever
+longer between its attempts, and a cluster would stay cut for as long again as its links were."""
+
+POOL_MAX: Final = 10_000
+"""Connections of one client; a cluster that names more nodes is not believed."""
+
+Buffers = list[bytes | memoryview]
+
+_log = structlog.get_logger()
+
+
+@dataclass(slots=True, kw_only=True)
+class ClientOptions:
+    """What all connections of one client have in common."""
+
+    client_id: str = ""
+    login: Login = field(default_factory=Login)
+    connect_timeout_ms: int
+    request_timeout_ms: int | None
+    """None: whoever asks keeps the time."""
+    is_node: bool = False
+    """A core node: it asks for no versions, takes answers in any order, and gives up a broken link soon."""
+    tokens: Tokens = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.tokens = Tokens(self.login)
+
+
+class _Request(NamedTuple):
+    decode: Callable[[memoryview], Any]
+    future: asyncio.Future[Any]
+    sent_at: float
+
+
+class KafkaConnection(asyncio.BufferedProtocol):
+    """An open connection. `open` makes one; after `closed` turned true another one is needed."""
+
+    def __init__(self, address: Address, options: ClientOptions) -> None:
+        self.address = address
+        self.options = options
+        self.conversation: Conversation[_Request] = Conversation(in_order=not options.is_node)
+        self.closed = False
+        self.writable = True
+        self._loop = asyncio.get_running_loop()
+        self.heard_at = self._loop.time()
+        """When bytes came last (loop's clock)."""
+        self._throttled_until = 0.0
+        self._answers = 0
+        self._transport = cast("asyncio.Transport", None)
+        self._failure = CoreUnreachable(f"the connection to {address} was closed")
+        self._unsent: Buffers = []
+        self._held: list[tuple[Buffers, int, _Request]] | None = None
+        """While logging in: nothing else may be sent then."""
+        self._session: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._has_room = asyncio.Event()
+
+    # Opening.
+
+    @classmethod
+    async def open(cls, address: Address, options: ClientOptions) -> Self:
+        """Connect, ask what the node speaks, and log in.
+
+        Raises:
+            CoreUnreachable: no connection, or no answer; or a file of the login can't be used, as for a moment while it
+                is renewed.
+            LoginRefused: this client is not let in.
+        """
+        try:
+            with contextlib.ExitStack() as on_failure:
+                async with asyncio.timeout(options.connect_timeout_ms / 1000):
+                    connection = await cls._connect(address, options)
+                    on_failure.callback(connection.close)
+                    if not options.is_node:
+                        answer = await connection._ask(ApiVersionsRequest())
+                        for api in answer.api_keys:
+                            spoken = VersionRange(api.min_version, api.max_version)
+                            connection.conversation.versions[api.api_key] = spoken
+                if options.login.mechanism:
+                    connection._session = asyncio.create_task(connection._keep_session(await connection._log_in()))
+                on_failure.pop_all()
+        except (OSError, ConfigError) as error:
+            raise _unreachable(f"the core at {address} can't be reached", error, options.login) from error
+        return connection
+
+    @classmethod
+    async def _connect(cls, address: Address, options: ClientOptions) -> Self:
+        """To the first address of the host that takes it; the last one's error if none does."""
+        loop, context = asyncio.get_running_loop(), options.login.tls_context()
+        tls: dict[str, Any] = {} if context is None else {"ssl": context, "server_hostname": address.host}
+        failure = OSError(f"{address.host} has no address")
+        for family, _, _, _, where in await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
+            try:
+                _, connection = await loop.create_connection(
+                    lambda: cls(address, options), str(where[0]), int(where[1]), family=family, **tls
+                )
+            except ssl.SSLError:
+                raise
+            except OSError as error:
+                failure = error
+                if isinstance(error, ConnectionResetError) and options.login.protocol == "SASL_SSL":
+                    failure = OSError("it ends the handshake; if it has no TLS, security_protocol is SASL_PLAINTEXT")
+            else:
+                return connection
+        raise failure
+
+    async def _log_in(self) -> float:
+        login, tokens = self.options.login, self.options.tokens
+        secret = await tokens.current() if login.token_url else login.secret()
+        steps, answer = self.conversation.log_in(login, secret, os.urandom(18).hex().encode()), None
+        held = self._held = []
+        try:
+            while True:
+                answer = await self._ask(steps.send(answer), at_once=True)
+        except LoginRefused as error:
+            tokens.forget()
+            who = f"{login.username} with {login.mechanism}"
+            raise LoginRefused(f"the core at {self.address} refuses the login of {who}: {error}") from None
+        except StopIteration as end:
+            self._held = None
+            for buffers, correlation_id, request in held:
+                self._expect(correlation_id, request)
+                self._unsent += buffers
+            self._flush()
+            return float(end.value)
+
+    async def _keep_session(self, session_s: float) -> None:
+        try:
+            while session_s > 0 and not self.closed:
+                await asyncio.sleep(max(session_s * SESSION_SHARE, SESSION_S_MIN))
+                session_s = await self._log_in()
+        except TidegateError as error:
+            _log.warning("login_not_renewed", address=str(self.address), reason=str(error))
+            self.close(CoreUnreachable(str(error)))
+
+    # Asking.
+
+    async def call(self, request: Any) -> Any:
+        """Send one of kio's requests and wait for its response.
+
+        Raises:
+            CoreUnreachable: the connection was lost, or the answer did not come in time or makes no sense.
+            ApiMissing: the node does not have the API in the request's version.
+        """
+        if not self.conversation.speaks(request.__api_key__, request.__version__):
+            raise ApiMissing(type(request).__name__.removesuffix("Request"))
+        return await self._ask(request)
+
+    def _ask(self, request: Any, *, at_once: bool = False) -> asyncio.Future[Any]:
+        correlation_id = self.conversation.next_correlation_id()
+        schema = response_type(request.__api_key__, request.__version__)
+        frame = encode_request(request, correlation_id, self.options.client_id)
+        return self.send([frame], correlation_id, lambda frame: decode_response(schema, frame)[1], at_once=at_once)
+
+    def send(
+        self, buffers: Buffers, correlation_id: int, decode: Callable[[memoryview], Any], *, at_once: bool = False
+    ) -> asyncio.Future[Any]:
+        """Send a request that is encoded already, and have its answer's frame read by `decode`.
+
+        Unless `at_once`, it waits for a login that is under way, and goes out with all of this turn of the event loop
+        in one system call. The future fails with `CoreUnreachable` if it is not known what became of the request;
+        `decode` raises `MessageError` for a frame that makes no sense.
+        """
+        request = _Request(decode, self._loop.create_future(), self._loop.time())
+        if self.closed:
+            # A refusal in TLS 1.3 may come between the handshake and the first request.
+            late = CoreUnreachable(f"the connection to {self.address} was closed") if self._answers else self._failure
+            request.future.set_exception(late)
+        elif self._held is not None and not at_once:
+            self._held.append((buffers, correlation_id, request))
+        else:
+            self._expect(correlation_id, request)
+            if not self._unsent and not at_once:
+                self._loop.call_soon(self._flush)
+            self._unsent += buffers
+            if at_once:
+                self._flush()
+        return request.future
+
+    def _expect(self, correlation_id: int, request: _Request) -> None:
+        self.conversation.waiting[correlation_id] = request
+        if self._timer is None and (timeout_ms := self.options.request_timeout_ms) is not None:
+            self._timer = self._loop.call_later(timeout_ms / 1000, self._check_timeout, timeout_ms / 1000)
+
+    def _flush(self) -> None:
+        if self._unsent and not self.closed:
+            self._transport.writelines(self._unsent)
+        self._unsent = []
+
+    @property
+    def waited_s(self) -> float:
+        """How long the oldest request has had no answer, beyond the time for which the node throttles."""
+        oldest = next(iter(self.conversation.waiting.values()), None)
+        return 0.0 if oldest is None else self._loop.time() - max(oldest.sent_at, self._throttled_until)
+
+    def throttled(self, throttle_ms: int) -> None:
+        """The node said that it reads nothing for so long (KIP-219): that is no reason to give it up."""
+        self._throttled_until = self._loop.time() + throttle_ms / 1000
+
+    def _check_timeout(self, timeout_s: float) -> None:
+        self._timer = None
+        if self.waited_s >= timeout_s:
+            self.close(CoreUnreachable(f"the core at {self.address} did not answer in {timeout_s:g} s"))
+        elif self.conversation.waiting:
+            self._timer = self._loop.call_later(timeout_s - self.waited_s, self._check_timeout, timeout_s)
+
+    async def drained(self) -> None:
+        """Return when `writable` is true again, or the connection is closed."""
+        while not self.writable and not self.closed:
+            await self._has_room.wait()
+
+    def close(self, error: CoreUnreachable | None = None) -> None:
+        """Close the socket; every request without an answer fails with `error`."""
+        if self.closed:
+            return
+        self.closed, self._failure = True, error or self._failure
+        for pending in (self._timer, self._session):
+            if pending is not None:
+                pending.cancel()
+        self._transport.abort()
+        for request in [*self.conversation.waiting.values(), *(request for _, _, request in self._held or ())]:
+            if not request.future.done():
+                request.future.set_exception(self._failure)
+        self.conversation.waiting.clear()
+        self._has_room.set()
+
+    # Called by the loop.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """The socket is connected."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(WRITE_BUFFER_BYTES_MAX)
+        if self.options.is_node:
+            connected: socket.socket = transport.get_extra_info("socket")
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """The socket is gone. With TLS 1.3 it shows only now that the node does not take our certificate."""
+        what = f"the connection to {self.address} was lost"
+        login = self.options.login
+        if self._answers == 1 and self.conversation.versions and self.conversation.waiting and not login.mechanism:
+            what += " at its first request, as with a node that wants a login (sasl_username) or is cut off"
+        elif self._answers == 0 and self.conversation.waiting and not (login.is_tls or self.options.is_node):
+            what += " before any answer, as with a node that speaks TLS, which this client does not"
+        self.close(_unreachable(what, exc or ConnectionError("closed by the core"), login))
+
+    def pause_writing(self) -> None:
+        """The socket takes less than is written."""
+        self.writable = False
+        self._has_room.clear()
+
+    def resume_writing(self) -> None:
+        """Most of what was written is sent."""
+        self.writable = True
+        self._has_room.set()
+
+    def get_buffer(self, _size_hint: int) -> memoryview:
+        """Where the next bytes go."""
+        return self.conversation.buffer()
+
+    def buffer_updated(self, size_bytes: int) -> None:
+        """Bytes came."""
+        self.heard_at = self._loop.time()
+        try:
+            for request, frame in self.conversation.received(size_bytes):
+                self._answers += 1
+                if not request.future.done():
+                    request.future.set_result(request.decode(frame))
+        except MessageError as error:
+            self.close(CoreUnreachable(f"the core at {self.address} does not answer as Kafka does: {error}"))
+
+
+def _unreachable(what: str, error: Exception, login: Login) -> CoreUnreachable:
+    """With what the system says, without the numbers and tuples that asyncio puts around it."""
+    if isinstance(error, ssl.SSLError):
+        reason = tls_failure(error)
+        if isinstance(error, ssl.SSLCertVerificationError) and login.believed is None:
+            reason = reason.replace("tls_authorities", "the system: set tls_authorities (a bridge: core_authorities)")
+        return CoreUnreachable(f"{what}: {reason}", tls_failure=reason)
+    if isinstance(error, socket.gaierror):
+        reason = error.strerror or str(error)
+    elif isinstance(error, OSError) and error.errno is not None:
+        reason = os.strerror(error.errno)
+    else:
+        reason = str(error) or ("no answer in time" if isinstance(error, TimeoutError) else "closed by the core")
+    return CoreUnreachable(f"{what}: {reason}", is_down=isinstance(error, ConnectionError))
+
+
+K = TypeVar("K", bound=Hashable)
+C = TypeVar("C", bound=KafkaConnection)
+
+
+class Failure(NamedTuple):
+    """Why a connection could not be opened."""
+
+    error: TidegateError
+    in_a_row: int
+    retry_at: float
+    """Loop's clock."""
+
+
+class ConnectionPool(Generic[K, C]):
+    """A connection for each key, opened when it is first needed and again after it broke; for one event loop.
+
+    Args:
+        connect: Opens one; all who need it meanwhile wait for the same try.
+        pause_s: How long after so many failures in a row the next try begins.
+    """
+
+    def __init__(self, connect: Callable[[K], Awaitable[C]], pause_s: Callable[[int], float] = lambda _: 0.0) -> None:
+        self._connect, self._pause_s = connect, pause_s
+        self._connections: dict[K, C] = {}
+        self._opening: dict[K, asyncio.Task[C]] = {}
+        self.failures: dict[K, Failure] = {}
+        """Of keys whose last try failed."""
+
+    def known(self) -> set[K]:
+        """All keys that were asked for, and not dropped."""
+        return {*self._connections, *self._opening, *self.failures}
+
+    def open_ones(self) -> list[C]:
+        """The connections that there are now."""
+        return [connection for connection in self._connections.values() if not connection.closed]
+
+    def ready(self, key: K) -> C | None:
+        """The connection, if there is one now."""
+        connection = self._connections.get(key)
+        return None if connection is None or connection.closed else connection
+
+    async def get(self, key: K) -> C:
+        """The connection, opened if need be.
+
+        Raises:
+            TidegateError: what `connect` raised; CoreUnreachable if the key was dropped meanwhile.
+        """
+        if (connection := self.ready(key)) is not None:
+            return connection
+        opening = self._opening.get(key)
+        if opening is None:
+            if len(self.known() - {key}) >= POOL_MAX:
+                raise CoreUnreachable(f"{key} is one node too many: a client connects to {POOL_MAX}")
+            opening = self._opening[key] = asyncio.create_task(self._open(key))
+            opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody may be left to see it
+        await asyncio.wait([opening])
+        if opening.cancelled():
+            raise CoreUnreachable(f"the connection to {key} was given up")
+        return opening.result()
+
+    async def _open(self, key: K) -> C:
+        clock_s, failure = asyncio.get_running_loop().time, self.failures.get(key)
+        try:
+            if failure is not None:
+                await asyncio.sleep(failure.retry_at - clock_s())
+            connection = self._connections[key] = await self._connect(key)
+        except TidegateError as error:
+            in_a_row = 1 if failure is None else failure.in_a_row + 1
+            self.failures[key] = Failure(error, in_a_row, clock_s() + self._pause_s(in_a_row))
+            raise
+        finally:
+            if self._opening.get(key) is asyncio.current_task():
+                del self._opening[key]
+        self.failures.pop(key, None)
+        return connection
+
+    def drop(self, keys: Iterable[K]) -> None:
+        """Close these connections; their requests without an answer fail."""
+        for key in keys:
+            self.failures.pop(key, None)
+            if key in self._opening:
+                self._opening.pop(key).cancel()
+            if key in self._connections:
+                self._connections.pop(key).close()
+
+    async def close(self) -> None:
+        """Drop all, and return when their sockets are closed."""
+        opening = list(self._opening.values())
+        self.drop(self.known())
+        await asyncio.gather(*opening, return_exceptions=True)
+        await asyncio.sleep(0)  # the transports' connection_lost

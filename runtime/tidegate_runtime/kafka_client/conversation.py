@@ -1,0 +1,182 @@
+"""A client's side of one Kafka connection, without I/O.
+
+`Conversation` cuts bytes into frames and knows whose answer each is. `log_in` is the exchange that comes first where a
+cluster wants a name, and again before a session ends (KIP-43, KIP-152, KIP-368).
+
+TidegateError
++-- CoreUnreachable (UnreachableError)   no connection, or no answer in time; trying again may help
++-- LoginRefused (RefusedError)          the cluster, or who gives its tokens, does not let this client in
++-- ApiMissing (RefusedError)            the cluster does not have an API in the version that is needed
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Generator
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+from kio.schema.sasl_authenticate.v0.request import SaslAuthenticateRequest as SaslAuthenticateRequestV0
+from kio.schema.sasl_authenticate.v1.request import SaslAuthenticateRequest
+from kio.schema.sasl_handshake.v1.request import SaslHandshakeRequest
+
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_wire.kafka.messages import ErrorCode, MessageError
+from tidegate_wire.kafka.scram import Scram, ScramClient, ScramError
+
+RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Far above what a fetch asks for, so that one large batch gets through."""
+
+LANDING_BYTES: Final = 64 * 1024
+"""Read at once while it is not known how long an answer is; the rest of a longer one goes into its own buffer."""
+
+_INT32: Final = struct.Struct(">i")
+_CORRELATION_ID_MAX: Final = 2**31 - 1
+_TLS_ALERT: Final = 0x1503
+_NO_LOGIN: Final = "it has no login at this address: leave out sasl_username, or take the port of a SASL listener"
+
+T = TypeVar("T")
+
+
+class CoreUnreachable(UnreachableError):  # noqa: N818  # says what happened
+    """No node of the core can be connected to, or one did not answer in time.
+
+    `is_down`: its kernel refused or ended the connection, so no process is there. `tls_failure`: why TLS failed, if so.
+    """
+
+    def __init__(self, message: str, *, hint: str = "", is_down: bool = False, tls_failure: str = "") -> None:
+        super().__init__(message, hint=hint)
+        self.is_down = is_down
+        self.tls_failure = tls_failure
+
+
+class LoginRefused(RefusedError):  # noqa: N818  # says what happened
+    """This client is not let in; the message says why, and what to change."""
+
+
+class ApiMissing(RefusedError):  # noqa: N818  # says what happened
+    """The cluster does not have an API, or not in a version known here; `api` is Kafka's name for it."""
+
+    def __init__(self, api: str) -> None:
+        super().__init__(f"this cluster does not have {api}", hint="it is too old for that, or its host keeps it back")
+        self.api = api
+
+
+class VersionRange(NamedTuple):
+    """The versions of an API that a node speaks, both included."""
+
+    lowest: int
+    highest: int
+
+
+class Conversation(Generic[T]):
+    """Requests on their way, each with a `T` of its sender, and the bytes that answer them.
+
+    `in_order`: answers come as they were asked for, as Kafka promises, and anything else is an error. Without it they
+    are found by their correlation ids, and one that nobody waits for is passed over.
+    """
+
+    def __init__(self, *, in_order: bool = True) -> None:
+        self.versions: dict[int, VersionRange] = {}
+        """What the node speaks, by API key."""
+        self.waiting: dict[int, T] = {}
+        """By correlation id, in the order of sending."""
+        self._in_order = in_order
+        self._correlation_id = 0
+        self._landing = memoryview(bytearray(LANDING_BYTES))
+        self._rest = b""
+        self._frame: memoryview | None = None
+        self._filled = 0
+
+    def speaks(self, api_key: int, version: int) -> bool:
+        """Whether the node has an API in a version."""
+        spoken = self.versions.get(api_key)
+        return spoken is not None and spoken.lowest <= version <= spoken.highest
+
+    def next_correlation_id(self) -> int:
+        """The number for the next request."""
+        self._correlation_id = (self._correlation_id + 1) & _CORRELATION_ID_MAX
+        return self._correlation_id
+
+    def buffer(self) -> memoryview:
+        """Where the next bytes go."""
+        return self._landing if self._frame is None else self._frame[self._filled :]
+
+    def received(self, size_bytes: int) -> Generator[tuple[T, memoryview]]:
+        """So many bytes went into `buffer()`: the requests that are answered now, each with its frame.
+
+        A request waits until its taker asks for the next.
+
+        Raises:
+            MessageError: the bytes are no answers to what was asked.
+        """
+        for frame in self._frames(size_bytes):
+            (correlation_id,) = _INT32.unpack_from(frame)
+            if self._in_order and correlation_id != (first := next(iter(self.waiting), None)):
+                raise MessageError(f"answer {correlation_id} where {first or 'none'} was next")
+            if correlation_id in self.waiting:
+                yield self.waiting[correlation_id], frame
+                del self.waiting[correlation_id]
+
+    def _frames(self, size_bytes: int) -> list[memoryview]:
+        if self._frame is not None:
+            self._filled += size_bytes
+            if self._filled < len(self._frame):
+                return []
+            frame, self._frame = self._frame, None
+            return [frame.toreadonly()]
+        data = memoryview(self._rest + self._landing[:size_bytes])
+        frames, at, end = [], 0, len(data)
+        while end - at >= _INT32.size:
+            (length,) = _INT32.unpack_from(data, at)
+            if length >> 16 == _TLS_ALERT:
+                raise MessageError("it speaks TLS: set security_protocol to SSL or SASL_SSL")
+            if not _INT32.size <= length <= RESPONSE_BYTES_MAX:
+                raise MessageError(f"a response of {length} bytes")
+            start, at = at + _INT32.size, at + _INT32.size + length
+            if at <= end:
+                frames.append(data[start:at])
+            else:
+                self._frame, self._filled = memoryview(bytearray(length)), end - start
+                self._frame[: self._filled] = data[start:]
+        self._rest = bytes(data[at:])
+        return frames
+
+    def log_in(self, login: Login, secret: str, nonce: bytes) -> Generator[Any, Any, float]:
+        """Yields each request and is sent its response; returns the session's seconds, 0 if it does not end.
+
+        `secret` is the password, or the token.
+
+        Raises:
+            LoginRefused: with what "it", the node, holds against the client.
+        """
+        if not self.speaks(SaslHandshakeRequest.__api_key__, SaslHandshakeRequest.__version__):
+            raise LoginRefused(_NO_LOGIN)
+        offer = yield SaslHandshakeRequest(mechanism=login.mechanism)
+        if offer.error_code is not ErrorCode.none:
+            offered = " or ".join(sorted(offer.mechanisms))
+            raise LoginRefused(f"set sasl_mechanism to {offered}, as it offers" if offered else _NO_LOGIN)
+        if login.mechanism == "PLAIN":  # RFC 4616
+            answer = yield from self._say(f"\0{login.username}\0{secret}".encode())
+        elif login.mechanism == "OAUTHBEARER":  # RFC 7628
+            pairs = "".join(f"{name}={value}\x01" for name, value in (("auth", f"Bearer {secret}"), *login.extensions))
+            answer = yield from self._say(f"n,,\x01{pairs}\x01".encode())
+            if answer.auth_bytes:
+                said = bytes(answer.auth_bytes[:200]).decode(errors="replace")
+                raise LoginRefused(f"it does not take the token ({said}): check oauth_token_url and oauth_scope")
+        else:
+            scram = ScramClient(Scram.named(login.mechanism), login.username, secret, nonce)
+            try:
+                answer = yield from self._say(scram.first)
+                answer = yield from self._say(scram.final(bytes(answer.auth_bytes)))
+                scram.check(bytes(answer.auth_bytes))
+            except ScramError as error:
+                raise LoginRefused(str(error)) from error
+        return answer.session_lifetime.total_seconds() if answer.__version__ else 0.0
+
+    def _say(self, message: bytes) -> Generator[Any, Any, Any]:
+        has_sessions = self.speaks(SaslAuthenticateRequest.__api_key__, SaslAuthenticateRequest.__version__)
+        answer = yield (SaslAuthenticateRequest if has_sessions else SaslAuthenticateRequestV0)(auth_bytes=message)
+        if answer.error_code is not ErrorCode.none:
+            raise LoginRefused(f"{answer.error_message or answer.error_code.name}: check the name and its secret")
+        return answer

@@ -1,0 +1,282 @@
+"""`Login`: how a client gets into a Kafka cluster. One value for bridge, SDK, monitor and every command.
+
+It says whether TLS is spoken and whom it believes, and who the client is: by a certificate, a password, or a token that
+is fetched with a client id and its secret.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any, Final
+
+from tidegate_runtime.kafka_client.client_files import KeyStore, jaas_options, parse_properties, read_text
+from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.errors import ConfigError
+
+PROTOCOLS: Final = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
+MECHANISMS: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
+
+PASSWORD_VARIABLE: Final = "TIDEGATE_SASL_PASSWORD"
+"""Holds the password where nothing else does. There is no option for it: every user of a machine can read those."""
+
+_SETTINGS: Final = {
+    "security_protocol": "protocol",
+    "sasl_mechanism": "mechanism",
+    "sasl_username": "username",
+    "sasl_password_file": "password_file",
+    "oauth_token_url": "token_url",
+    "oauth_scope": "scope",
+    "core_authorities": "authorities",
+}
+"""The settings of parts and commands, and the field that each sets."""
+
+_PROVIDED: Final = re.compile(r"\$\{(env|file):(?:([^}]*):)?([^}:]+)\}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Login:
+    """How to get into a Kafka cluster; `Login()` is plain text without a name. No secret shows in its `repr`.
+
+    Raises:
+        ConfigError: the fields do not fit together.
+    """
+
+    protocol: str = ""
+    """One of `PROTOCOLS`. Left out: SASL_SSL with a `username`, SSL with an `identity` or `authorities`."""
+    mechanism: str = ""
+    """One of `MECHANISMS`. Left out: OAUTHBEARER with a `token_url`, SCRAM-SHA-512 with a `username` alone."""
+    username: str = ""
+    """For OAUTHBEARER the client id."""
+    password: str = field(default="", repr=False)
+    """For OAUTHBEARER the client secret."""
+    password_file: Path | None = None
+    """Holds the password, and wins over `password`. Without either, TIDEGATE_SASL_PASSWORD holds it."""
+    token_url: str = ""
+    """Where tokens are given for client credentials (RFC 6749, 4.4)."""
+    scope: str = ""
+    extensions: tuple[tuple[str, str], ...] = ()
+    """Names and values that are sent with a token (KIP-342)."""
+    authorities: Path | KeyStore | None = None
+    """Whose certificates are believed. None: those of a `TlsIdentity`, or else the system's."""
+    identity: TlsIdentity | KeyStore | None = None
+    """The certificate that is shown, if any."""
+    checks_hostname: bool = True
+    core: str = ""
+    """`bootstrap.servers`, if it was read from a file that has it."""
+
+    def __post_init__(self) -> None:
+        has_name = bool(self.username or self.mechanism or self.token_url or self.password or self.password_file)
+        has_tls = self.identity is not None or self.authorities is not None
+        protocol = self.protocol.upper() or ("SASL_SSL" if has_name else "SSL" if has_tls else "PLAINTEXT")
+        object.__setattr__(self, "protocol", protocol)
+        if protocol not in PROTOCOLS:
+            raise ConfigError(f"security_protocol: {protocol} is not one of {', '.join(PROTOCOLS)}")
+        if not protocol.startswith("SASL"):
+            if has_name:
+                raise ConfigError(f"security_protocol: nobody logs in with {protocol}; take SASL_{protocol}")
+            return
+        mechanism = self.mechanism.upper() or ("OAUTHBEARER" if self.token_url else "SCRAM-SHA-512")
+        object.__setattr__(self, "mechanism", mechanism)
+        if mechanism not in MECHANISMS:
+            raise ConfigError(f"sasl_mechanism: {mechanism} is not one of {', '.join(MECHANISMS)}")
+        if (mechanism == "OAUTHBEARER") != bool(self.token_url):
+            raise ConfigError("oauth_token_url and sasl_mechanism OAUTHBEARER go together")
+        if self.token_url and not re.match(r"https?://[^/@\s]+(/\S*)?$", self.token_url):
+            raise ConfigError("oauth_token_url is not https://HOST/PATH")
+        if not self.username:
+            raise ConfigError(f"sasl_username is missing: {mechanism} needs a user's name or a client id")
+
+    @classmethod
+    def from_properties(cls, path: Path | str) -> Login:
+        """Read a `client.properties` of Kafka's Java client or of librdkafka; what is not about the login is left.
+
+        Raises:
+            ConfigError: it can't be read, or asks for a login that is not spoken here.
+        """
+        return cls.from_settings({"client_properties": path})
+
+    @classmethod
+    def from_settings(cls, settings: Mapping[str, Any], identity: TlsIdentity | None = None) -> Login:
+        """By a part's or a command's settings, which win over the file `client_properties`; others are passed over.
+
+        `identity` is the login where there are no such settings, and else is used as `or_identity` says.
+
+        Raises:
+            ConfigError: they do not fit together, or a file can't be used.
+        """
+        given = {name: settings[setting] for setting, name in _SETTINGS.items() if settings.get(setting)}
+        path = settings.get("client_properties")
+        try:
+            fields = (_fields_of(Path(path)) if path else {}) | given
+            login = cls(**fields).or_identity(identity) if fields else cls(identity=identity)
+            login.tls_context()
+            if login.mechanism:
+                login.secret()
+        except ConfigError as error:
+            if not path or str(error).startswith(str(path)):
+                raise
+            raise ConfigError(f"{path}: {error}", hint=error.hint) from error
+        return login
+
+    def or_identity(self, identity: TlsIdentity | None) -> Login:
+        """With this certificate, if TLS is spoken and the client has neither a name nor a certificate yet.
+
+        A bridge's certificate is for its edges too, and a cluster that wants a password may know nothing of it.
+        """
+        return replace(self, identity=identity) if self.protocol == "SSL" and self.identity is None else self
+
+    @property
+    def is_tls(self) -> bool:
+        """Whether connections are in TLS."""
+        return self.protocol.endswith("SSL")
+
+    def name(self) -> str | None:
+        """What ACLs call this client, where that can be told here."""
+        return self.username or (self.identity.name() if isinstance(self.identity, TlsIdentity) else None)
+
+    def secret(self) -> str:
+        """The password or client secret as it is now.
+
+        Raises:
+            ConfigError: there is none.
+        """
+        if self.password_file is not None:
+            secret = read_text(self.password_file).rstrip("\r\n")
+            if not secret:
+                raise ConfigError(f"sasl_password_file: {self.password_file} is empty")
+            return secret
+        secret = self.password or os.environ.get(PASSWORD_VARIABLE, "")
+        if not secret:
+            raise ConfigError(f"{self.username} has no password: set sasl_password_file, or {PASSWORD_VARIABLE}")
+        return secret
+
+    @property
+    def believed(self) -> KeyStore | None:
+        """The authorities; None: the system's."""
+        if self.authorities is None:
+            return KeyStore((Path(self.identity.authorities),)) if isinstance(self.identity, TlsIdentity) else None
+        return self.authorities if isinstance(self.authorities, KeyStore) else KeyStore((Path(self.authorities),))
+
+    @property
+    def shown(self) -> KeyStore | None:
+        """The client's certificate with its key."""
+        if isinstance(self.identity, TlsIdentity):
+            return KeyStore((Path(self.identity.certificate), Path(self.identity.key)))
+        return self.identity
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """For one connection, from the files as they are now; None without TLS.
+
+        Raises:
+            ConfigError: a file can't be used.
+        """
+        if not self.is_tls:
+            return None
+        if isinstance(self.identity, TlsIdentity) and self.authorities is None:
+            context = self.identity.client_context()
+        else:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            try:
+                if self.believed is None:
+                    context.load_default_certs()
+                else:
+                    context.load_verify_locations(cadata=self.believed.certificates())
+                if self.shown is not None:
+                    _load_identity(context, self.shown)
+            except ssl.SSLError as error:
+                reason = error.reason or "is ssl.key.password right?"
+                raise ConfigError(f"a certificate or key for the core can't be used: {reason}") from error
+        context.check_hostname = self.checks_hostname
+        return context
+
+
+def _load_identity(context: ssl.SSLContext, store: KeyStore) -> None:
+    """Python takes a key from a file alone; this one is never on a disk."""
+    has_memfd = hasattr(os, "memfd_create")  # not in a Python built for old kernels
+    with os.fdopen(os.memfd_create("identity"), "w") if has_memfd else TemporaryFile("w", dir="/dev/shm") as file:
+        file.write(store.certificates() + store.key())
+        file.flush()
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=store.key_password)
+
+
+def bootstrap_servers(client_properties: Path) -> list[str]:
+    """The addresses that a Kafka client's file names, if any.
+
+    Raises:
+        ConfigError: it can't be read.
+    """
+    properties = parse_properties(read_text(client_properties))
+    servers = _PROVIDED.sub(_provide, properties.get("bootstrap.servers") or properties.get("metadata.broker.list", ""))
+    return [server.rpartition("://")[2] for server in servers.replace(",", " ").split()]
+
+
+def _fields_of(path: Path) -> dict[str, Any]:
+    """Fields of `Login` by Java's names, or else by librdkafka's."""
+    properties = parse_properties(read_text(path))
+    if not any(key.startswith(("bootstrap.", "security.", "sasl.", "ssl.")) for key in properties):
+        raise ConfigError("it has neither bootstrap.servers nor security.protocol: is it a Kafka client's file?")
+
+    def get(*keys: str) -> str:
+        return _PROVIDED.sub(_provide, next((properties[key] for key in keys if properties.get(key)), ""))
+
+    def store(files: tuple[str, ...], texts: tuple[str, ...], password: str, key_password: str = "") -> KeyStore | None:
+        named = [Path(get(key)) for key in files if get(key) not in ("", "probe")]
+        found = [one if one.exists() else path.parent / one for one in named]
+        sources: list[Path | str] = [each for one in found for each in _files_in(one)]
+        sources += [get(key) for key in texts if get(key)]
+        return KeyStore(tuple(sources), password, key_password) if sources else None
+
+    fields: dict[str, Any] = {
+        "core": ",".join(bootstrap_servers(path)),
+        "protocol": get("security.protocol").upper(),
+        "checks_hostname": properties.get("ssl.endpoint.identification.algorithm") not in ("", "none"),
+        "authorities": store(
+            ("ssl.truststore.location", "ssl.ca.location"),
+            ("ssl.truststore.certificates", "ssl.ca.pem"),
+            get("ssl.truststore.password"),
+        ),
+        "identity": store(
+            ("ssl.keystore.location", "ssl.certificate.location", "ssl.key.location"),
+            ("ssl.keystore.certificate.chain", "ssl.keystore.key", "ssl.certificate.pem", "ssl.key.pem"),
+            get("ssl.keystore.password"),
+            get("ssl.key.password"),
+        ),
+    }
+    if fields["protocol"] in ("PLAINTEXT", "SSL"):
+        return fields
+    jaas = jaas_options(properties.get("sasl.jaas.config", "")) or jaas_options(get("sasl.jaas.config"))
+    properties |= {f"jaas.{name}": value for name, value in jaas.items()}
+    fields["mechanism"] = get("sasl.mechanism", "sasl.mechanisms").upper()
+    if fields["mechanism"] != "OAUTHBEARER":
+        return fields | {name: get(f"sasl.{name}", f"jaas.{name}") for name in ("username", "password")}
+    oauth = "sasl.oauthbearer"
+    extensions = [
+        (name.removeprefix("extension_"), get(f"jaas.{name}")) for name in jaas if name.startswith("extension_")
+    ]
+    return fields | {
+        "username": get(f"{oauth}.client.credentials.client.id", f"{oauth}.client.id", "jaas.clientId"),
+        "password": get(f"{oauth}.client.credentials.client.secret", f"{oauth}.client.secret", "jaas.clientSecret"),
+        "token_url": get(f"{oauth}.token.endpoint.url"),
+        "scope": get(f"{oauth}.scope", "jaas.scope"),
+        "extensions": (*extensions, *re.findall(r"(\w+)=([^,]*)", get(f"{oauth}.extensions"))),
+    }
+
+
+def _files_in(path: Path) -> list[Path]:
+    """librdkafka takes a folder of authorities too."""
+    return sorted(one for one in path.iterdir() if one.is_file()) if path.is_dir() else [path]
+
+
+def _provide(match: re.Match[str]) -> str:
+    """What `${env:NAME}` or `${file:PATH:KEY}` stands for (KIP-297, KIP-887)."""
+    provider, path, key = match.groups()
+    values = os.environ if provider == "env" else parse_properties(read_text(Path(path or "")))
+    if key not in values:
+        raise ConfigError(f"{match[0]} is not set")
+    return values[key]

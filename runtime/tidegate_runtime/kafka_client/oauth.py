@@ -1,0 +1,98 @@
+"""Tokens for OAUTHBEARER, fetched with a client id and its secret (RFC 6749, 4.4; KIP-768)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from base64 import b64encode
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import structlog
+
+from tidegate_runtime.kafka_client.conversation import CoreUnreachable, LoginRefused
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.errors import TidegateError
+
+TIMEOUT_S: Final = 10.0
+ANSWER_BYTES_MAX: Final = 256 * 1024
+
+FRESH_SHARE: Final = 0.5
+"""Of its life, a token is used for new sessions so long; the rest is for a token server that is away."""
+
+_log = structlog.get_logger()
+
+
+class Tokens:
+    """The token of one client, shared by its connections; for one event loop."""
+
+    def __init__(self, login: Login) -> None:
+        self._login = login
+        self._token = ""
+        self._stale_at = self._ends_at = 0.0
+        self._fetching = asyncio.Lock()
+
+    async def current(self) -> str:
+        """A token that is still valid.
+
+        Raises:
+            CoreUnreachable: the token server does not answer.
+            LoginRefused: it gives none.
+            ConfigError: the secret can't be read.
+        """
+        clock_s = asyncio.get_running_loop().time
+        async with self._fetching:
+            asked_at = clock_s()
+            if asked_at >= self._stale_at:
+                try:
+                    self._token, life_s = await asyncio.to_thread(_fetch, self._login)
+                except TidegateError as error:
+                    if clock_s() >= self._ends_at:
+                        raise
+                    _log.warning("token_not_renewed", reason=str(error), valid_s=round(self._ends_at - clock_s()))
+                else:
+                    self._stale_at, self._ends_at = asked_at + life_s * FRESH_SHARE, asked_at + life_s
+            return self._token
+
+    def forget(self) -> None:
+        """The cluster did not take it."""
+        self._stale_at = self._ends_at = 0.0
+
+
+def _fetch(login: Login) -> tuple[str, float]:
+    """A token, and its seconds; 0 where the server does not say, so that each session gets a new one."""
+    status, answer = _post(login)
+    token, life_s = answer.get("access_token"), str(answer.get("expires_in"))
+    if status == 200 and isinstance(token, str) and re.fullmatch(r"[!-~]+", token):
+        return token, float(life_s) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", life_s) else 0.0
+    said = f"HTTP {status} {str(answer.get('error', ''))[:100]}".strip()
+    if status == 429 or status >= 500:
+        raise CoreUnreachable(f"{login.token_url} gives no token just now: {said}")
+    raise LoginRefused(
+        f"{login.token_url} gives {login.username} no token ({said}): check the URL, the client id, its secret and "
+        "oauth_scope"
+    )
+
+
+def _post(login: Login) -> tuple[int, dict[str, Any]]:
+    from http.client import HTTPException  # noqa: PLC0415 # slow to load, and few clients need it
+    from urllib import request as http  # noqa: PLC0415 # as above
+
+    form = {"grant_type": "client_credentials"} | ({"scope": login.scope} if login.scope else {})
+    basic = b64encode(f"{login.username}:{login.secret()}".encode()).decode()
+    headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
+    opener = http.OpenerDirector()  # follows no redirect: the secret goes where it was told to, and nowhere else
+    for handler in (http.ProxyHandler(), http.HTTPHandler(), http.HTTPSHandler()):
+        opener.add_handler(handler)
+    try:
+        with opener.open(http.Request(login.token_url, urlencode(form).encode(), headers), timeout=TIMEOUT_S) as answer:
+            status, body = answer.status, answer.read(ANSWER_BYTES_MAX)
+    except (OSError, HTTPException, ValueError) as error:
+        reason = getattr(error, "reason", error)
+        raise CoreUnreachable(f"the token server {login.token_url} can't be reached: {reason}") from error
+    try:
+        fields = json.loads(body)
+    except (ValueError, RecursionError):
+        fields = None
+    return status, fields if isinstance(fields, dict) else {}

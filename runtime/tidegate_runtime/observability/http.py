@@ -1,0 +1,248 @@
+"""A small HTTP/1.1 server for GET and HEAD: h11 reads and writes the protocol, this keeps everything bounded.
+
+It is meant for a scraper and a supervisor on a private address. A peer can make it hold one request head and one answer
+for each of a few connections, for as long as the timeouts say, and nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from email.utils import formatdate
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+import h11
+import structlog
+
+from tidegate_runtime.address import Address
+
+READ_BYTES: Final = 4_096
+"""One read: a scraper's whole request."""
+
+LINGER_S: Final = 1.0
+LINGER_BYTES_MAX: Final = 64 * 1024
+"""How long, and for how many bytes, a peer that is refused is read on, lest a reset take the answer away."""
+
+_BUSY: Final = (
+    b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 21\r\nContent-Type: text/plain; charset=utf-8\r\n"
+    b"Connection: close\r\n\r\ntoo many connections\n"
+)
+
+_VERSIONS: Final = (b"1.0", b"1.1")
+
+_log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HttpLimits:
+    """What one server holds and waits for at most."""
+
+    connections_max: int = 32
+    """Two Prometheus servers, a supervisor and a few people; beyond it the connection that idles longest makes room."""
+    head_bytes_max: int = 8 * 1024
+    """Request line and headers; a scraper's are 300 bytes, a browser's with cookies some 2 KiB."""
+    request_timeout_s: float = 5.0
+    """From a request's first byte to the end of its head, and from accept to the first byte: a scraper sends it at
+    once, a slow loris does not."""
+    idle_timeout_s: float = 120.0
+    """Between two requests: longer than usual scrape intervals (15 s to 1 min), so that scrapers keep a connection."""
+    write_timeout_s: float = 30.0
+    """For an answer: 3 MB of metrics over a 1 Mbit/s link."""
+
+
+class Request(NamedTuple):
+    """What an answer may depend on."""
+
+    method: str
+    path: str
+    """Without the query."""
+    accept: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Response:
+    """An answer; `allow` names the methods, with 405."""
+
+    status: HTTPStatus = HTTPStatus.OK
+    content_type: str = "text/plain; charset=utf-8"
+    body: bytes
+    allow: str = ""
+
+
+Answer = Callable[[Request], Awaitable[Response]]
+
+
+class HttpServer:
+    """Asks `answer` for each request, one after the other on a connection. `start`, then `close`."""
+
+    def __init__(self, answer: Answer, limits: HttpLimits | None = None) -> None:
+        self.limits = limits or HttpLimits()
+        self._answer = answer
+        self._server: asyncio.Server | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._idle: dict[asyncio.Task[None], None] = {}
+        """Connections between two requests, the one that idles longest first."""
+
+    async def start(self, address: Address) -> Address:
+        """Listen; returns the address it really listens on (port 0 asks for a free port).
+
+        Raises:
+            OSError: the address can't be listened on.
+        """
+        self._server = await asyncio.start_server(
+            self._accept, address.host, address.port, limit=READ_BYTES, backlog=self.limits.connections_max
+        )
+        host, port = self._server.sockets[0].getsockname()[:2]
+        return Address(host, port)
+
+    async def close(self) -> None:
+        """Stop listening, and end every connection."""
+        if self._server is not None:
+            self._server.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._server is not None:
+            await self._server.wait_closed()
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._tasks) >= self.limits.connections_max:
+            oldest = next(iter(self._idle), None)
+            if oldest is None:
+                writer.write(_BUSY)
+                writer.close()
+                return
+            del self._idle[oldest]
+            oldest.cancel()
+        task = asyncio.get_running_loop().create_task(self._serve(reader, writer), name="observability http")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            await self._serve_requests(_Peer(reader, writer, self.limits))
+        except (OSError, TimeoutError):
+            pass  # the peer is gone, or does not take its answer: nobody is left to be told
+        except Exception:
+            _log.exception("http_connection_failed")
+        finally:
+            writer.transport.abort()
+            with contextlib.suppress(OSError):
+                await writer.wait_closed()
+
+    async def _serve_requests(self, peer: _Peer) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        timeout_s = self.limits.request_timeout_s
+        while True:
+            try:
+                request = await peer.next_request(timeout_s, on_begin=lambda: self._idle.pop(task, None))
+            except h11.RemoteProtocolError as error:
+                await peer.refuse(HTTPStatus(error.error_status_hint), f"{error}\n")
+                return
+            except _TooSlow:
+                await peer.refuse(HTTPStatus.REQUEST_TIMEOUT, "the request did not come to its end in time\n")
+                return
+            finally:
+                self._idle.pop(task, None)
+            if request is None or not await peer.send(request, await self._answer(request)):
+                return
+            timeout_s = self.limits.idle_timeout_s
+            self._idle[task] = None
+
+
+class _TooSlow(Exception):  # noqa: N818  # says what happened
+    """A request began, and did not end in time."""
+
+
+class _Peer:
+    """One connection: requests in, answers out."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, limits: HttpLimits) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._limits = limits
+        writer.transport.set_write_buffer_limits(high=0)  # so that `drain` returns when the kernel has all of it
+        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes_max)
+
+    async def next_request(self, timeout_s: float, on_begin: Callable[[], object]) -> Request | None:
+        """The next request; None if the peer sends none, for `timeout_s` or any more. Its body is not read.
+
+        Raises:
+            h11.RemoteProtocolError: what came is no request that is taken.
+            _TooSlow: it began, and did not end in time.
+        """
+        loop = asyncio.get_running_loop()
+        has_begun = False
+        try:
+            async with asyncio.timeout(timeout_s) as timeout:
+                while (event := self._http.next_event()) is h11.NEED_DATA:
+                    data = await self._reader.read(READ_BYTES)
+                    if data and not has_begun:
+                        has_begun = True
+                        on_begin()
+                        timeout.reschedule(loop.time() + self._limits.request_timeout_s)
+                    self._http.receive_data(data)
+        except TimeoutError:
+            if has_begun:
+                raise _TooSlow from None
+            return None
+        if not isinstance(event, h11.Request):
+            return None
+        if event.http_version not in _VERSIONS:
+            raise h11.RemoteProtocolError("only HTTP/1.0 and 1.1 are spoken", error_status_hint=505)
+        path = event.target.decode("ascii", "replace").partition("?")[0]
+        accept = b",".join(value for name, value in event.headers if name == b"accept").decode("ascii", "replace")
+        return Request(event.method.decode("ascii", "replace"), path, accept)
+
+    async def send(self, request: Request, response: Response) -> bool:
+        """Send an answer; whether another request may follow on this connection."""
+        has_body = not isinstance(self._http.next_event(), h11.EndOfMessage)
+        self._write(response, with_body=request.method != "HEAD", is_last=has_body)
+        async with asyncio.timeout(self._limits.write_timeout_s):
+            await self._writer.drain()
+            if has_body or self._http.our_state is not h11.DONE:
+                await self._say_goodbye()
+                return False
+        self._http.start_next_cycle()
+        return True
+
+    async def refuse(self, status: HTTPStatus, reason: str) -> None:
+        """Answer what is no request, and end the connection."""
+        if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
+            return
+        self._write(Response(status=status, body=reason.encode()), with_body=True, is_last=True)
+        async with asyncio.timeout(self._limits.write_timeout_s):
+            await self._say_goodbye()
+
+    def _write(self, response: Response, *, with_body: bool, is_last: bool) -> None:
+        headers = [
+            ("Content-Type", response.content_type),
+            ("Content-Length", str(len(response.body))),
+            ("Cache-Control", "no-store"),
+            ("X-Content-Type-Options", "nosniff"),
+            ("Date", formatdate(usegmt=True)),
+        ]
+        if response.allow:
+            headers.append(("Allow", response.allow))
+        if is_last:
+            headers.append(("Connection", "close"))
+        head = h11.Response(status_code=response.status, reason=response.status.phrase, headers=headers)
+        events: list[h11.Event] = [head]
+        if with_body:
+            events.append(h11.Data(data=response.body))
+        for event in (*events, h11.EndOfMessage()):
+            self._writer.write(self._http.send(event) or b"")
+
+    async def _say_goodbye(self) -> None:
+        """Let the answer reach a peer that may still be sending."""
+        await self._writer.drain()
+        self._writer.write_eof()
+        left = LINGER_BYTES_MAX
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LINGER_S):
+                while left > 0 and (data := await self._reader.read(READ_BYTES)):
+                    left -= len(data)

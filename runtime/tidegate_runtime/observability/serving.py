@@ -1,0 +1,41 @@
+"""How a part gets its endpoint, if its settings ask for one."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import structlog
+
+from tidegate_runtime.address import Address
+from tidegate_runtime.observability.metric import Observed
+from tidegate_wire.errors import ConfigError
+
+_log = structlog.get_logger()
+
+
+@asynccontextmanager
+async def observable(observed: Observed, listen: str | None) -> AsyncIterator[str | None]:
+    """Serve a part's metrics and health on `listen` (HOST:PORT), if it is not None; gives the real address.
+
+    Raises:
+        ConfigError: the address can't be listened on.
+    """
+    if listen is None:
+        yield None
+        return
+    from tidegate_runtime.observability.endpoint import ObservabilityEndpoint  # noqa: PLC0415 # see the package
+
+    endpoint = ObservabilityEndpoint(observed)
+    try:
+        address = str(await endpoint.start(Address.parse(listen)))
+    except OSError as error:
+        raise ConfigError(
+            f"metrics_listen: {listen} can't be listened on: {error.strerror or error}",
+            hint="choose another --metrics-listen",
+        ) from error
+    _log.info("metrics_served", part=observed.part, url=f"http://{address}/metrics")
+    try:
+        yield address
+    finally:
+        await endpoint.close()

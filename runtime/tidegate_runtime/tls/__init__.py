@@ -1,0 +1,1 @@
+"""Loads certificates and keys, and accepts TLS connections with them."""

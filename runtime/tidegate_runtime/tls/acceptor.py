@@ -1,0 +1,319 @@
+"""TLS for listeners: `loop.create_server(TlsAcceptor(context, make_protocol, ...), host, port)`.
+
+asyncio's own TLS says nothing when a handshake fails, neither to us nor to the other side, and holds 256 KiB for each
+connection. Here a peer that is refused is told why (a TLS alert), and so is the listener; handshakes have a time limit
+and a number; and a connection at rest costs what OpenSSL needs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable, Iterable
+from typing import Any, Final, cast
+
+from tidegate_runtime.address import Address
+from tidegate_runtime.tls.certificates import Certificate
+from tidegate_runtime.tls.identity import ListenerContext, tls_failure
+
+HANDSHAKE_TIMEOUT_S: Final = 15.0
+"""From accept to the end of the handshake, which takes three round trips: a radio with 2 s each fits well."""
+
+REVIEW_INTERVAL_S: Final = 1.0
+"""Between two looks whether somebody was revoked; each is a `stat` of three files."""
+
+_NAME_LENGTH_MAX: Final = 64
+_BUFFER_BYTES: Final = 65_536
+"""Bytes of one read, and of one write; OpenSSL keeps such a buffer for a connection that has once filled it."""
+
+
+class TlsAcceptor:
+    """Makes the protocols of a listener. Each shakes hands, then leaves the connection to a protocol of `make`, for
+    which it is the transport.
+
+    With more than `handshakes_max` half-done ones, the oldest is closed, so that a flood keeps nobody out for long.
+    `on_refused(host, reason)` is told of each connection that did not come about; of one that came and went without a
+    word it is not. Connections whose certificate is revoked meanwhile are cut, and told of in the same way.
+    """
+
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        make: Callable[[], asyncio.BufferedProtocol],
+        *,
+        handshakes_max: int,
+        on_refused: Callable[[str, str], None],
+        handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
+    ) -> None:
+        self._context = context
+        self._make = make
+        self._handshakes_max = handshakes_max
+        self._on_refused = on_refused
+        self._handshake_timeout_s = handshake_timeout_s
+        self._landing = memoryview(bytearray(_BUFFER_BYTES))
+        self._half_done: dict[_TlsConnection, None] = {}
+        """The oldest first."""
+        self._judge = context if isinstance(context, ListenerContext) and not context.is_lenient else None
+        self._admitted: dict[_TlsConnection, Certificate] = {}
+        self._reviewed: object = None
+        self._next_review: asyncio.TimerHandle | None = None
+
+    def __call__(self) -> asyncio.BufferedProtocol:
+        """A protocol for one connection."""
+        return _TlsConnection(self)
+
+    def close(self) -> None:
+        """Close the connections that are not handed over yet; call it after the listener was closed."""
+        for connection in list(self._half_done):
+            connection.abort()
+
+    def _admit(self, connection: _TlsConnection, der: bytes | None) -> str | None:
+        """Why a connection may not go on after its handshake; None: it may, until further notice."""
+        if self._judge is None or der is None:
+            return None
+        try:
+            shown = Certificate.decode(der)
+        except ValueError:
+            return "its certificate is not in DER"
+        if objection := self._judge.objection(shown):
+            return objection
+        self._admitted[connection] = shown
+        self._review_soon()
+        return None
+
+    def _review_soon(self) -> None:
+        if self._admitted and self._next_review is None:
+            self._next_review = asyncio.get_running_loop().call_later(REVIEW_INTERVAL_S, self._review)
+
+    def _review(self) -> None:
+        assert self._judge is not None
+        self._next_review = None
+        self._review_soon()
+        if self._admitted and (state := self._judge.refresh()) != self._reviewed:
+            self._reviewed = state
+            for connection, shown in list(self._admitted.items()):
+                if objection := self._judge.objection(shown):
+                    connection._refuse(objection)
+                    connection.abort()
+
+    def _begin(self, connection: _TlsConnection) -> None:
+        self._half_done[connection] = None
+        if len(self._half_done) > self._handshakes_max:
+            oldest = next(iter(self._half_done))
+            oldest._refuse(f"more than {self._handshakes_max} handshakes at once")
+            oldest._end_handshake()
+            oldest.abort()
+
+
+class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
+    """One connection: to its socket a protocol, and to the protocol inside a transport."""
+
+    def __init__(self, acceptor: TlsAcceptor) -> None:
+        super().__init__()
+        self._acceptor = acceptor
+        self._loop = asyncio.get_running_loop()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = acceptor._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._socket: asyncio.Transport
+        self._inside: asyncio.BufferedProtocol | None = None
+        """None until hands are shaken."""
+        self._timeout: asyncio.TimerHandle | None = None
+        self._has_spoken = False
+        self._is_refused = False
+        self._is_reading = True
+        self._has_said_goodbye = False
+        self._has_heard_goodbye = False
+
+    # The socket's protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._socket = cast("asyncio.Transport", transport)
+        self._timeout = self._loop.call_later(self._acceptor._handshake_timeout_s, self._time_out)
+        self._acceptor._begin(self)
+
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
+        return self._acceptor._landing
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._is_refused:  # read on, so that the alert is not lost to a reset
+            return
+        self._has_spoken = True
+        self._incoming.write(self._acceptor._landing[:nbytes])
+        if self._inside is None:
+            self._shake_hands()
+        if self._inside is not None:
+            self._deliver(self._inside)
+
+    def eof_received(self) -> bool | None:
+        if self._inside is not None:
+            return self._inside.eof_received()
+        self._refuse("it left during the handshake; perhaps it does not believe our certificate")
+        return None
+
+    def pause_writing(self) -> None:
+        if self._inside is not None:
+            self._inside.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._inside is not None:
+            self._inside.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._end_handshake()
+        self._acceptor._admitted.pop(self, None)
+        if self._inside is not None:
+            self._inside.connection_lost(exc)
+
+    # The handshake
+
+    def _shake_hands(self) -> None:
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            self._flush()
+        except ssl.SSLError as error:
+            self._refuse(tls_failure(error))
+            self._flush()
+            self._end_writing()
+        else:
+            self._tls.context = self._acceptor._context  # the handshake's has a hook, which every record would pay for
+            if objection := self._acceptor._admit(self, self._tls.getpeercert(binary_form=True)):
+                self._refuse(objection)
+                self.close()
+                return
+            self._end_handshake()
+            self._flush()
+            self._inside = self._acceptor._make()
+            self._inside.connection_made(self)
+
+    def _refuse(self, reason: str) -> None:
+        if self._has_spoken and not self._is_refused:
+            if name := getattr(self._tls, "claimed_name", None):
+                reason += f" (it names {name[:_NAME_LENGTH_MAX]!r})"
+            peer = self._socket.get_extra_info("peername")
+            self._acceptor._on_refused(str(peer and Address(*peer[:2])), reason)
+        self._is_refused = True
+
+    def _time_out(self) -> None:
+        self._refuse("the handshake took too long")
+        self._socket.abort()
+
+    def _end_handshake(self) -> None:
+        self._acceptor._half_done.pop(self, None)
+        if self._timeout is not None:
+            self._timeout.cancel()
+            self._timeout = None
+
+    # Reading
+
+    def _deliver(self, inside: asyncio.BufferedProtocol) -> None:
+        """Hand over what has come, as far as it is wanted."""
+        while self._is_reading and not self._socket.is_closing():
+            buffer = memoryview(inside.get_buffer(-1))
+            size_bytes = len(buffer)
+            try:
+                count = self._decrypt(buffer)
+            except ssl.SSLError:  # these bytes are not what the other side has sent
+                self._flush()
+                self._socket.abort()
+                return
+            if count:
+                inside.buffer_updated(count)
+            if count == size_bytes:  # there may be more
+                continue
+            if not self._has_heard_goodbye:
+                return
+            if not count:
+                if not inside.eof_received():
+                    self.close()
+                return
+
+    def _decrypt(self, buffer: memoryview) -> int:
+        """Fill the buffer, as far as what has come will do."""
+        filled = 0
+        with contextlib.suppress(ssl.SSLWantReadError):
+            while filled < len(buffer):
+                count = cast("int", self._tls.read(len(buffer) - filled, buffer[filled:]))
+                if not count:
+                    self._has_heard_goodbye = True
+                    break
+                filled += count
+        return filled
+
+    # The transport of the protocol inside
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """As of asyncio's own TLS: the socket's, `peercert` and `ssl_object`."""
+        if name == "ssl_object":
+            return self._tls
+        return self._tls.getpeercert() if name == "peercert" else self._socket.get_extra_info(name, default)
+
+    def is_closing(self) -> bool:
+        return self._socket.is_closing()
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        if not self._is_reading:
+            self._is_reading = True
+            self._socket.resume_reading()
+            self._loop.call_soon(self._read_on)
+
+    def _read_on(self) -> None:
+        assert self._inside is not None
+        self._deliver(self._inside)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._socket.set_write_buffer_limits(high, low)
+
+    def get_write_buffer_size(self) -> int:
+        return self._socket.get_write_buffer_size()
+
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
+        self.writelines((data,))
+
+    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview[Any]]) -> None:
+        if self._has_said_goodbye or self._socket.is_closing():
+            return
+        for data in list_of_data:
+            rest = memoryview(data)
+            while rest:
+                rest = rest[self._tls.write(rest) :]
+                if self._outgoing.pending >= _BUFFER_BYTES:
+                    self._flush()
+        self._flush()
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def write_eof(self) -> None:
+        self._say_goodbye()
+        self._end_writing()
+
+    def close(self) -> None:
+        self._say_goodbye()
+        self._socket.close()
+
+    def abort(self) -> None:
+        self._socket.abort()
+
+    def _say_goodbye(self) -> None:
+        """Tell the other side that this was all, so that nobody can cut the end off unnoticed."""
+        if not self._has_said_goodbye and not self._socket.is_closing():
+            self._has_said_goodbye = True
+            with contextlib.suppress(ssl.SSLError):  # it has not said goodbye itself yet, and need not
+                self._tls.unwrap()
+            self._flush()
+
+    def _end_writing(self) -> None:
+        try:
+            self._socket.write_eof()
+        except OSError:  # the other side is gone already, and asyncio has not noticed
+            self._socket.abort()
+
+    def _flush(self) -> None:
+        if data := self._outgoing.read():
+            self._socket.write(data)

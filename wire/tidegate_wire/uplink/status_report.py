@@ -1,0 +1,266 @@
+"""What an edge says of itself: whether it is online, what it holds, what it has counted.
+
+A retained message of the uplink; the bridge writes it as it is into `tidegate.edges`, for monitors to read. The edge's
+last will is one too, with nothing but `online: false`: whoever reads it keeps the last full one beside it.
+It comes often only while somebody looks:
+
+    monitor --Watch, a record of tidegate.watches--> every bridge --Call--> edge --Presence, every few seconds--> ...
+
+Both say for how long, not until when: no two clocks have to agree, and a monitor that dies costs nothing for long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final, Self
+
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
+
+PRESENCE_BYTES_MAX: Final = 32 * 1024
+"""200 devices with ids of some 60 bytes, and a dozen streams; one that would be larger leaves devices out."""
+
+DEVICES_MAX: Final = 200
+"""Devices that a presence names: a screen full or two, and 20 kB of an uplink that may be slow."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StreamStatus:
+    """One stream of an edge's event log."""
+
+    name: str
+    stored: int
+    """Events stored since the log was made: the last sequence, since the first is 1."""
+    freed: int
+    """How many of them are not in the log any more: with the core, or written down as lost."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeviceStatus:
+    """One device, since the edge started."""
+
+    name: str
+    """MQTT client id."""
+    connected: bool
+    events: int
+    last_event_time_ms: int
+    """By the event's own time (Unix time)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusReport:
+    """Whether an edge is online, and how it does. None (or 0) is what an older edge does not say."""
+
+    edge: str
+    online: bool
+    session: str = ""
+    time_ms: int = 0
+    """When the edge wrote this (Unix time)."""
+    backlog_events: int = 0
+    backlog_bytes: int = 0
+    """Of the event log's file that are in use."""
+    oldest_event_time_ms: int | None = None
+    lost_events: int = 0
+    """Events that loss records of this edge account for, since its event log was made."""
+    started_ms: int | None = None
+    """When the edge's process started (Unix time); the counts below begin there."""
+    interval_ms: int | None = None
+    """The edge says this again within so long."""
+    software: str = ""
+    received_events: int = 0
+    """PUBLISH packets of devices."""
+    repeats: int = 0
+    """Of those, recognised as sent again, and not stored again."""
+    connects: int = 0
+    """Connections that the uplink made."""
+    backlog_bytes_max: int | None = None
+    disk_free_bytes: int | None = None
+    disk_total_bytes: int | None = None
+    devices_connected: int = 0
+    devices_known: int = 0
+    """Devices that sent something since the edge started, as far as it remembers."""
+    watched: bool | None = None
+    """Whether it reports often because somebody looks; None: it reports every `interval_ms` in any case."""
+    metered: bool = False
+    """The setting: its link is paid by the byte."""
+    linger_ms: int | None = None
+    """The setting `uplink_linger_ms`: events that wait no longer than this are no backlog to worry about."""
+    hears_bridge: bool | None = None
+    """False: it is connected, but its hellos or batches get no answer."""
+    link_sent_bytes_day: int | None = None
+    """Bytes a day that its uplink sends, by the last 24 hours, TLS and TCP/IP included."""
+    link_received_bytes_day: int | None = None
+    """The same, received."""
+    disk_written_bytes_day: int | None = None
+    """Bytes a day that its event log writes to the disk."""
+    disk_write_budget_bytes_day: int | None = None
+    """What it may write, for the card to last."""
+    certificate_ends_ms: int | None = None
+    """When its certificate ends; None: it has none."""
+    clock_offset_ms: int | None = None
+    """How far its clock is ahead of the bridge's, at least; negative: behind."""
+    address: str = ""
+    """Where its uplink comes from."""
+    twin_address: str = ""
+    """Where another edge with the same id connects from; empty: there is none."""
+    settings_version: int = 0
+    """Of the wanted settings that it runs with; 0: none."""
+    settings_trouble: str = ""
+    """Why it did not keep the last ones that it was sent."""
+    streams: tuple[StreamStatus, ...] = ()
+    devices: tuple[DeviceStatus, ...] = ()
+    """The most recently heard first, as many as fit."""
+
+    def encode(self, bytes_max: int = PRESENCE_BYTES_MAX) -> bytes:
+        """The JSON payload, of at most `bytes_max`: it names as many devices as fit."""
+        payload = to_json(asdict(self))
+        devices = self.devices
+        while len(payload) > bytes_max and devices:
+            devices = devices[: len(devices) // 2]
+            payload = to_json(asdict(replace(self, devices=devices)))
+        return payload
+
+    @classmethod
+    def decode(cls, payload: bytes | memoryview, *, with_devices: bool = True) -> Self:
+        """Read a payload; its devices are most of the work.
+
+        Raises:
+            UplinkMessageError: it is not a presence.
+        """
+        fields = from_json(payload, "presence")
+        return cls(
+            edge=get(fields, "edge", str),
+            online=get(fields, "online", bool),
+            session=get(fields, "session", str, ""),
+            time_ms=get(fields, "time_ms", int, 0),
+            backlog_events=get(fields, "backlog_events", int, 0),
+            backlog_bytes=get(fields, "backlog_bytes", int, 0),
+            oldest_event_time_ms=get_optional(fields, "oldest_event_time_ms", int),
+            lost_events=get(fields, "lost_events", int, 0),
+            started_ms=get_optional(fields, "started_ms", int),
+            interval_ms=get_optional(fields, "interval_ms", int),
+            software=get(fields, "software", str, ""),
+            received_events=get(fields, "received_events", int, 0),
+            repeats=get(fields, "repeats", int, 0),
+            connects=get(fields, "connects", int, 0),
+            backlog_bytes_max=get_optional(fields, "backlog_bytes_max", int),
+            disk_free_bytes=get_optional(fields, "disk_free_bytes", int),
+            disk_total_bytes=get_optional(fields, "disk_total_bytes", int),
+            devices_connected=get(fields, "devices_connected", int, 0),
+            devices_known=get(fields, "devices_known", int, 0),
+            watched=get_optional(fields, "watched", bool),
+            metered=get(fields, "metered", bool, False),
+            linger_ms=get_optional(fields, "linger_ms", int),
+            hears_bridge=get_optional(fields, "hears_bridge", bool),
+            link_sent_bytes_day=get_optional(fields, "link_sent_bytes_day", int),
+            link_received_bytes_day=get_optional(fields, "link_received_bytes_day", int),
+            disk_written_bytes_day=get_optional(fields, "disk_written_bytes_day", int),
+            disk_write_budget_bytes_day=get_optional(fields, "disk_write_budget_bytes_day", int),
+            certificate_ends_ms=get_optional(fields, "certificate_ends_ms", int),
+            clock_offset_ms=get_optional(fields, "clock_offset_ms", int),
+            address=get(fields, "address", str, ""),
+            twin_address=get(fields, "twin_address", str, ""),
+            settings_version=get(fields, "settings_version", int, 0),
+            settings_trouble=get(fields, "settings_trouble", str, ""),
+            streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
+            devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
+        )
+
+
+def _list(fields: dict[str, Any], key: str) -> Sequence[Any]:
+    values: list[Any] = get(fields, key, list, [])
+    return values
+
+
+def _stream(fields: Any) -> StreamStatus:
+    return StreamStatus(
+        name=get(fields, "name", str), stored=get(fields, "stored", int), freed=get(fields, "freed", int)
+    )
+
+
+def _device(fields: Any) -> DeviceStatus:
+    return DeviceStatus(
+        name=get(fields, "name", str),
+        connected=get(fields, "connected", bool),
+        events=get(fields, "events", int),
+        last_event_time_ms=get(fields, "last_event_time_ms", int),
+    )
+
+
+__all__ = [
+    "DEVICES_MAX",
+    "PRESENCE_BYTES_MAX",
+    "DeviceStatus",
+    "StatusReport",
+    "StreamStatus",
+    "UplinkMessageError",
+]
+
+
+WATCHES_STREAM: Final = "tidegate.watches"
+"""Bridges create it, and read its partition 0; a record's key may say who asks."""
+
+WATCH_MS: Final = 30_000
+WATCH_RENEWAL_MS: Final = 10_000
+"""A monitor that asks so often may fail twice before edges fall quiet."""
+
+WATCH_MS_MAX: Final = 600_000
+"""What one request can cost a metered link; a longer one counts as this."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Watch:
+    """Somebody looks at edges."""
+
+    edges: tuple[str, ...] = ()
+    """Empty: all of them."""
+    for_ms: int = WATCH_MS
+
+    def encode(self) -> bytes:
+        """The JSON value of the record."""
+        return to_json(asdict(self))
+
+    @classmethod
+    def decode(cls, payload: bytes | memoryview) -> Self:
+        """Read a record's value.
+
+        Raises:
+            UplinkMessageError: it is not a watch.
+        """
+        fields = from_json(payload, "watch")
+        return cls(
+            edges=tuple(strings(get(fields, "edges", list, []), "edges")),
+            for_ms=_duration_ms(get(fields, "for_ms", int, WATCH_MS)),
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Call:
+    """A bridge tells an edge that it is watched. It travels on the topic of welcomes, which every broker in between
+    lets pass already, and only to edges whose presence shows that they know it.
+    """
+
+    watched_for_ms: int
+    twin_address: str = ""
+    """Where another edge with its id connects from, to another bridge."""
+
+    def encode(self) -> bytes:
+        """The JSON payload."""
+        return to_json(asdict(self))
+
+    @classmethod
+    def decode(cls, payload: bytes | memoryview) -> Self | None:
+        """Read a payload; None if it is another message of that topic.
+
+        Raises:
+            UplinkMessageError: it can't be read.
+        """
+        fields = from_json(payload, "call")
+        for_ms, twin = get_optional(fields, "watched_for_ms", int), get(fields, "twin_address", str, "")
+        return None if for_ms is None else cls(watched_for_ms=_duration_ms(for_ms), twin_address=twin)
+
+
+def _duration_ms(asked_ms: int) -> int:
+    if asked_ms < 0:
+        raise UplinkMessageError(f"a watch can't last {asked_ms} ms")
+    return min(asked_ms, WATCH_MS_MAX)
