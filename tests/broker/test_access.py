@@ -6,6 +6,7 @@ import pytest
 import structlog
 
 from tests.broker.bench import V5, V311, Bench, Client
+from tidegate_broker import access as access_module
 from tidegate_broker import stats
 from tidegate_broker.access import Login
 from tidegate_wire.mqtt import topics as topics_module
@@ -37,14 +38,14 @@ class Rules:
         self.forbidden: set[str] = {"forbidden"}
         self.asked = 0
 
-    async def admit(self, login: Login) -> topics_module.Client:
-        return topics_module.Client(login.client_id, login.username)
+    async def admit(self, login: Login) -> access_module.Client:
+        return access_module.Client(login.client_id, login.username)
 
-    def may_publish(self, _client: topics_module.Client, topic: str) -> bool:
+    def may_publish(self, _client: access_module.Client, topic: str) -> bool:
         self.asked += 1
         return topic not in self.forbidden
 
-    def may_hear(self, client: topics_module.Client, topic: str) -> bool:
+    def may_hear(self, client: access_module.Client, topic: str) -> bool:
         return topic not in self.forbidden and f"{client.username} is deaf to {topic}" not in self.forbidden
 
 
@@ -75,7 +76,7 @@ class GuardedBench(Bench):
 
     def admit(self, client_id: str, user: str) -> None:
         connection, _ = self.logins.pop()
-        connection.admit(topics_module.Client(client_id, user), self.now_s)
+        connection.admit(access_module.Client(client_id, user), self.now_s)
         self.server.flush()
 
 
@@ -122,7 +123,7 @@ def test_a_decision_that_comes_when_the_client_is_gone_changes_nothing() -> None
         assert client.closed
         connection, _ = bench.logins.pop()
         if is_let_in:
-            connection.admit(topics_module.Client("c", None), bench.now_s)
+            connection.admit(access_module.Client("c", None), bench.now_s)
         else:
             connection.turn_away(WRONG, bench.now_s)
     assert not bench.server.connections
