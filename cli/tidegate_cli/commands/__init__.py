@@ -63,7 +63,7 @@ PART_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "edge": {
         "join": ("machine.join", "Become a site, with a token."),
         **_SERVICE,
-        "import": ("machine.convert", "Turn a mosquitto.conf into settings."),
+        "import": ("edge_import.convert", "Turn a mosquitto.conf into settings."),
         "backup": ("machine.backup", "Copy the event log into a file."),
         "restore": ("machine.restore", "Put a backup back."),
     },

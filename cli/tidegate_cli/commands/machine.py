@@ -1,4 +1,4 @@
-"""What is typed on a part's own machine: `install`, `uninstall`, an edge's `join`, `import`, `backup` and `restore`."""
+"""What is typed on a part's own machine: `install`, `uninstall`, an edge's `join`, `backup` and `restore`."""
 
 # ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must load no part
 from __future__ import annotations
@@ -54,13 +54,6 @@ Examples:
   sudo tidegate edge restore /mnt/usb/plant-7.db
 
 Make a backup the event log of an edge that is stopped.
-"""
-
-CONVERT_HELP = """\b
-Examples:
-  tidegate edge import /etc/mosquitto/mosquitto.conf > edge.toml
-
-Print the settings of an edge that takes this mosquitto's place, and name each line that can't be carried over.
 """
 
 MONITORING_HELP = """\b
@@ -151,19 +144,6 @@ def restore(
         directory = data_dir or _data_dir(config)
         made = restore(file, directory, replace=replace, resend=resend)
         say(f"{directory}: {made.events:,} events of {made.edge} restored; start the edge")
-
-
-def convert(
-    file: Annotated[Path, typer.Argument(help="A mosquitto.conf.", show_default=False)], *, debug: Debug = False
-) -> None:
-    """Turn mosquitto's settings into an edge's."""
-    with failures_reported(debug=debug, prints_data=True), extra_required("edge import", "edge"):
-        from tidegate_edge.mosquitto_import.converter import convert
-
-        converted = convert(file)
-        typer.echo(converted.toml, nl=False)
-        for line in converted.left_out:
-            say(line)
 
 
 def monitoring(
