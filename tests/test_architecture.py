@@ -21,6 +21,7 @@ PACKAGES = (
     "sdk/tidegate",
     "cli/tidegate_cli",
     "tui/tidegate_tui",
+    "sinks/tidegate_sinks",
     "firmware-sim/tidegate_sim",
 )
 
