@@ -73,6 +73,8 @@ class EndpointLimits:
     """Topic and payload bytes that wait for one session."""
     queued_bytes_total_max: int = 67_108_864
     """The same, of all sessions together."""
+    queue_qos0_messages: bool = False
+    """Whether QoS 0 messages are queued for a session whose client is offline. They count against the queue limits."""
     outbound_bytes_max: int = 1_048_576
     """Bytes written to one connection that its socket has not taken. Beyond it the connection is not read, QoS 0
     messages for it are dropped and counted, and others wait in the session."""

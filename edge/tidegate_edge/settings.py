@@ -241,6 +241,9 @@ class EdgeSettings(LogSettings, UplinkSettings):
         validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
         description="The same, of all subscribers together",
     )
+    queue_qos0_messages: bool = Field(
+        default=False, description="Whether QoS 0 messages are also queued for a session whose client is offline"
+    )
     allow_control_characters: bool = Field(
         default=True, description="False closes a client that sends one in a topic, name or property, as mosquitto does"
     )
@@ -274,6 +277,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
             queued_messages_max=self.queue_messages_max,
             queued_bytes_max=self.queue_bytes_max,
             queued_bytes_total_max=self.queue_total_bytes_max,
+            queue_qos0_messages=self.queue_qos0_messages,
             allow_control_characters=self.allow_control_characters,
             retain_available=self.retain_available,
             retained_messages_max=self.retained_messages_max,

@@ -7,6 +7,7 @@ import pytest
 
 from tests.broker.bench import V5
 from tests.broker.durable import Site
+from tidegate_broker import EndpointLimits
 from tidegate_wire.mqtt.packets import Connect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Unsubscribe, Will
 from tidegate_wire.mqtt.properties import Properties
 
@@ -64,6 +65,26 @@ def test_a_session_that_has_ended_leaves_nothing_on_disk(end):
     site.commit()
     assert not any(site.disk.tables().values())
     assert (site.stats.queued_bytes, site.stats.queued_now, site.stats.qos2_now) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("is_on", [False, True])
+def test_qos_0_messages_are_queued_in_order_for_an_offline_client_if_the_setting_is_on(is_on):
+    site = Site(EndpointLimits(queue_qos0_messages=is_on, inflight_max=1, queued_messages_max=4))
+    reader, writer = site.connect("reader", clean_start=False), site.connect("writer")
+    reader.subscribe("a", 1)
+    reader.drop()
+    for payload, qos in ((b"1", 0), (b"2", 1), (b"3", 0)):
+        writer.publish("a", payload, qos)
+    site.commit()
+    site.restart()
+    reader = site.connect("reader", clean_start=False)
+    site.connect("writer").publish("a", b"4")
+    got = reader.read()
+    reader.acknowledge(*(packet.packet_id for packet in got if packet.qos))
+    expected = [(b"1", 0), (b"2", 1), (b"3", 0), (b"4", 0)] if is_on else [(b"2", 1), (b"4", 0)]
+    assert [(packet.payload, packet.qos) for packet in got + reader.read()] == expected
+    site.commit()
+    assert (site.stats.queued_now, site.disk.tables()["deliveries"]) == (0, [])
 
 
 def test_what_promises_the_disk_waits_for_it_unless_the_disk_is_full():

@@ -44,7 +44,7 @@ class _Run:
     def deliver(self, session: Session, grant: Grant) -> None:
         first = self._messages[0]
         qos, retain = min(grant.qos, first.qos), first.retain and grant.retain_as_published
-        if qos:
+        if qos or session.queues_qos0:
             session.deliver(self._as(qos, retain, grant.identifiers), self._now_s)
         elif session.output is not None:
             version = session.output.version

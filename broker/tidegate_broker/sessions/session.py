@@ -74,7 +74,7 @@ class Delivery:
         self.retain = retain
         self.identifiers = identifiers
         self.expires_at_s = expires_at_s
-        self.size_bytes = message.content_bytes + QUEUED_OVERHEAD_BYTES if qos else 0
+        self.size_bytes = message.content_bytes + QUEUED_OVERHEAD_BYTES
         """What it counts against the limits of a queue; 0 for a retained message, which is in memory anyway."""
         self.page = 0
         """Of the journal, on which it was queued."""
@@ -140,6 +140,12 @@ class Session:
         self._assured_bytes = min(self._limits.queued_bytes_max, self._limits.outbound_bytes_max)
         """What it may hold while it is connected, whatever the others do."""
         self._retained_queued = 0
+        self._qos0_queued = 0
+
+    @property
+    def queues_qos0(self) -> bool:
+        """Whether a QoS 0 message goes into the queue. It must not overtake QoS 0 messages that are queued already."""
+        return self._limits.queue_qos0_messages if self.output is None else self._qos0_queued > 0
 
     @property
     def is_connected(self) -> bool:
@@ -203,8 +209,9 @@ class Session:
         self._bytes += delivery.size_bytes
         self._stats.queued_bytes += delivery.size_bytes
         self._stats.queued_now += 1
+        self._qos0_queued += not qos
         was_sent = len(self._inflight) < self._limits.inflight_max if last_sent is None else number <= last_sent
-        if was_sent and not self._queue and packet_id not in self._inflight:
+        if qos and was_sent and not self._queue and packet_id not in self._inflight:
             self._inflight[packet_id] = (number, delivery)
         elif self.may_hear(message.topic):
             self._queue.append((number, delivery))
@@ -285,7 +292,7 @@ class Session:
         output, stats = self.output, self._stats
         if output is None or output.version is not version or not output.writable:
             return False
-        if len(packet) > output.packet_bytes_max:
+        if len(packet) > output.packet_bytes_max or self._qos0_queued:
             return False
         if message.qos:
             number, inflight = self._next_number, self._inflight
@@ -411,8 +418,13 @@ class Session:
             if delivery.expires_at_s is not None and delivery.expires_at_s <= now_s:
                 self._stats.queue_expired += 1
                 self._drop(number, delivery)
-            elif len(head) + 2 + len(tail) > output.packet_bytes_max:
+            elif len(head) + 2 * bool(delivery.qos) + len(tail) > output.packet_bytes_max:
                 self._drop(number, delivery)  # counts as delivered (MQTT 5, section 3.1.2.11.4)
+            elif not delivery.qos:
+                parts.append(head + tail)
+                self._stats.messages_delivered += 1
+                self._stats.payload_bytes_delivered += len(delivery.message.payload)
+                self._drop(number, delivery)
             else:
                 if delivery.qos == 2 and self.is_kept:  # after a crash it would go out again under another id
                     output.wait_for_journal(delivery.page)
@@ -472,6 +484,7 @@ class Session:
             while number % PACKET_ID_MAX + 1 in self._inflight:
                 number += 1
             self._queue.append((number, delivery))
+            self._qos0_queued += not delivery.qos
             if self.is_kept:
                 self._keep(number, delivery)
             number += 1
@@ -494,6 +507,7 @@ class Session:
             self._bytes -= size
             stats.queued_bytes -= size
             stats.queued_now -= 1
+            self._qos0_queued -= not delivery.qos
             if not size:
                 self._retained_queued -= 1
                 stats.retained_queued_now -= 1
