@@ -184,16 +184,16 @@ class CoreMetrics:
     async def read(self) -> list[Reading]:
         """All of its metrics; without those of partitions, requests and groups until the node found its cluster."""
         disk = await asyncio.to_thread(shutil.disk_usage, self._data_dir)
-        server = self._server
+        context = self._server.context
         readings = [
             DISK_FREE.of(disk.free),
             DISK_SIZE.of(disk.total),
-            CONNECTIONS.by(server.connections_open),
-            CONNECTIONS_REFUSED.of(server.connections_refused),
-            REQUEST_MEMORY.of(server.requests.used_bytes + server.half_read.used_bytes),
-            RESPONSE_MEMORY.of(server.answers.used_bytes),
+            CONNECTIONS.by(context.connections_open),
+            CONNECTIONS_REFUSED.of(context.connections_refused),
+            REQUEST_MEMORY.of(context.requests.used_bytes + context.half_read.used_bytes),
+            RESPONSE_MEMORY.of(context.answers.used_bytes),
         ]
-        node = server.node
+        node = context.node
         if node is None:
             return readings
         readings += _of_cluster(node)

@@ -15,8 +15,9 @@ from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
 from tidegate_core.cluster.replication.transport.peers import PeerName, TcpPeerNetwork
 from tidegate_core.cluster_node import ClusterNode
 from tidegate_core.front.handlers.peer import PeerServer
+from tidegate_core.front.memory import keep_freed_buffers
 from tidegate_core.front.revocations import credentials_kept
-from tidegate_core.front.server import KafkaServer, keep_freed_buffers
+from tidegate_core.front.server import KafkaServer
 from tidegate_core.metrics import CoreMetrics
 from tidegate_core.partition.data_dir import DataDir, new_cluster_id
 from tidegate_core.partition.log_manager import wall_clock_ms

@@ -21,7 +21,7 @@ import typer
 from pydantic import BaseModel, create_model
 from pydantic.fields import FieldInfo
 
-from tidegate_cli.commands.components import Part
+from tidegate_cli.commands.component_spec import Part
 from tidegate_cli.commands.failures import extra_required, failures_reported, left_out, run_until_stopped
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.logs import LogSettings, configure_logs

@@ -5,28 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from typing import Final
 
 import typer
 
+from tidegate_cli.commands.component_spec import Part
 from tidegate_cli.commands.failures import failures_reported
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_wire.errors import ConfigError
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Part:
-    """A part that the command can run: `PACKAGE.settings.SETTINGS_NAME` and `PACKAGE.service.run(settings)`."""
-
-    name: str
-    package: str
-    settings_name: str
-    summary: str
-    examples: tuple[str, ...]
-
 
 PARTS: Final = (
     Part(

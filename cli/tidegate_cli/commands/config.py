@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tidegate_cli.commands import desired_config
-from tidegate_cli.commands.components import PARTS, Part, PartName, add_part_command, command_group, part_named
+from tidegate_cli.commands.component_spec import Part
+from tidegate_cli.commands.components import PARTS, PartName, add_part_command, command_group, part_named
 from tidegate_cli.commands.failures import failures_reported, say
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_runtime.address import hide_password

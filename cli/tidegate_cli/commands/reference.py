@@ -19,7 +19,8 @@ import typer.main
 
 from tidegate_cli.commands import make_app
 from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.components import PARTS, Part
+from tidegate_cli.commands.component_spec import Part
+from tidegate_cli.commands.components import PARTS
 from tidegate_cli.configuration.facts import SettingFacts, setting_facts
 from tidegate_cli.configuration.shapes import nested_model
 from tidegate_runtime.observability.metric import Metric

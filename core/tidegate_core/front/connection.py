@@ -28,8 +28,8 @@ from tidegate_wire.kafka.messages import MessageError, decode_request_header
 
 if TYPE_CHECKING:
     from tidegate_core.front.access.rights import Rights
+    from tidegate_core.front.context import ConnectionContext
     from tidegate_core.front.node import Node
-    from tidegate_core.front.server import KafkaServer
     from tidegate_core.settings import Listener
 
 _LENGTH: Final = struct.Struct(">i")
@@ -81,15 +81,15 @@ class _TurnedAway(Exception):  # noqa: N818  # it never leaves this file
 class Connection(asyncio.BufferedProtocol):
     """Owned by the server. `progress_at` is when the peer last did something for it (loop's clock)."""
 
-    def __init__(self, server: KafkaServer, listener: Listener) -> None:
-        self._server = server
+    def __init__(self, context: ConnectionContext[Connection], listener: Listener) -> None:
+        self._context = context
         self._listener = listener
         self._must_log_in = listener.has_login
         """Until it has, a connection stays a stranger, and is told nothing but the versions."""
         self._login: LoginExchange | None = None
         self.user: str | None = None
         """Who logged in."""
-        self._settings = server.settings
+        self._settings = context.settings
         self._loop = asyncio.get_running_loop()
         self._transport = cast("asyncio.Transport", None)
         self._host = ""
@@ -129,15 +129,15 @@ class Connection(asyncio.BufferedProtocol):
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if peer else ""
-        self._principal = self._server.principal_of(self._listener, peer_name(transport), peer_role(transport))
-        self._server.watchdog.hold(self, transport.get_extra_info("socket"))
-        self._server.meet(self)
+        self._principal = self._context.principal_of(self._listener, peer_name(transport), peer_role(transport))
+        self._context.watchdog.hold(self, transport.get_extra_info("socket"))
+        self._context.meet(self)
         self._transport.set_write_buffer_limits(high=WRITE_BYTES_HIGH)
         self._worker = self._loop.create_task(self._work(), name=f"kafka {self._host}")
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Forget everything that waits; what Produce wrote stays written."""
-        self._server.dismiss(self)
+        self._context.dismiss(self)
         if self._worker is not None:
             self._worker.cancel()
         self._queue.clear()
@@ -145,13 +145,13 @@ class Connection(asyncio.BufferedProtocol):
         if self._frame is not None:
             self._end_frame(self._frame)
         held_bytes, self._held_bytes = self._held_bytes, 0
-        self._server.requests.give_back(held_bytes)
+        self._context.requests.give_back(held_bytes)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
         """Where the next bytes go: into the frame that is on its way, or into the shared buffer."""
         if self._frame is not None:
             return memoryview(self._frame)[self._filled :]
-        return self._server.landing
+        return self._context.landing
 
     def buffer_updated(self, size_bytes: int) -> None:
         """Bytes came."""
@@ -161,10 +161,10 @@ class Connection(asyncio.BufferedProtocol):
                 self._filled += size_bytes
                 self._fill_frame(self._frame)
             elif self._rest:
-                self._rest += self._server.landing[:size_bytes]
+                self._rest += self._context.landing[:size_bytes]
                 self._take_rest()
             else:
-                landed = self._server.landing[:size_bytes]
+                landed = self._context.landing[:size_bytes]
                 taken = self._cut(landed)
                 if taken < size_bytes:
                     self._rest += landed[taken:]
@@ -210,13 +210,13 @@ class Connection(asyncio.BufferedProtocol):
         self._rest = rest[taken:]
 
     def _begin_frame(self, length: int, first: memoryview) -> None:
-        earned = 0 if self._server.half_read.is_full else self._frame_bytes
+        earned = 0 if self._context.half_read.is_full else self._frame_bytes
         size = min(length, max(FRAME_BYTES_FIRST, 2 * len(first), 2 * earned))
         self._frame = bytearray(size)
         self._frame[: len(first)] = first
         self._frame_bytes = length
         self._filled = len(first)
-        self._server.half_read.take(size)
+        self._context.half_read.take(size)
 
     def _fill_frame(self, frame: bytearray) -> None:
         if self._filled == self._frame_bytes:
@@ -226,36 +226,36 @@ class Connection(asyncio.BufferedProtocol):
         elif self._filled == len(frame):
             grown = bytearray(min(self._frame_bytes, 2 * len(frame)))
             grown[: len(frame)] = frame
-            self._server.half_read.take(len(grown) - len(frame))
+            self._context.half_read.take(len(grown) - len(frame))
             self._frame = grown
 
     def _end_frame(self, frame: bytearray) -> None:
         """The frame is whole, or will never be."""
         self._frame = None
-        self._server.half_read.give_back(len(frame))
+        self._context.half_read.give_back(len(frame))
         if self._passage is not None:
             self._passage.cancel()
             self._end_passage()
 
     def _hold(self, size_bytes: int) -> None:
         self._held_bytes += size_bytes
-        self._server.requests.take(size_bytes)
+        self._context.requests.take(size_bytes)
 
     def _release(self, size_bytes: int) -> None:
         if self._held_bytes:  # else the connection is lost, and everything was given back
             self._held_bytes -= size_bytes
-            self._server.requests.give_back(size_bytes)
+            self._context.requests.give_back(size_bytes)
 
     # Requests.
 
     def _take(self, frame: memoryview) -> None:
         if not self._is_admitted and not self._must_log_in:
             is_node = self._principal is None and not self._listener.name and _is_of_node(frame)
-            if not self._server.admit(self, is_node=is_node):
+            if not self._context.admit(self, is_node=is_node):
                 raise _TurnedAway
             self._is_admitted = True
         request: _Request | ProduceInFlight
-        node = self._server.node
+        node = self._context.node
         knows_rights = not self._must_log_in and (self._principal is None or self._rights is not None)
         if not self._unstarted and node is not None and knows_rights and is_produce(frame):
             request = begin_produce(node, frame, self.progress_at, self._rights)
@@ -324,57 +324,57 @@ class Connection(asyncio.BufferedProtocol):
             if self._listener.name:
                 raise MessageError(f"nodes are heard at listen, not at listener {self._listener.name}: check voters")
             if self._principal is not None:
-                return self._server.peers.refuse(header, self._principal)
-            buffers = await self._server.peers.answer(header, frame)
+                return self._context.peers.refuse(header, self._principal)
+            buffers = await self._context.peers.answer(header, frame)
             self._is_node = True
             return buffers
-        dispatcher = await asyncio.shield(self._server.dispatcher)
-        assert self._server.node is not None
+        dispatcher = await asyncio.shield(self._context.dispatcher)
+        assert self._context.node is not None
         if self._principal is not None and self._rights is None:
             self._rights = (await self._node_in_line()).rights_of(self._principal, self._host)
         if is_produce(frame):
-            produce = begin_produce(self._server.node, frame, request.received_s, self._rights)
+            produce = begin_produce(self._context.node, frame, request.received_s, self._rights)
             if not produce.is_answered:
                 self._count_unanswered(produce)
                 return []
             await produce.committed()
             self._count_produced((produce,))
             return [produce.encode()]
-        await self._server.answers.room()
+        await self._context.answers.room()
         buffers = await dispatcher.answer(header, frame, self._host, self._rights, self._listener.name)
         seconds = self._loop.time() - request.received_s
-        self._server.node.stats.of(header.api_key).answered(seconds, request.size_bytes, sum(map(len, buffers)))
+        self._context.node.stats.of(header.api_key).answered(seconds, request.size_bytes, sum(map(len, buffers)))
         return buffers
 
     async def _log_in(self, frame: memoryview) -> Sequence[bytes | memoryview]:
-        server, login = self._server, self._login
+        context, login = self._context, self._login
         if login is None:
-            header, dispatcher = decode_request_header(frame), await asyncio.shield(server.dispatcher)
+            header, dispatcher = decode_request_header(frame), await asyncio.shield(context.dispatcher)
             if header.api_key == Api.API_VERSIONS:
                 return await dispatcher.answer(header, frame, self._host, None)
             users, nonce = (await self._node_in_line()).image.users, os.urandom(18).hex().encode()
-            login = self._login = LoginExchange(users, nonce=nonce, decoy_key=server.decoy_key)
+            login = self._login = LoginExchange(users, nonce=nonce, decoy_key=context.decoy_key)
         if login.mechanism == "PLAIN":
-            async with server.checking_password:
+            async with context.checking_password:
                 answer = await asyncio.to_thread(login.answer, frame)
         else:
             answer = login.answer(frame)
         if login.refusal:
-            server.refused(self._host, login.refusal)
+            context.refused(self._host, login.refusal)
             await asyncio.sleep(REFUSAL_DELAY_S)
             self._transport.write(answer)
             await asyncio.sleep(REFUSAL_DELAY_S)
             raise _TurnedAway
         if login.user is not None:
-            if not server.admit(self, is_node=False):
+            if not context.admit(self, is_node=False):
                 raise _TurnedAway
-            self.user, self._principal = login.user, server.principal_of(self._listener, login.user)
+            self.user, self._principal = login.user, context.principal_of(self._listener, login.user)
             self._must_log_in, self._is_admitted = False, True
         return [answer]
 
     async def _node_in_line(self) -> Node:
         """With all users and ACLs: a node that has just started might refuse what it does not know to be allowed."""
-        node = self._server.node
+        node = self._context.node
         assert node is not None
         try:
             async with asyncio.timeout(ACLS_WAIT_S):
@@ -384,8 +384,8 @@ class Connection(asyncio.BufferedProtocol):
         return node
 
     def _count_produced(self, produced: Iterable[ProduceInFlight]) -> None:
-        assert self._server.node is not None
-        stats = self._server.node.stats
+        assert self._context.node is not None
+        stats = self._context.node.stats
         now_s, api = self._loop.time(), stats.of(Api.PRODUCE)
         observe = api.seconds.observe
         for produce in produced:
@@ -405,9 +405,9 @@ class Connection(asyncio.BufferedProtocol):
             return
         size_bytes = sum(map(len, buffers))
         if size_bytes <= JOINED_BYTES_MAX and self._can_write.is_set():
-            self._transport.writelines(buffers)
+            self._transport.write(b"".join(buffers))  # from Python 3.12, writelines spins on an empty last buffer
             return
-        self._server.answers.take(size_bytes)
+        self._context.answers.take(size_bytes)
         try:
             for buffer in buffers:
                 view = memoryview(buffer)
@@ -418,10 +418,10 @@ class Connection(asyncio.BufferedProtocol):
                     self._transport.write(view[at : at + WRITE_PIECE_BYTES])
             await self._can_write.wait()
         finally:
-            self._server.answers.give_back(size_bytes)
+            self._context.answers.give_back(size_bytes)
 
     def _refuse(self, error: MessageError) -> None:
-        self._server.refused(self._host, str(error))
+        self._context.refused(self._host, str(error))
         self._transport.abort()
 
     # Flow control.
@@ -432,22 +432,22 @@ class Connection(asyncio.BufferedProtocol):
 
     def _must_pause(self) -> bool:
         if self._frame is not None:
-            return not self._is_node and self._passage is None and self._server.half_read.is_full
-        return self._has_enough() or (not self._is_node and self._server.requests.is_full)
+            return not self._is_node and self._passage is None and self._context.half_read.is_full
+        return self._has_enough() or (not self._is_node and self._context.requests.is_full)
 
     def _pause(self) -> None:
         self._is_reading = False
         self._transport.pause_reading()
         if self._frame is not None:
-            self._server.half_read.when_room(self._frame_bytes - self._filled, self._resume_frame)
+            self._context.half_read.when_room(self._frame_bytes - self._filled, self._resume_frame)
         elif not self._has_enough():
-            self._server.requests.when_room(self._resume)
+            self._context.requests.when_room(self._resume)
 
     def _resume_frame(self) -> bool:
         """Read on in the middle of a request; says whether there is one."""
         if self._frame is None or self._transport.is_closing():
             return False
-        if self._server.half_read.is_full:
+        if self._context.half_read.is_full:
             self._passage = self._loop.call_later(PASSAGE_S, self._interrupt_passage)
         self._is_reading = True
         self._transport.resume_reading()
@@ -459,7 +459,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _end_passage(self) -> None:
         self._passage = None
-        self._server.half_read.end_passage()
+        self._context.half_read.end_passage()
 
     def _resume(self) -> None:
         """Cut what was read already into requests, then read on, if there is room."""

@@ -12,7 +12,8 @@ import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.components import PARTS, Part
+from tidegate_cli.commands.component_spec import Part
+from tidegate_cli.commands.components import PARTS
 from tidegate_cli.configuration.facts import config_template, plain
 from tidegate_cli.configuration.loading import load_settings
 

@@ -541,13 +541,13 @@ async def test_an_answer_to_nobody_is_passed_over() -> None:
 async def test_nodes_are_answered_while_clients_requests_take_all_memory(tmp_path: Path) -> None:
     """What clients wait for is often just this: that a follower's next fetch says what it has."""
     async with pair(tmp_path, done) as (network, node):
-        held_bytes = node.server.requests.bytes_max + 1
-        node.server.requests.take(held_bytes)
-        node.server.half_read.take(node.server.half_read.bytes_max + 1)
-        node.server.answers.take(node.server.answers.bytes_max + 1)
+        held_bytes = node.server.context.requests.bytes_max + 1
+        node.server.context.requests.take(held_bytes)
+        node.server.context.half_read.take(node.server.context.half_read.bytes_max + 1)
+        node.server.context.answers.take(node.server.context.answers.bytes_max + 1)
         for _ in range(5):
             assert await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S / 4) == Done()
-        node.server.requests.give_back(held_bytes)
+        node.server.context.requests.give_back(held_bytes)
 
 
 async def test_a_node_that_does_not_take_its_answer_holds_up_nobody_else(tmp_path: Path) -> None:
@@ -563,8 +563,8 @@ async def test_a_node_that_does_not_take_its_answer_holds_up_nobody_else(tmp_pat
         _, writer = await asyncio.open_connection(node.address.host, node.address.port, limit=2**16)
         client_id = PeerName(NodeId(3), UUID(int=3), CLUSTER).asking(NODE_2)
         writer.write(request_frame(client_id, b"".join(encode(FETCH))))
-        await until(lambda: node.server.answers.used_bytes > size)
+        await until(lambda: node.server.context.answers.used_bytes > size)
         assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
-        assert node.server.answers.used_bytes > size
+        assert node.server.context.answers.used_bytes > size
         writer.transport.abort()
-        await until(lambda: node.server.answers.used_bytes == 0)
+        await until(lambda: node.server.context.answers.used_bytes == 0)

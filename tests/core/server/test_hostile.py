@@ -26,7 +26,7 @@ from tests.core.server.harness import (
     seconds,
     values_of,
 )
-from tidegate_core.front import server
+from tidegate_core.front import context
 from tidegate_core.protocol import translate
 from tidegate_core.protocol.versions import VERSIONS, Api
 from tidegate_runtime.address import Address
@@ -222,7 +222,7 @@ async def test_more_connections_than_allowed_are_closed_and_room_is_used_again(t
 async def test_connections_that_ask_nothing_keep_neither_clients_nor_nodes_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "STRANGERS_MAX", 8)
+    monkeypatch.setattr(context, "STRANGERS_MAX", 8)
     async with (
         running_cluster(tmp_path, connections_max=4) as nodes,
         contextlib.AsyncExitStack() as flood,

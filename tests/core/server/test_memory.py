@@ -3,7 +3,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from tidegate_core.front.server import HalfRead, InFlight
+from tidegate_core.front.memory import HalfRead, InFlight
 
 
 class Calls:

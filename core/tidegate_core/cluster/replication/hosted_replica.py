@@ -1,4 +1,4 @@
-"""A replica that this node has (its log, its Raft state, who follows it), and the timers that replicas share."""
+"""Holds the state of each replica on this node, and of the fetch sessions of the followers that copy it."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ import heapq
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from tidegate_core.cluster.replication.transport.messages import NO_OFFSET
+from tidegate_core.cluster.replication.wakeup import Wakeup
 from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey, Standing, VoteState
 from tidegate_core.raft.replica import Replica
-from tidegate_wire.identifiers import LeaderEpoch, Offset
+from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
-if TYPE_CHECKING:
-    from tidegate_core.cluster.replication.fetch.leader import FollowerSession
+REST_S: Final = 0.005
+"""How long a spare follower's fetch is held: what a commit is late by, once, when the faster follower stalls."""
 
 
 class Committed(NamedTuple):
@@ -63,6 +65,66 @@ class HostedReplica:
         return Committed(max(self.replica.epoch, self.sealed.epoch), offset)
 
 
+class FollowedReplica:
+    """One partition in a session."""
+
+    __slots__ = ("epoch", "hosted", "is_first", "last_epoch", "log_start_offset", "offset", "told_hw", "told_start")
+
+    def __init__(self, hosted: HostedReplica) -> None:
+        self.hosted = hosted
+        self.is_first = True
+        self.offset = Offset(0)
+        self.epoch = LeaderEpoch(-1)
+        self.last_epoch = LeaderEpoch(-1)
+        self.log_start_offset = Offset(0)
+        self.told_hw = NO_OFFSET
+        self.told_start = NO_OFFSET
+
+
+class FollowerSession:
+    """What one follower node was told so far."""
+
+    def __init__(self, follower: NodeId, session: int) -> None:
+        self.follower = follower
+        self.session = session
+        self.number = -1
+        self.followed: dict[ReplicaKey, FollowedReplica] = {}
+        self.news: dict[ReplicaKey, None] = {}
+        """Partitions that have records, or a new state, for the follower."""
+        self.watermarks: dict[ReplicaKey, None] = {}
+        """Partitions of which the follower may learn with the next answer, which is not hastened for them."""
+        self.answer_bytes = 0
+        """Of the records in the last answer."""
+        self.is_resting = False
+        self.is_recalled = False
+        """The follower has more to ask for: its request is to be answered, even without news."""
+        self.wakeup = Wakeup()
+        """Of the request that waits."""
+
+    def has_news(self, key: ReplicaKey, *, can_wait: bool = False) -> None:
+        """Answer the request that waits; after the follower's rest, if the news `can_wait`."""
+        if key in self.followed:
+            self.news[key] = None
+            if not can_wait:
+                self.wakeup.wake()
+
+    async def rest(self) -> None:
+        """Let records gather for a moment."""
+        self.is_resting = True
+        try:
+            await self.wakeup.wait(REST_S)
+        finally:
+            self.is_resting = False
+
+    def end(self) -> None:
+        """Another session takes its place."""
+        for followed in self.followed.values():
+            followed.hosted.sessions.remove(self)
+        self.followed.clear()
+        self.news.clear()
+        self.wakeup.wake()
+
+
 class Deadlines:
     """Calls `due` for each replica whose deadline came; one that was set anew meanwhile is called for nothing."""
 
@@ -105,41 +167,3 @@ class Deadlines:
                 hosted.scheduled_ms = -1
                 self._due(hosted)
         self._set_timer()
-
-
-class Wakeup:
-    """Lets one task wait for a call, or for a time. Most waits end early, so one timer serves many of them."""
-
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._waiting: asyncio.Future[None] | None = None
-        self._timer: asyncio.Handle | None = None
-        self._timer_s = self._until_s = 0.0
-
-    def wait(self, timeout_s: float) -> asyncio.Future[None]:
-        """Done at the next `wake`, or after `timeout_s`."""
-        self.wake()
-        self._waiting = self._loop.create_future()
-        self._until_s = self._loop.time() + timeout_s
-        if self._timer is None or self._until_s < self._timer_s:
-            self._set_timer()
-        return self._waiting
-
-    def wake(self) -> None:
-        """End the wait, if there is one."""
-        waiting, self._waiting = self._waiting, None
-        if waiting is not None and not waiting.done():
-            waiting.set_result(None)
-
-    def _set_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_s = self._until_s
-        self._timer = self._loop.call_at(self._timer_s, self._on_timer)
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        if self._waiting is not None and self._until_s > self._timer_s:
-            self._set_timer()
-        else:
-            self.wake()

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from tidegate_core.cluster.replication.hosted_replica import HostedReplica, Wakeup
+from tidegate_core.cluster.replication.hosted_replica import HostedReplica
 from tidegate_core.cluster.replication.rollback.detector import RollbackDetector
 from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
@@ -25,6 +25,7 @@ from tidegate_core.cluster.replication.transport.messages import (
     SnapshotFetched,
 )
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork, PeerUnreachable
+from tidegate_core.cluster.replication.wakeup import Wakeup
 from tidegate_core.errors import DiskFull, PartitionClosed, PartitionError, StorageFailed
 from tidegate_core.log.snapshots import PartitionSnapshot
 from tidegate_core.raft.messages import BeginEpoch, ReplicaKey

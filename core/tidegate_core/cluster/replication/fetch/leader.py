@@ -16,7 +16,7 @@ from typing import Final
 
 import structlog
 
-from tidegate_core.cluster.replication.hosted_replica import HostedReplica, Wakeup
+from tidegate_core.cluster.replication.hosted_replica import FollowedReplica, FollowerSession, HostedReplica
 from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
     NO_OFFSET,
@@ -47,9 +47,6 @@ PARTITION_BYTES_MAX: Final = 4 * 1024 * 1024
 
 IN_STEP_BYTES: Final = 16 * 1024 * 1024
 """A follower that lacks more than this recovers: that is throttled, what keeps step is not."""
-
-REST_S: Final = 0.005
-"""How long a spare follower's fetch is held: what a commit is late by, once, when the faster follower stalls."""
 
 REST_BYTES_MAX: Final = 32 * 1024
 """After a larger answer a follower does not rest: it has enough to do with each fetch."""
@@ -83,66 +80,6 @@ class Throttle:
     def take(self, size_bytes: int) -> None:
         """Sent; one batch may exceed what was allowed, which is then paid back."""
         self._room -= size_bytes
-
-
-class _Followed:
-    """One partition in a session."""
-
-    __slots__ = ("epoch", "hosted", "is_first", "last_epoch", "log_start_offset", "offset", "told_hw", "told_start")
-
-    def __init__(self, hosted: HostedReplica) -> None:
-        self.hosted = hosted
-        self.is_first = True
-        self.offset = Offset(0)
-        self.epoch = LeaderEpoch(-1)
-        self.last_epoch = LeaderEpoch(-1)
-        self.log_start_offset = Offset(0)
-        self.told_hw = NO_OFFSET
-        self.told_start = NO_OFFSET
-
-
-class FollowerSession:
-    """What one follower node was told so far."""
-
-    def __init__(self, follower: NodeId, session: int) -> None:
-        self.follower = follower
-        self.session = session
-        self.number = -1
-        self.followed: dict[ReplicaKey, _Followed] = {}
-        self.news: dict[ReplicaKey, None] = {}
-        """Partitions that have records, or a new state, for the follower."""
-        self.watermarks: dict[ReplicaKey, None] = {}
-        """Partitions of which the follower may learn with the next answer, which is not hastened for them."""
-        self.answer_bytes = 0
-        """Of the records in the last answer."""
-        self.is_resting = False
-        self.is_recalled = False
-        """The follower has more to ask for: its request is to be answered, even without news."""
-        self.wakeup = Wakeup()
-        """Of the request that waits."""
-
-    def has_news(self, key: ReplicaKey, *, can_wait: bool = False) -> None:
-        """Answer the request that waits; after the follower's rest, if the news `can_wait`."""
-        if key in self.followed:
-            self.news[key] = None
-            if not can_wait:
-                self.wakeup.wake()
-
-    async def rest(self) -> None:
-        """Let records gather for a moment."""
-        self.is_resting = True
-        try:
-            await self.wakeup.wait(REST_S)
-        finally:
-            self.is_resting = False
-
-    def end(self) -> None:
-        """Another session takes its place."""
-        for followed in self.followed.values():
-            followed.hosted.sessions.remove(self)
-        self.followed.clear()
-        self.news.clear()
-        self.wakeup.wake()
 
 
 class FollowerSessions:
@@ -250,7 +187,7 @@ class FollowerSessions:
         if followed is None or followed.hosted is not hosted:
             if followed is not None:
                 followed.hosted.sessions.remove(session)
-            followed = session.followed[key] = _Followed(hosted)
+            followed = session.followed[key] = FollowedReplica(hosted)
             hosted.sessions.append(session)
         is_first = followed.is_first or followed.epoch != position.epoch
         followed.epoch, followed.offset = position.epoch, position.offset
@@ -311,7 +248,7 @@ class FollowerSessions:
         return answers
 
     @staticmethod
-    def _recovers(followed: _Followed) -> bool:
+    def _recovers(followed: FollowedReplica) -> bool:
         """Whether the follower lacks so much that catching up has to be slowed down."""
         lacking_bytes = 0
         for segment in reversed(followed.hosted.partition.log.segments):
@@ -367,7 +304,7 @@ class FollowerSessions:
 
     @staticmethod
     def _answer(
-        followed: _Followed,
+        followed: FollowedReplica,
         *,
         error: ErrorCode = ErrorCode.none,
         diverging: tuple[LeaderEpoch, Offset] | None = None,

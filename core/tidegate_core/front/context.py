@@ -1,0 +1,128 @@
+"""Holds what all connections of a node share: the memory budgets, the connection limits and the request handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Final, Generic, Protocol, TypeVar
+
+import structlog
+
+from tidegate_core.front.access.rights import principal_for
+from tidegate_core.front.dispatch import Dispatcher
+from tidegate_core.front.handlers.peer import PeerServer
+from tidegate_core.front.memory import HalfRead, InFlight
+from tidegate_core.front.node import Node
+from tidegate_core.front.watchdog import Watchdog
+from tidegate_core.settings import CoreSettings, Listener
+
+LANDING_BYTES: Final = 256 * 1024
+"""What one read takes at most: the size of asyncio's own reads, and larger ones measure no faster."""
+
+REFUSALS_LOGGED_MAX: Final = 20
+"""Refused connections that are logged between two sweeps; more are only counted, or a scan would fill the log."""
+
+STRANGERS_MAX: Final = 256
+"""Connections beyond `connections_max` that have asked nothing yet. What a new one is, a client or a node, its first
+request shows; when more come, the oldest is closed. A node asks as soon as it is connected, so a flood would have to
+bring so many connections in a few milliseconds to keep it out."""
+
+NODE_CONNECTIONS_MAX: Final = 1024
+"""Connections of other nodes: a node has at most seven to another one."""
+
+_log = structlog.get_logger()
+
+
+class _Closable(Protocol):
+    def close(self) -> None: ...
+
+
+C = TypeVar("C", bound=_Closable)
+
+
+class ConnectionContext(Generic[C]):
+    """Counts the connections of a node, and gives each one what it needs to answer requests."""
+
+    def __init__(self, settings: CoreSettings, peers: PeerServer) -> None:
+        self.node: Node | None = None
+        self.dispatcher: asyncio.Future[Dispatcher] = asyncio.get_running_loop().create_future()
+        self.peers = peers
+        self.settings = settings
+        self.watchdog = Watchdog(settings.election_timeout_ms / 1000)
+        self.half_read = HalfRead(settings.memory_bytes_max // 4)
+        self.requests = InFlight(settings.memory_bytes_max // 4)
+        self.answers = InFlight(settings.memory_bytes_max // 2)
+        self.landing = memoryview(bytearray(LANDING_BYTES))
+        """Where reads land; the loop reads one socket at a time and hands the bytes over before the next."""
+        self.connections_refused = 0
+        """Closed for what they sent, or because there were too many, since the start."""
+        self._strangers: dict[C, None] = {}
+        """Those that have asked nothing yet, the oldest first."""
+        self._clients: set[C] = set()
+        self._nodes: set[C] = set()
+        self._too_many = 0
+        self._refused = 0
+        self.decoy_key = os.urandom(32)
+        self.checking_password = asyncio.Lock()
+        """One at a time, on a thread: whoever tries many takes neither the loop nor all threads."""
+
+    @property
+    def connections_open(self) -> dict[str, int]:
+        """By whose they are, as far as they have shown it."""
+        return {"client": len(self._clients), "node": len(self._nodes), "unknown": len(self._strangers)}
+
+    def connections(self) -> list[C]:
+        """Return all open connections."""
+        return [*self._strangers, *self._clients, *self._nodes]
+
+    def principal_of(self, listener: Listener, name: str | None, role: str | None = None) -> str | None:
+        """Whose ACLs count for a client, as its certificate or login names it; None if it may do everything.
+
+        At `listen` without TLS nobody can be told from a node.
+        """
+        if not (self.settings.is_closed or role == "edge") or not (listener.name or listener.is_tls):
+            return None
+        return principal_for(name, role, self.settings.superusers)
+
+    def meet(self, connection: C) -> None:
+        """There is a new connection; its first request will show whose."""
+        self._strangers[connection] = None
+        if len(self._clients) + len(self._strangers) > self.settings.connections_max + STRANGERS_MAX:
+            self._too_many += 1
+            self.connections_refused += 1
+            oldest = next(iter(self._strangers))
+            del self._strangers[oldest]
+            oldest.close()
+
+    def admit(self, connection: C, *, is_node: bool) -> bool:
+        """Whether a connection that asks for the first time may stay."""
+        self._strangers.pop(connection, None)
+        admitted = self._nodes if is_node else self._clients
+        if len(admitted) >= (NODE_CONNECTIONS_MAX if is_node else self.settings.connections_max):
+            self._too_many += 1
+            self.connections_refused += 1
+            return False
+        admitted.add(connection)
+        return True
+
+    def dismiss(self, connection: C) -> None:
+        """A connection is gone."""
+        self.watchdog.release(connection)
+        self._strangers.pop(connection, None)
+        self._clients.discard(connection)
+        self._nodes.discard(connection)
+
+    def refused(self, host: str, reason: str) -> None:
+        """A connection was closed for what it sent."""
+        self._refused += 1
+        self.connections_refused += 1
+        if self._refused <= REFUSALS_LOGGED_MAX:
+            _log.warning("connection_refused", host=host, reason=reason)
+
+    def log_refusals(self) -> None:
+        """Log how many connections were refused since the last call without a log line of their own."""
+        if self._too_many:
+            _log.warning("too_many_connections", count=self._too_many, limit=self.settings.connections_max)
+        if self._refused > REFUSALS_LOGGED_MAX:
+            _log.warning("more_connections_refused", count=self._refused - REFUSALS_LOGGED_MAX)
+        self._too_many = self._refused = 0
