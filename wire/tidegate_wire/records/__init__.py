@@ -11,6 +11,7 @@ from tidegate_wire.records.errors import (
     TornBatch,
     UnsupportedMagic,
 )
+from tidegate_wire.records.fetched import FetchedRecords, Skipped, read_fetched_records
 from tidegate_wire.records.header import (
     HEADER_BYTES,
     SEQUENCE_MAX,
@@ -34,17 +35,20 @@ __all__ = [
     "CodecMissing",
     "Compression",
     "CorruptBatch",
+    "FetchedRecords",
     "Header",
     "MalformedRecords",
     "Record",
     "RecordBatchBuilder",
     "RecordsTooLarge",
+    "Skipped",
     "TornBatch",
     "UnsupportedMagic",
     "check_batch",
     "encode_headers",
     "encode_record_body",
     "iter_batches",
+    "read_fetched_records",
     "read_records",
     "stamp",
     "stamp_log_append_time",

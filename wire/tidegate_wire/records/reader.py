@@ -44,10 +44,15 @@ def read_records(batch: Buffer, *, records_bytes_max: int = RECORDS_BYTES_MAX) -
     records = bytes(decompress(header.compression, payload, records_bytes_max))
     if header.record_count < 0 or header.record_count * RECORD_BYTES_MIN > len(records):
         raise MalformedRecords(f"{header.record_count} records do not fit in {len(records)} bytes")
-    return _iter_records(header, records)
+    return iter_records(header, records)
 
 
-def _iter_records(header: BatchHeader, records: bytes) -> Iterator[Record]:
+def iter_records(header: BatchHeader, records: bytes) -> Iterator[Record]:
+    """Yield the records of a batch from its decompressed bytes.
+
+    Raises:
+        MalformedRecords: the records are not what the header promises.
+    """
     base_offset, base_timestamp_ms = header.base_offset, header.base_timestamp_ms
     append_time_ms = header.max_timestamp_ms if header.uses_log_append_time else None
     position, size_bytes = 0, len(records)
