@@ -13,12 +13,14 @@ import structlog
 from tidegate_bridge.errors import BridgeConfigError, Chance
 from tidegate_bridge.metrics import BridgeMetrics
 from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.uplink.admission import EdgeRoles, UplinkGate
 from tidegate_bridge.uplink.broker_transport import BrokerTransport
 from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.tls.identity import read_certificate
 
 _log = structlog.get_logger()
 
@@ -43,18 +45,22 @@ async def run(settings: BridgeSettings) -> None:
 
 
 async def _listen(settings: BridgeSettings, address: Address, chance: Chance) -> None:
-    identity, knows_revoked = settings.tls_identity, asyncio.Event()
+    identity, gate = settings.tls_identity, UplinkGate()
     transport = EndpointTransport(
         batch_bytes_max=settings.batch_bytes_max,
         connections_max=settings.connections_max,
         tls=identity and replace(identity, site_authority=settings.site_authority),
-        may_admit=knows_revoked.is_set,
+        gate=gate,
     )
     async with (
         UplinkService(settings, transport.publish, chance=chance) as service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
-        _sites(settings, service, transport.forget, knows_revoked) as further,
+        _sites(settings, service, transport.forget, gate) as further,
     ):
+        if identity is not None:
+            uses_roles = read_certificate(identity.certificate).role is not None
+            roles = EdgeRoles(service.client, uses_roles=uses_roles, edges_without_role=settings.edges_without_role)
+            gate.checks.append(roles.check)
         try:
             listening = await transport.start(service, address)
         except OSError as error:
@@ -84,7 +90,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
     async with (
         UplinkService(settings, transport.publish, chance=chance) as service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
-        _sites(settings, service, transport.forget, knows_revoked := asyncio.Event()) as further,
+        _sites(settings, service, transport.forget, gate := UplinkGate()) as further,
     ):
 
         def ready() -> None:
@@ -93,7 +99,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
                 settings.ready_file, listen=None, broker=str(broker), core=core, metrics=metrics_at, **further
             )
 
-        await knows_revoked.wait()
+        await gate.opened.wait()
         running = asyncio.create_task(transport.run(service, ready))
         try:
             await asyncio.shield(running)
@@ -107,15 +113,14 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
 
 @contextlib.asynccontextmanager
 async def _sites(
-    settings: BridgeSettings, service: UplinkService, forget: Callable[[str], None], knows_revoked: asyncio.Event
+    settings: BridgeSettings, service: UplinkService, forget: Callable[[str], None], gate: UplinkGate
 ) -> AsyncIterator[dict[str, str | None]]:
     """Gives what the ready file says of it."""
     if settings.site_authority is None and settings.join_listen is None:
-        knows_revoked.set()
         yield {}
         return
     from tidegate_bridge.sites.enrolment import Sites  # noqa: PLC0415 # other bridges need not load cryptography
 
     service.forget = forget
-    async with Sites(settings, service, knows_revoked).serving() as listening:
+    async with Sites(settings, service, gate).serving() as listening:
         yield {"join_listen": listening}

@@ -82,11 +82,22 @@ class BridgeSettings(BaseModel):
         examples=["0.0.0.0:8884"],
         description="With site_authority: HOST:PORT at which sites join and renew their certificates.",
     )
+    site_list_file: Path | None = Field(
+        default=None,
+        examples=["/var/lib/tidegate/bridge/site-list.jsonl"],
+        description="With site_authority: the bridge's copy of tidegate.sites, with which it detects a rolled-back "
+        "cluster. Unset: a file in systemd's state directory, or else beside tls_certificate.",
+    )
     site_certificate_days: float = Field(
         default=365,
         gt=0,
         le=3_650,
         description="How long a site's certificate is valid; it is renewed after a third of that.",
+    )
+    edges_without_role: tuple[str, ...] = Field(
+        default=(),
+        description="If this bridge's certificate has a role: new edges that may connect although theirs has none, as "
+        "patterns with * and ?. Edges that have reported to this cluster before need no entry.",
     )
     streams: tuple[str, ...] = Field(
         default=("*",),

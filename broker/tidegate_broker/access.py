@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+from tidegate_runtime.tls.certificates import Certificate
+
 
 class Login(NamedTuple):
     """What a client shows of itself when it connects."""
@@ -13,6 +15,8 @@ class Login(NamedTuple):
     client_id: str
     username: str | None
     password: bytes | None
+    certificate: Certificate | None = None
+    """The whole certificate, with its role."""
 
 
 class Client(NamedTuple):

@@ -312,7 +312,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
             return None
         if not listener.require_certificate:
             return TlsCertificate(certificate, key)
-        return None if authorities is None else TlsIdentity(certificate, key, authorities)
+        return None if authorities is None else TlsIdentity(certificate, key, authorities, edge=self.id)
 
     @field_validator("forward", "local")
     @classmethod

@@ -25,6 +25,7 @@ from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.internal_streams import TOPIC as COMPACTED
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.sites import est
+from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, FOLLOW_INTERVAL_S, SITES_STREAM, WAIT_S
@@ -64,8 +65,8 @@ _log = structlog.get_logger()
 class Sites:
     """Follows the register, and answers questions."""
 
-    def __init__(self, settings: BridgeSettings, service: UplinkService, is_read: asyncio.Event) -> None:
-        """`is_read` is set once it is known who is revoked.
+    def __init__(self, settings: BridgeSettings, service: UplinkService, gate: UplinkGate) -> None:
+        """`gate` is closed until it is known who is revoked.
 
         Raises:
             ConfigError: a file can't be used.
@@ -87,7 +88,9 @@ class Sites:
             lenient=True,
             further=pem(self._devices.certificate).decode(),
         )
-        self._settings, self._client, self._is_read = settings, service.client, is_read
+        self._settings, self._client, self._is_read = settings, service.client, gate.opened
+        self._gate = gate
+        gate.close("the core has not said yet who is revoked")
         self._lifetime = timedelta(days=settings.site_certificate_days)
         self._register = Register(identity.authorities, REVOKED)
         self._forget, service.shut_out = service.forget, self._register.removed
@@ -139,7 +142,7 @@ class Sites:
                     self._news = asyncio.Event()
                 if not has_moved or register.position >= fetched.high_watermark:
                     break
-        self._is_read.set()
+        self._gate.open()
 
     async def _partitions(self, stream: str, spec: TopicSpec) -> int:
         found = self._client.partition_count(stream) or (await self._client.ensure_topics({stream: spec}))[stream]

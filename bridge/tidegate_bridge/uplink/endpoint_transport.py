@@ -8,21 +8,23 @@ mistake: a PUBACK would promise it something that is not so, and MQTT 3.1.1 know
 closed.
 
 With TLS an edge speaks for itself alone, and hears nothing that is for another: its certificate names it, its client id
-follows from its name, and so do its topics. Under another client id one may connect, as `tidegate doctor` does, and no
-more.
+follows from its name, and so do its topics. Under another client id an edge or an administrator may connect, as
+`tidegate doctor` does, but can neither publish nor receive.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from typing import Final
 
+from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_broker import EndpointLimits, MqttEndpoint, PublishRefused
 from tidegate_broker.access import Client, Login
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.uplink.topics import FROM_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
@@ -40,13 +42,14 @@ class EndpointTransport:
         batch_bytes_max: int,
         connections_max: int,
         tls: TlsIdentity | None,
-        may_admit: Callable[[], bool] = lambda: True,
+        gate: UplinkGate | None = None,
     ) -> None:
+        self._gate = gate or UplinkGate()
         limits = EndpointLimits.for_connections(connections_max)
         self._endpoint = MqttEndpoint(
             self._append,
             limits=replace(limits, packet_bytes_max=batch_bytes_max + _PACKET_SPARE_BYTES),
-            access=None if tls is None else _EdgesAlone(may_admit),
+            access=None if tls is None else _EdgesAlone(self._gate),
         )
         self._tls = tls
         self._service: UplinkService | None = None
@@ -85,6 +88,8 @@ class EndpointTransport:
     async def _append(self, messages: Sequence[ReceivedMessage]) -> None:
         service = self._service
         assert service is not None, "messages before start"
+        if self._gate.closed_because:  # the edges keep their events, and send them again later
+            raise PublishRefused({message.client_id for message in messages}, self._gate.closed_because)
         strangers: dict[str, str] = {}
         for message in messages:
             parsed = parse_topic(message.topic)
@@ -101,17 +106,23 @@ class EndpointTransport:
 class _EdgesAlone:
     """An endpoint's `Access`: each edge as itself, by the name in its certificate."""
 
-    def __init__(self, may_admit: Callable[[], bool]) -> None:
-        self._may_admit = may_admit
+    def __init__(self, gate: UplinkGate) -> None:
+        self._gate = gate
 
     async def admit(self, login: Login) -> Client:
-        if not self._may_admit():
-            raise ProtocolViolationError("the core has not said yet who is revoked", ReasonCode.SERVER_UNAVAILABLE)
-        name = login.certificate_name
-        if not name or (login.client_id != client_id(name) and login.client_id.startswith(client_id(""))):
+        certificate, name = login.certificate, login.certificate_name
+        is_uplink = login.client_id.startswith(client_id(""))
+        if certificate is None or not name or (is_uplink and login.client_id != client_id(name)):
             raise ProtocolViolationError(
                 f"{name}, as its certificate names it, may not connect with this client id", ReasonCode.NOT_AUTHORIZED
             )
+        try:
+            self._gate.check_open()
+            if is_uplink or certificate.role != "admin":
+                await self._gate.check_edge(certificate)
+        except TidegateError as error:
+            code = ReasonCode.NOT_AUTHORIZED if type(error) is RefusedError else ReasonCode.SERVER_UNAVAILABLE
+            raise ProtocolViolationError(str(error), code) from error
         return Client(login.client_id, name)
 
     def may_publish(self, client: Client, topic: str) -> bool:

@@ -18,6 +18,7 @@ from tidegate_broker.connections.negotiation import agree, check_will, choose_cl
 from tidegate_broker.connections.output import Link, Output
 from tidegate_broker.connections.publisher import Publisher
 from tidegate_broker.sessions.session import Session
+from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import PINGRESP, encode
 from tidegate_wire.mqtt.errors import (
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
+_REASON_CHARS_MAX: Final = 256
 _V5: Final = ProtocolVersion.V5
 _CONNECTED: Final = State.CONNECTED
 _CLOSED: Final = State.CLOSED
@@ -73,7 +75,7 @@ class ServerConnection:
     """Both from CONNECTED on."""
 
     def __init__(
-        self, server: Server, link: Link, *, peer: str, peer_name: str | None, rules: str, now_s: float
+        self, server: Server, link: Link, *, peer: str, certificate: Certificate | None, rules: str, now_s: float
     ) -> None:
         self.client_id = ""
         self.peer = peer
@@ -85,7 +87,7 @@ class ServerConnection:
         """When its state ends; CONNECTED ends by the keep-alive instead."""
         self._server = server
         self._link = link
-        self._peer_name = peer_name
+        self._certificate = certificate
         self._decoder = Decoder(
             packet_bytes_max=server.limits.packet_bytes_max,
             topics=server.topics,
@@ -335,7 +337,8 @@ class ServerConnection:
             self._begin(Client(self.client_id, None), now_s)
         else:
             self._pause()
-            server.judge_login(self, Login(self._peer_name, self.client_id, packet.username, packet.password))
+            name = None if self._certificate is None else self._certificate.name or ""
+            server.judge_login(self, Login(name, self.client_id, packet.username, packet.password, self._certificate))
 
     def _begin(self, client: Client, now_s: float) -> None:
         """Answer CONNECT: the client has its session, and publishes and subscribes."""
@@ -438,7 +441,11 @@ class ServerConnection:
         else:
             stats.connections_refused += 1
             reason = error.reason_code if version is _V5 else ConnectReturnCode.for_reason(error.reason_code)
-            self._say(Connack(reason_code=reason), version)
+            connack = Connack(reason_code=reason)
+            if version is _V5 and self._certificate is not None:  # an authenticated client may know the cause
+                explained = replace(connack, properties=Properties(reason_string=str(error)[:_REASON_CHARS_MAX]))
+                connack = explained if len(encode(explained, _V5)) <= self.output.packet_bytes_max else connack
+            self._say(connack, version)
         self._finish("refused", now_s, linger=version is not None)
 
     def _finish(self, text: str, now_s: float, *, publish_will: bool = True, linger: bool = False) -> None:

@@ -22,6 +22,7 @@ from tidegate_broker.sessions.session import Shared
 from tidegate_broker.stats import EndpointStats, Warnings
 from tidegate_broker.storage.host import Host
 from tidegate_broker.storage.journal import NO_ROOM, Journal, Kept, Loss, Losses
+from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.topics import TopicNames, check_topic_name, is_the_brokers
@@ -97,10 +98,10 @@ class Server:
         self.broker.restore(kept, now_s)
 
     def accept(
-        self, link: Link, *, peer: str, now_s: float, peer_name: str | None = None, rules: str = ""
+        self, link: Link, *, peer: str, now_s: float, certificate: Certificate | None = None, rules: str = ""
     ) -> ServerConnection:
-        """The connection for a new socket; `peer_name` is what the certificate of the other side says."""
-        return ServerConnection(self, link, peer=peer, peer_name=peer_name, rules=rules, now_s=now_s)
+        """The connection for a new socket; `certificate` is the one that the client showed in TLS."""
+        return ServerConnection(self, link, peer=peer, certificate=certificate, rules=rules, now_s=now_s)
 
     def tick(self, now_s: float) -> None:
         """Do what is due, and go on without a host that has run out of room."""

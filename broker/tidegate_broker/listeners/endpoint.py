@@ -23,6 +23,7 @@ from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
 from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.listeners.refusal import explain_refusal
 from tidegate_broker.sessions.session import Delivery, Receipt, Session
 from tidegate_broker.stats import EndpointStats
 from tidegate_broker.storage.host import Append, Host, MemoryHost, PublishRefused
@@ -30,7 +31,7 @@ from tidegate_broker.storage.journal import Kept, Page
 from tidegate_runtime.address import Address
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.acceptor import TlsAcceptor
-from tidegate_runtime.tls.identity import ServerTls, peer_name
+from tidegate_runtime.tls.identity import ServerTls, peer_certificate
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -141,7 +142,11 @@ class MqttEndpoint:
             make = partial(WebSocket, make, memoryview(bytearray(_READ_BYTES_MAX)))
         if tls is not None:
             make = TlsAcceptor(
-                tls.server_context(), make, handshakes_max=self._limits.connections_max, on_refused=self._tls_refused
+                tls.server_context(),
+                make,
+                handshakes_max=self._limits.connections_max,
+                on_refused=self._tls_refused,
+                explain=explain_refusal,
             )
             self._acceptors.append(make)
         listener = await loop.create_server(make, address.host, address.port, backlog=_BACKLOG)
@@ -474,7 +479,7 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         self.connection = self._endpoint._server.accept(
             self,
             peer=str(peer and Address(*peer[:2])),
-            peer_name=peer_name(transport),
+            certificate=peer_certificate(transport),
             rules=self._rules,
             now_s=self._loop.time(),
         )

@@ -35,6 +35,9 @@ class TlsAcceptor:
     With more than `handshakes_max` half-done ones, the oldest is closed, so that a flood keeps nobody out for long.
     `on_refused(host, reason)` is told of each connection that did not come about; of one that came and went without a
     word it is not. Connections whose certificate is revoked meanwhile are cut, and told of in the same way.
+
+    A peer whose certificate is valid but rejected, for example as revoked, gets no TLS alert. If `explain` is given,
+    `explain(first_bytes, reason)` returns the answer to the peer's first bytes, and the connection is closed after it.
     """
 
     def __init__(
@@ -45,11 +48,13 @@ class TlsAcceptor:
         handshakes_max: int,
         on_refused: Callable[[str, str], None],
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
+        explain: Callable[[bytes, str], bytes] | None = None,
     ) -> None:
         self._context = context
         self._make = make
         self._handshakes_max = handshakes_max
         self._on_refused = on_refused
+        self._explain = explain
         self._handshake_timeout_s = handshake_timeout_s
         self._landing = memoryview(bytearray(_BUFFER_BYTES))
         self._half_done: dict[_TlsConnection, None] = {}
@@ -121,6 +126,8 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         self._timeout: asyncio.TimerHandle | None = None
         self._has_spoken = False
         self._is_refused = False
+        self._objection: str | None = None
+        """Why the certificate was rejected, until the peer has been answered."""
         self._is_reading = True
         self._has_said_goodbye = False
         self._has_heard_goodbye = False
@@ -136,12 +143,14 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         return self._acceptor._landing
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self._is_refused:  # read on, so that the alert is not lost to a reset
+        if self._is_refused and self._objection is None:  # read on, so that the alert is not lost to a reset
             return
         self._has_spoken = True
         self._incoming.write(self._acceptor._landing[:nbytes])
-        if self._inside is None:
+        if self._inside is None and self._objection is None:
             self._shake_hands()
+        if self._objection is not None:
+            self._explain_refusal(self._objection)
         if self._inside is not None:
             self._deliver(self._inside)
 
@@ -180,12 +189,25 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
             self._tls.context = self._acceptor._context  # the handshake's has a hook, which every record would pay for
             if objection := self._acceptor._admit(self, self._tls.getpeercert(binary_form=True)):
                 self._refuse(objection)
-                self.close()
+                self._objection = objection
+                self._flush()
                 return
             self._end_handshake()
             self._flush()
             self._inside = self._acceptor._make()
             self._inside.connection_made(self)
+
+    def _explain_refusal(self, reason: str) -> None:
+        """While the first bytes are awaited, the limits of a handshake apply."""
+        if explain := self._acceptor._explain:
+            try:
+                self.write(explain(self._tls.read(_BUFFER_BYTES), reason))
+            except ssl.SSLWantReadError:
+                return
+            except ssl.SSLError:
+                self._socket.abort()
+        self._objection = None
+        self.close()
 
     def _refuse(self, reason: str) -> None:
         if self._has_spoken and not self._is_refused:

@@ -15,7 +15,7 @@ import asyncio
 import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -82,6 +82,8 @@ class TlsIdentity:
     authorities: Path
     site_authority: Path | None = None
     """One more, believed of those who connect to this part, and never of those to whom it connects."""
+    edge: str | None = field(default=None, compare=False)
+    """At a listener for devices, the id of its edge."""
 
     @classmethod
     def of(cls, certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
@@ -103,7 +105,8 @@ class TlsIdentity:
         Raises:
             ConfigError: a file can't be used; the message says which, and why.
         """
-        return ListenerContext.of(self.certificate, self.key, [*filter(None, (self.authorities, self.site_authority))])
+        authorities = [*filter(None, (self.authorities, self.site_authority))]
+        return ListenerContext.of(self.certificate, self.key, authorities, edge=self.edge)
 
     def client_context(self) -> ssl.SSLContext:
         """For one connection to a listener, which has to show a certificate of the authorities for the host name or
@@ -184,6 +187,7 @@ class ListenerContext(ssl.SSLContext):
     _key: Path
     _authorities: Sequence[Path]
     _further: str
+    _edge: str | None
     _is_lenient: bool
     _stamps: list[object]
     _current: ssl.SSLContext
@@ -192,18 +196,25 @@ class ListenerContext(ssl.SSLContext):
 
     @classmethod
     def of(
-        cls, certificate: Path, key: Path, authorities: Sequence[Path], *, lenient: bool = False, further: str = ""
+        cls,
+        certificate: Path,
+        key: Path,
+        authorities: Sequence[Path],
+        *,
+        lenient: bool = False,
+        further: str = "",
+        edge: str | None = None,
     ) -> ListenerContext:
         """Without `authorities` no certificate is asked for. A `lenient` listener lets in who shows none, or one that
         is out of date or revoked: what is behind it has to ask for the `objection` itself. `further` is an
-        authority in PEM that stands in no file.
+        authority in PEM that stands in no file. `edge` is the id of the edge whose devices connect here.
 
         Raises:
             ConfigError: a file can't be used.
         """
         self = cls(ssl.PROTOCOL_TLS_SERVER)
         self._certificate, self._key, self._authorities, self._is_lenient = certificate, key, authorities, lenient
-        self._further, self._stamps = further, self._stamps_now()
+        self._further, self._edge, self._stamps = further, edge, self._stamps_now()
         self._fill(self)
         self._take_files()
         self.sni_callback = self._begin_handshake  # OpenSSL calls it whether a name was sent or not
@@ -235,10 +246,15 @@ class ListenerContext(ssl.SSLContext):
         """Why a certificate of the authorities does not open this listener; None: it does."""
         if self.is_revoked(shown):
             return "its certificate is revoked"
-        if shown.device_of not in (None, self._own.name):
+        own = self._own
+        edge_names = (own.name, self._edge) if self._edge is not None or own.role in (None, "edge") else ()
+        if shown.device_of is not None and shown.device_of not in edge_names:
             return f"its certificate is that of a device, and opens {shown.device_of} alone"
-        if shown.role == self._own.role == "edge" and shown.name != self._own.name:
-            return "its certificate is that of an edge, and opens no other edge"
+        if self._edge is not None or own.role == "edge":
+            if shown.role == "edge" and shown.name not in edge_names:
+                return "its certificate is that of an edge, and opens no other edge"
+            if shown.role in ("node", "bridge"):
+                return f"its certificate is that of a {shown.role}, and opens no edge"
         return None
 
     def _stamps_now(self) -> list[object]:
@@ -361,11 +377,17 @@ def peer_name(transport: asyncio.BaseTransport) -> str | None:
     return names[-1] if names else ""
 
 
-def peer_role(transport: asyncio.BaseTransport) -> str | None:
-    """The role in that certificate, of a connection that a listener has admitted."""
+def peer_certificate(transport: asyncio.BaseTransport) -> Certificate | None:
+    """That certificate, of a connection that a listener has admitted."""
     tls = transport.get_extra_info("ssl_object")
     der = tls and tls.getpeercert(binary_form=True)
-    return Certificate.decode(der).role if der else None
+    return Certificate.decode(der) if der else None
+
+
+def peer_role(transport: asyncio.BaseTransport) -> str | None:
+    """The role in that certificate."""
+    certificate = peer_certificate(transport)
+    return None if certificate is None else certificate.role
 
 
 async def speaks_tls(address: Address, timeout_s: float = 10.0) -> bool | None:

@@ -1,0 +1,89 @@
+"""Decides which certificates may open an uplink."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from fnmatch import fnmatchcase
+
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.internal_streams import TOPIC, StreamReader
+from tidegate_runtime.tls.certificates import Certificate
+from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_wire.uplink.event import EDGES_STREAM
+
+
+class UplinkGate:
+    """What an edge has to pass after the TLS handshake. The parts of a bridge add their checks when they start."""
+
+    def __init__(self) -> None:
+        self.checks: list[Callable[[Certificate], Awaitable[None]]] = []
+        self.closed_because = ""
+        """Why no edge is admitted at present; empty while the gate is open."""
+        self.opened = asyncio.Event()
+        self.open()
+
+    def open(self) -> None:
+        """Admit edges."""
+        self.closed_because = ""
+        self.opened.set()
+
+    def close(self, reason: str) -> None:
+        """Admit no edge, and take no message from those that are connected."""
+        self.closed_because = reason
+        self.opened.clear()
+
+    def check_open(self) -> None:
+        """Raise `UnreachableError` while no edge is admitted."""
+        if self.closed_because:
+            raise UnreachableError(self.closed_because)
+
+    async def check_edge(self, certificate: Certificate) -> None:
+        """Raise `RefusedError` if this certificate opens no uplink, and another `TidegateError` if that is unknown."""
+        for check in self.checks:
+            await check(certificate)
+
+
+class EdgeRoles:
+    """Admits certificates with the role `edge`.
+
+    A certificate without a role may belong to a reader, to a device, or to an edge that was set up without roles. If
+    the bridge's own certificate has a role, the bridge admits it only for an edge that has reported to this cluster
+    before, or that the setting `edges_without_role` names.
+    """
+
+    def __init__(self, client: KafkaClient, *, uses_roles: bool, edges_without_role: Sequence[str]) -> None:
+        self._patterns = edges_without_role if uses_roles else ("*",)
+        self._reports = StreamReader(client, EDGES_STREAM, TOPIC)
+        self._reading = asyncio.Lock()
+        self._reported: set[bytes | None] = set()
+
+    async def check(self, certificate: Certificate) -> None:
+        """Return if the certificate is meant for an edge.
+
+        Raises:
+            RefusedError: it is not.
+            TidegateError: the answer depends on `tidegate.edges`, which can't be read.
+        """
+        name = certificate.name or ""
+        if certificate.device_of is not None:
+            raise RefusedError(f"the certificate of {name} is a device's, and only an edge's opens an uplink")
+        if certificate.role not in (None, "edge"):
+            raise RefusedError(
+                f"the certificate of {name} has the role {certificate.role}, and only an edge's opens an uplink"
+            )
+        if certificate.role == "edge" or any(fnmatchcase(name, pattern) for pattern in self._patterns):
+            return
+        if not await self._has_reported(name.encode()):
+            raise RefusedError(
+                f"the certificate of {name} has no role; for an edge, run `tidegate pki issue NAME --renew --role edge`"
+                " or add it to the bridge's edges_without_role"
+            )
+
+    async def _has_reported(self, edge: bytes) -> bool:
+        async with self._reading:
+            if edge not in self._reported:
+                async for records in self._reports.read_on():
+                    for record in records:
+                        (self._reported.add if record.value else self._reported.discard)(record.key)
+        return edge in self._reported
