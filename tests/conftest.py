@@ -8,6 +8,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
+from tests.support import peers
+
 # A busy machine is no failure. All else stays as Hypothesis has it: in CI it tries the same examples each time.
 settings.register_profile("tidegate", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("tidegate")
@@ -41,6 +43,30 @@ WAITING = {
     "tests/tui/tail/test_stories.py",
 }
 """They wait for elections, rebalances and timeouts, and compute for a fifth of their time."""
+
+
+NOT_QUICK = ("tests/e2e/", "tests/faults/", "tests/interop/")
+"""These folders run whole gateways, inject faults or use other projects' programs. Only `make test-all` runs them."""
+
+
+def pytest_addoption(parser):
+    parser.addoption("--quick", action="store_true", help="run only the short tests that need nothing beyond pip")
+
+
+def pytest_configure(config):
+    peers.are_forbidden = config.getoption("quick")
+
+
+def pytest_ignore_collect(collection_path, config):
+    folder = f"{collection_path.relative_to(config.rootpath).as_posix()}/"
+    return (config.getoption("quick") and folder in NOT_QUICK) or None
+
+
+def pytest_collection_modifyitems(config, items):
+    if config.getoption("quick"):
+        left_out = {item for item in items if item.get_closest_marker("slow") or item.get_closest_marker("peer")}
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
 
 
 class Scheduling(LoadFileScheduling):

@@ -14,9 +14,13 @@ _PACKAGES = (
 )
 """Of Debian, with all the programs that tests ask for."""
 
+are_forbidden = False
+"""Set by `pytest --quick`, whose tests must pass on a machine that has only Python."""
+
 
 def require_peer(program: str) -> str:
     """The path of `program`; skips the test where it is missing, fails it with TIDEGATE_REQUIRE_PEERS=1."""
+    assert not are_forbidden, f"this test needs {program}: mark it with @pytest.mark.peer({program!r})"
     path = shutil.which(program) or shutil.which(program, path="/usr/sbin:/sbin:/usr/local/sbin")
     if path is None:
         peer_is_missing(f"{program} is not installed (Debian: apt-get install {_PACKAGES})")
