@@ -1,40 +1,55 @@
 # Two commands do everything on a fresh machine with Python >= 3.11 and make: `make demo` and `make test`.
 PYTHON ?= python3
-BIN := .venv/bin
+VENV ?= .venv
+BIN := $(VENV)/bin
 
 # uv installs in a tenth of pip's time; pip does where there is no uv, or it does not reach the packages.
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 
 # For two cores: three workers, and one for the tests that mostly wait (tests/conftest.py).
 WORKERS ?= 4
+PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo dev test site-programs faults simulate check lint bench docs picture clean
+.PHONY: demo dev test test-all site-programs faults simulate check demo-lowest lint bench docs picture clean
 
-.venv/installed: pyproject.toml
+$(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
-	$(PYTHON) -m venv .venv
+	$(PYTHON) -m venv $(VENV)
 	{ $(PIP) --only-binary :all: uv && $(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable '.[dev]'; } \
 	  || $(PIP) --editable '.[dev]'
 	$(BIN)/python -m compileall -q */tidegate*/
 	touch $@
 
-demo: .venv/installed
+demo: $(VENV)/installed
 	$(BIN)/tidegate demo
 
-dev: .venv/installed
+# The demo with the lowest version of each dependency that pyproject.toml allows.
+demo-lowest: $(VENV)/installed
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/lowest
+	env -u UV_CONSTRAINT $(BIN)/uv pip install --quiet --compile-bytecode --python build/lowest/bin/python \
+	  --resolution lowest-direct --only-binary :all: '.[all]'
+	build/lowest/bin/python -m tests.support.import_all
+	build/lowest/bin/tidegate demo
+
+dev: $(VENV)/installed
 	$(BIN)/tidegate dev --tui
 
-test: .venv/installed
-	$(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+# The short tests that need nothing beyond pip.
+test: $(VENV)/installed
+	$(PYTEST) --quick
+
+# All tests: also faults, fleets, and other projects' programs.
+test-all: $(VENV)/installed
+	$(PYTEST)
 
 # Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/reference/mqtt.md).
-site-programs: .venv/installed
+site-programs: $(VENV)/installed
 	$(BIN)/pytest tests/interop/site_programs.py
 
-lint: .venv/installed
+lint: $(VENV)/installed
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
@@ -42,7 +57,7 @@ lint: .venv/installed
 
 # Each fault of a cluster ROUNDS times, and a table of what came of it.
 ROUNDS ?= 20
-faults: .venv/installed
+faults: $(VENV)/installed
 	mkdir -p build && rm -f build/faults.jsonl
 	TIDEGATE_FAULT_ROUNDS=$(ROUNDS) TIDEGATE_FAULT_REPORT=build/faults.jsonl $(BIN)/pytest tests/faults -k test_cluster; \
 	status=$$?; $(BIN)/python -m tests.faults.report build/faults.jsonl; exit $$status
@@ -50,27 +65,27 @@ faults: .venv/installed
 # SEEDS seeds of each simulation on all cores; it says how to see one that fails again.
 SEEDS ?= 1000
 FIRST ?= 0
-simulate: .venv/installed
+simulate: $(VENV)/installed
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
 
-# The tests, and 500 seeds of simulated clusters in the time that they leave idle.
+# Lint, all tests, and 500 seeds of simulated clusters in the time that they leave idle.
 check: lint
 	mkdir -p build
 	nice -n 19 $(BIN)/python -m tests.simulator --seeds 125 >build/simulation.log 2>&1 & simulation=$$!; \
 	trap "kill $$simulation 2>/dev/null" INT TERM; \
-	$(MAKE) test; status=$$?; \
+	$(MAKE) test-all; status=$$?; \
 	wait $$simulation || status=1; cat build/simulation.log; exit $$status
 
 # With BESIDE=COMMIT that commit's edge, bridge and core are measured too, and the ratios shown.
-bench: .venv/installed
+bench: $(VENV)/installed
 	$(BIN)/python -m bench $(if $(BESIDE),--beside $(BESIDE))
 
 # The pages that are made from the code: settings, commands, metrics.
-docs: .venv/installed
+docs: $(VENV)/installed
 	$(BIN)/python -m tidegate.cli.reference docs/reference
 
 # The README's picture of the monitor, made anew; takes a minute and a half.
-picture: .venv/installed
+picture: $(VENV)/installed
 	$(BIN)/python docs/images/picture.py
 
 clean:
