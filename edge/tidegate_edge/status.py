@@ -45,15 +45,15 @@ class EdgeStatus:
         Raises:
             EventLogFailed: the log can't be read.
         """
-        oldest_ms = await self._log.oldest_event_time_ms()
         disk, certificate_ends_ms = await asyncio.to_thread(
             lambda: (shutil.disk_usage(self._settings.data_dir), self._certificate_ends_ms())
         )
-        wear = self._log.wear
+        age_ms = await self._log.backlog_age_ms()
+        report, wear = self.offline(session), self._log.wear
         return replace(
-            self.offline(session),
+            report,
             online=True,
-            oldest_event_time_ms=oldest_ms,
+            oldest_event_time_ms=None if age_ms is None else report.time_ms - age_ms,
             disk_free_bytes=disk.free,
             disk_total_bytes=disk.total,
             disk_written_bytes_day=round(wear.bytes_per_day),

@@ -250,7 +250,9 @@ async def test_presence_says_online_with_the_backlog_and_offline_at_the_end(tmp_
             await until(lambda: len(bridge.presences) >= 2, "presence is renewed")
             presence = bridge.presences[-1]
             assert (presence.online, presence.backlog_events) == (True, 10)
-            assert presence.oldest_event_time_ms == 1_700_000_000_001
+            assert 0 <= presence.time_ms - presence.oldest_event_time_ms < 600_000, (
+                "the events' own times are years old"
+            )
         await until(lambda: not bridge.presences[-1].online, "a goodbye")
 
 

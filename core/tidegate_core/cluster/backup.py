@@ -34,7 +34,7 @@ from tidegate_core.log.identity import IDENTITY_NAME, METADATA_TOPIC, load_ident
 from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
 from tidegate_core.log.snapshots import RESET_NAME, load_app_state
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
-from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, RESTORED_NAME, read_meta
+from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, RESTORED_NAME, prepare_directory, read_meta
 from tidegate_runtime.files import allow_open_files
 from tidegate_wire.errors import ConfigError, IntegrityError
 from tidegate_wire.identifiers import NodeId
@@ -345,7 +345,7 @@ def restore(backup: Path, copy: NodeCopy, data_dir: Path, *, replace: bool = Fal
     """
     with _file_errors(f"{backup / copy.name} can't be copied to {data_dir}"):
         _keep_apart(backup, data_dir)
-        data_dir.mkdir(parents=True, exist_ok=True)
+        prepare_directory(data_dir)
         with (data_dir / LOCK_NAME).open("ab") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -370,7 +370,7 @@ def _unpack(source: Path, copy: NodeCopy, target: Path) -> None:
     for name, crc in copy.crcs.items():
         if not (target / name).resolve().is_relative_to(target.resolve()):
             raise IntegrityError(f"{source / MANIFEST_NAME} names {name!r}, which is outside of the copy")
-        (target / name).parent.mkdir(exist_ok=True)
+        (target / name).parent.mkdir(mode=0o700, exist_ok=True)
         _write(target / name, _checked(source / name, crc))
     for folder in {(target / name).parent for name in copy.crcs}:
         sync_directory(folder)
@@ -381,7 +381,7 @@ def _exchange(data_dir: Path, old: Sequence[Path], new: Path) -> None:
     meta = data_dir / META_NAME
     aside = next(path for number in count(1) if not (path := data_dir / f"replaced.{number}").exists())
     if old:
-        aside.mkdir()
+        aside.mkdir(mode=0o700)
         _give(data_dir, [aside])
     if meta in old:
         replace_file(aside / META_NAME, meta.read_bytes(), durable=True)

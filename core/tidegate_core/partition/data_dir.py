@@ -32,6 +32,7 @@ from tidegate_core.log.checkpoint import load_checkpoint
 from tidegate_core.log.files import DamagedFile, replace_file, seal_twice, unseal_either
 from tidegate_core.log.identity import PartitionIdentity, id_of_old_topic, write_identity
 from tidegate_core.log.segment import SEGMENT_SUFFIX
+from tidegate_runtime.private_files import make_private_directory
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.identifiers import NodeId
 
@@ -96,7 +97,7 @@ class DataDir:
 
     @classmethod
     def _claim(cls, path: Path, node_id: NodeId) -> DataDir:
-        path.mkdir(parents=True, exist_ok=True)
+        prepare_directory(path)
         if not os.access(path, os.W_OK):
             code = errno.EROFS if os.statvfs(path).f_flag & os.ST_RDONLY else errno.EACCES
             raise OSError(code, os.strerror(code))
@@ -212,6 +213,17 @@ def _lock(path: Path) -> int:
     os.ftruncate(descriptor, 0)
     os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
     return descriptor
+
+
+def prepare_directory(path: Path) -> None:
+    """Create a data directory, or make an existing one private. The metadata log holds the SCRAM credentials.
+
+    The rollback marker is left alone: a change of its mode would look like a restored disk.
+
+    Raises:
+        OSError: it can't be created.
+    """
+    make_private_directory(path, re.compile(r".+-\d+(\..+)?|replaced\.\d+|restoring\..+"))
 
 
 def new_cluster_id() -> str:

@@ -172,7 +172,7 @@ class LogManager:
         if unopened is not None:
             raise unopened.with_traceback(None)
         try:
-            directory.mkdir()
+            directory.mkdir(mode=0o700)
         except FileExistsError:
             raise PartitionExists(f"{directory} exists") from None
         except OSError as error:

@@ -14,9 +14,10 @@ from typing import Final
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed
 from tidegate_edge.event_log.database import read_only
 from tidegate_edge.event_log.epochs import disown_epochs
-from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, verify
+from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, prepare_directory, verify
 from tidegate_edge.event_log.space import replace_database, sync
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.errors import ConfigError
 
 WANTED_NAME: Final = "wanted-settings.json"
@@ -48,7 +49,7 @@ def back_up(data_dir: Path, target: Path) -> Backup:
             raise ConfigError(f"{data_dir} has no event log", hint="give the edge's --data-dir")
         if target.resolve().parent == data_dir.resolve() and target.name.startswith(f"{path.stem}."):
             raise ConfigError(f"{target} is a name of the event log's own", hint="name a file on another disk")
-        partial.touch(0o600)
+        create_private_file(partial)
         with closing(read_only(path)) as source, closing(sqlite3.connect(partial)) as copy:
             source.backup(copy)
             copy.execute("PRAGMA journal_mode = DELETE")  # one file, which can be read on a read-only medium
@@ -77,7 +78,7 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
         if not source.is_file():
             raise ConfigError(f"{source} is no file", hint="name one that `tidegate edge backup` made")
         backup = _examine(source, source)
-        data_dir.mkdir(parents=True, exist_ok=True)
+        prepare_directory(data_dir)
         lock = DirectoryLock(data_dir)
         try:
             if path.exists() and not replace:
@@ -85,6 +86,7 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
                     f"{data_dir} has an event log, perhaps with events that the core does not have",
                     hint="--replace moves it aside",
                 )
+            create_private_file(partial)
             with closing(read_only(source)) as original, closing(sqlite3.connect(partial)) as copy:
                 original.backup(copy)
                 with copy:

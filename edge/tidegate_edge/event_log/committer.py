@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
 from tidegate_edge.errors import CutConflict, EventLogFailed
+from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.event import EventEncoder, Incoming
 from tidegate_edge.event_log.procedures import Procedures
@@ -94,6 +95,7 @@ class Committer:
     ) -> None:
         self.state = state
         self.limits = limits
+        self.backlog_clock = BacklogClock(connection, state)
         self.estimated_bytes = 0
         """Written to the disk since the log was opened, for kernels that do not count."""
         self._connection = connection
@@ -225,6 +227,9 @@ class Committer:
         blocked: Blocked = ""
         transaction = self._begin(connection)
         results = [_apply(change, transaction) for change in changes]
+        is_last = any(isinstance(change, Flush) and change.is_last for change in changes)
+        if has_space or not groups:
+            self.backlog_clock.note(transaction, appends=bool(groups), is_last=is_last)
         appended = 0
         for events, note, _ in groups:
             if events and not (has_space and transaction.has_room()):
@@ -234,7 +239,7 @@ class Committer:
             if note:
                 transaction.add_note(note)
             appended += 1
-        transaction.finish(copies_states=any(isinstance(change, Flush) and change.is_last for change in changes))
+        transaction.finish(copies_states=is_last)
         return transaction, Committed(appended, results, blocked)
 
     def _begin(self, connection: sqlite3.Connection | None) -> Transaction:

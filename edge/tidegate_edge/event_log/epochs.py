@@ -7,18 +7,15 @@ devices are served meanwhile and no more room is needed, and both can be cut off
 from __future__ import annotations
 
 import hashlib
-import json
 import secrets
 import sqlite3
 from dataclasses import dataclass
-from typing import Any, Final
-
-from crc32c import crc32c
+from typing import Final
 
 from tidegate_edge.event_log import runs
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.event import NO_ROWS, Rows
-from tidegate_edge.event_log.state import LogState, StreamState
+from tidegate_edge.event_log.state import LogState, StreamState, stored_meta
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import EventSequence
 from tidegate_wire.records.varint import decode_varint, encode_varint
@@ -38,7 +35,8 @@ def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> 
     """Begin an epoch in each stream of a log that was just loaded. The disk learns of it with the first change."""
     for stream in state.streams.values():
         last = stream.next_sequence - 1
-        epochs = [Epoch(*values) for values in _stored(connection, f"epochs {stream.name}")]
+        # Damaged epochs are ignored: without epochs an event may be duplicated, but wrong ones could lose it.
+        epochs = [Epoch(*values) for values in stored_meta(connection, f"epochs {stream.name}")]
         if not epochs and stream.events:  # of a version without epochs: named so that copies of it agree
             newest = b"".join(runs.read(connection, edge, stream, last, last).bodies) or secrets.token_bytes()
             newest += b"".join(salt for (salt,) in connection.execute(_SALT))
@@ -96,7 +94,7 @@ class Renumber(Change[int]):
         stream, key = transaction.stream(self.stream), f"renumbering {self.stream}"
         transaction.remove(stream, stream.next_sequence, stream.next_sequence)  # empties the head: it can have no gap
         stream.plan = None
-        first, last, shift = _stored(transaction.connection, key) or (1, 0, 0)
+        first, last, shift = stored_meta(transaction.connection, key) or (1, 0, 0)
         if not transaction.read(stream, first, last, 1):
             first, last = _oldest(transaction, stream, self.behind.shared + 1), stream.next_sequence - 1
             shift = max(0, self.behind.reached + 1 - first)
@@ -114,7 +112,7 @@ class Renumber(Change[int]):
             stream.first_uncut = EventSequence(_oldest(transaction, stream, 0))
         if shift:
             _begin(transaction.state, stream, list(transaction.state.epochs[self.stream]), first)
-        _store(transaction.state, key, [first, last, shift] if rows else [])
+        transaction.state.store_meta(key, [first, last, shift] if rows else [])
         return len(rows)
 
 
@@ -123,19 +121,7 @@ def _begin(state: LogState, stream: StreamState, before: list[Epoch], first: int
     epochs = (*ended, Epoch(secrets.token_hex(_NAME_BYTES), first, OPEN_END))
     epochs = epochs[-max(1, EPOCHS_MAX // len(state.streams)) :]
     state.epochs = {**state.epochs, stream.name: epochs}
-    _store(state, f"epochs {stream.name}", epochs)
-
-
-def _store(state: LogState, key: str, value: object) -> None:
-    text = json.dumps(value, separators=(",", ":"))
-    state.unwritten_meta = {**state.unwritten_meta, key: f"{crc32c(text.encode())} {text}"}
-
-
-def _stored(connection: sqlite3.Connection, key: str) -> list[Any]:
-    """Empty if it is damaged: without epochs an event may come twice, with wrong ones never."""
-    row = connection.execute("SELECT CAST(value AS BLOB) FROM meta WHERE key = ?", (key,)).fetchone()
-    crc, _, text = ((row and row[0]) or b"").partition(b" ")
-    return list(json.loads(text)) if text and crc == b"%d" % crc32c(text) else []
+    state.store_meta(f"epochs {stream.name}", epochs)
 
 
 def _oldest(transaction: Transaction, stream: StreamState, first: int) -> int:

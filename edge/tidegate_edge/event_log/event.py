@@ -273,6 +273,12 @@ def decode_body(body: bytes) -> list[bytes]:
     return fields
 
 
+def receive_time_ms(body: bytes) -> int:
+    """When the edge received the event, by its wall clock."""
+    _key, _value, _edge, _topic, _sequence, received, *_ = decode_body(body)
+    return int(received)
+
+
 def bodies_at(count: int) -> int:
     """Where they begin in a run of so many records."""
     return _RUN_OVERHEAD_BYTES + INDEX_BYTES * count

@@ -16,11 +16,12 @@ from tidegate_edge.event_log.batches import CutBatch
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
 from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events
-from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, suspect
+from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events, receive_time_ms
+from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, prepare_directory, suspect
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear
 from tidegate_edge.event_log.writer import Writer
+from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.uplink.event import HEADER_CLOCK, LOSS_STREAM
 
 T = TypeVar("T")
@@ -41,6 +42,7 @@ class EventLog:
         """As of the last commit or change."""
         self.clock: Callable[[], str] = str
         """Gives the header `edge-clock` of events that are appended; empty for none."""
+        self._backlog_clock = committer.backlog_clock
         self._edge = edge
         self._directory = directory
         self._lock = lock
@@ -62,12 +64,13 @@ class EventLog:
             OSError: the directory can't be made.
         """
         limits = limits or LogLimits()
-        await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
+        await asyncio.to_thread(prepare_directory, directory)
         path = directory / FILE_NAME
         lock = DirectoryLock(directory)
         database: Database | None = None
         try:
             lost_events = await asyncio.to_thread(check_log, path, edge, limits)
+            await asyncio.to_thread(create_private_file, path)  # SQLite gives its other files the same mode
             database = await Database.open(path, read_only=False)
             names = (*streams, LOSS_STREAM) if LOSS_STREAM not in streams else tuple(streams)
             committer = await database.run(lambda connection: open_log(connection, path, edge, names, limits))
@@ -161,18 +164,19 @@ class EventLog:
 
         return await self._read(work)
 
-    async def oldest_event_time_ms(self) -> int | None:
-        """The event time of the oldest event in the log; None if it is empty.
+    async def backlog_age_ms(self) -> int | None:
+        """How long the oldest event has waited in the log; None if the log is empty. No wall clock affects it.
 
         Raises:
             EventLogFailed: the log can't be read.
         """
-        times_ms = [
-            await self.read(name, 0, runs.UNLIMITED, lambda rows: rows.event_times_ms[0], rows_max=1, bytes_max=1)
+        oldest = {
+            name: await self.read(name, 0, runs.UNLIMITED, _first_arrival, rows_max=1, bytes_max=1)
             for name, stream in self.stats.streams.items()
             if stream.events
-        ]
-        return min((time_ms for time_ms in times_ms if time_ms is not None), default=None)
+        }
+        ages_ms = (self._backlog_clock.age_ms(self.stats, name, *one) for name, one in oldest.items() if one)
+        return max(ages_ms, default=None)
 
     @property
     def commits(self) -> CommitStats:
@@ -232,6 +236,10 @@ class EventLog:
         if not self._failed.done():
             suspect(self._directory)
             self._failed.set_result(error)
+
+
+def _first_arrival(rows: Rows) -> tuple[int, int]:
+    return rows.sequences[0], receive_time_ms(rows.bodies[0])
 
 
 def _configure_reader(connection: sqlite3.Connection) -> None:

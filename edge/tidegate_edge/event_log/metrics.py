@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import time
 from contextlib import suppress
 from typing import Final
 
@@ -37,7 +36,7 @@ BACKLOG_EVENTS: Final = gauge(
 BACKLOG_BYTES: Final = gauge("tidegate_edge_backlog_bytes", "Bytes of the event log that are in use.")
 BACKLOG_BYTES_MAX: Final = gauge("tidegate_edge_backlog_bytes_max", "The setting backlog_bytes_max.")
 BACKLOG_OLDEST_AGE: Final = gauge(
-    "tidegate_edge_backlog_oldest_age_seconds", "Age of the oldest event in the log, by its event time; 0 if empty."
+    "tidegate_edge_backlog_oldest_age_seconds", "How long the oldest event has waited in the log; 0 if it is empty."
 )
 TAKES_EVENTS: Final = gauge(
     "tidegate_edge_takes_events", "0 while devices get no acknowledgement, as the log or the disk is full or failed."
@@ -105,10 +104,10 @@ async def _oldest_age_s(log: EventLog) -> float | None:
         return 0.0
     try:
         async with asyncio.timeout(OLDEST_TIMEOUT_S):
-            oldest_ms = await log.oldest_event_time_ms()
+            age_ms = await log.backlog_age_ms()
     except (TimeoutError, EventLogFailed):
         return None
-    return 0.0 if oldest_ms is None else max(0.0, time.time() - oldest_ms / 1000)
+    return (age_ms or 0) / 1000
 
 
 def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:

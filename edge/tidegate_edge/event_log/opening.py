@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
@@ -30,11 +31,13 @@ from tidegate_edge.event_log.space import Reserve, drop_cached, finish_replacing
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
 from tidegate_edge.event_log.transaction import read_notes
 from tidegate_edge.event_log.wal import hides_commits, wal_of
+from tidegate_runtime.private_files import make_private_directory
 from tidegate_wire.identifiers import EventSequence
 
 FILE_NAME: Final = "event-log.db"
 _LOCK_NAME: Final = "event-log.lock"
 _SUSPECT_NAME: Final = "event-log.check"
+_OWN_NAMES: Final = re.compile(r"event-log\..+|wanted-settings\.json.*|(damaged|replaced)-\d+")
 
 SMALL_BYTES_MAX: Final = 16 * 1024 * 1024
 """A log up to this is read through at every start (a second on an SD card); a larger one only after it has failed."""
@@ -66,6 +69,15 @@ class DirectoryLock:
     def release(self) -> None:
         """Let go."""
         os.close(self._descriptor)
+
+
+def prepare_directory(directory: Path) -> None:
+    """Create the data directory, or make an existing one private. Commands and the uplink's password are stored in it.
+
+    Raises:
+        OSError: it can't be created.
+    """
+    make_private_directory(directory, _OWN_NAMES)
 
 
 def suspect(directory: Path) -> None:

@@ -27,6 +27,7 @@ from tidegate_edge.event_log.pages import Pages
 from tidegate_edge.event_log.space import replace_database
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
 from tidegate_edge.event_log.transaction import Transaction, read_notes
+from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.identifiers import EventSequence
 from tidegate_wire.uplink.event import LOSS_STREAM
 
@@ -62,6 +63,7 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
                     f"{path} is damaged, and no event is found in it: {finding}",
                     hint="nothing was changed. To go on with an empty log, move the directory away and start again",
                 )
+            create_private_file(partial)
             new = stack.enter_context(closing(sqlite3.connect(partial, isolation_level=None)))
             new.executescript(
                 f"PRAGMA journal_mode = MEMORY; PRAGMA page_size = {schema.PAGE_BYTES};"

@@ -84,7 +84,7 @@ def finish_replacing(path: Path, why: str) -> None:
     if old:
         folders = (path.with_name(f"{why}-{number}") for number in count(1))
         aside = next(folder for folder in folders if not (folder / path.name).exists())
-        aside.mkdir(exist_ok=True)
+        aside.mkdir(mode=0o700, exist_ok=True)
         for file in old:
             file.replace(aside / file.name)
         sync(aside)

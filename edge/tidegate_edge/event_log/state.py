@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
@@ -151,6 +152,17 @@ class HeldProducer(NamedTuple):
     """Where it is good; empty where nobody said."""
 
 
+class ClockSpan(NamedTuple):
+    """A period in which the wall clock did not jump; see `backlog_clock`."""
+
+    start_ms: int
+    """By the steady clock."""
+    wall_ahead_ms: int
+    """Wall clock minus steady clock."""
+    first_sequences: Mapping[str, int]
+    """The first sequence that each stream stored in it. Streams that were empty at its start are left out."""
+
+
 @dataclass(slots=True)
 class LogStats:
     """The log as others see it. A snapshot: nobody changes one that was handed out."""
@@ -170,6 +182,8 @@ class LogStats:
     """The last one taken."""
     epochs: Mapping[str, tuple[Epoch, ...]] = field(default_factory=dict)
     """By stream, the oldest first (`epochs`)."""
+    clock_spans: tuple[ClockSpan, ...] = ()
+    """The oldest first."""
 
     @property
     def used_bytes(self) -> int:
@@ -200,6 +214,8 @@ class LogState(LogStats):
     """Streams that have changed since the last transaction."""
     unwritten_meta: Mapping[str, str] = field(default_factory=dict)
     """Rows of `meta` that are written with the next change of a stream."""
+    clock_saved_ms: int | None = None
+    """When the steady clock was last saved; None if the spans have changed since."""
 
     @classmethod
     def of(cls, meta: Mapping[str, Any], page_bytes: int) -> LogState:
@@ -218,10 +234,22 @@ class LogState(LogStats):
         state.streams = self.streams.copy()
         return state
 
+    def store_meta(self, key: str, value: object) -> None:
+        """Have a value written to `meta` as JSON with a checksum, together with the next change of a stream."""
+        text = json.dumps(value, separators=(",", ":"))
+        self.unwritten_meta = {**self.unwritten_meta, key: f"{crc32c(text.encode())} {text}"}
+
     @property
     def batches(self) -> list[CutBatch]:
         """Those of all streams that are not settled."""
         return [batch for stream in self.streams.values() for batch in stream.batches]
+
+
+def stored_meta(connection: sqlite3.Connection, key: str) -> list[Any]:
+    """The list that `LogState.store_meta` wrote; empty if it is missing or damaged."""
+    row = connection.execute("SELECT CAST(value AS BLOB) FROM meta WHERE key = ?", (key,)).fetchone()
+    crc, _, text = ((row and row[0]) or b"").partition(b" ")
+    return list(json.loads(text)) if text and crc == b"%d" % crc32c(text) else []
 
 
 def _numbers(values: list[object]) -> str:

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 import structlog
 
 from tidegate_edge.errors import EventLogClosed, EventLogFailed
+from tidegate_edge.event_log.backlog_clock import SAVE_INTERVAL_MS
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.committer import Blocked, Committed, Committer, DiskFull, Group, Locked
 from tidegate_edge.event_log.database import Database, resolve
@@ -91,6 +92,7 @@ class Writer:
         self._is_idle = False
         """The steps wait to be woken, so that the committer may be used from this thread."""
         self._flush_timer: asyncio.TimerHandle | None = None
+        self._clock_timer = self._loop.call_later(SAVE_INTERVAL_MS / 1000, self._save_clock)
         self._unwritten_since_s: float | None = None
         self._database = database
         self._committer = committer
@@ -146,6 +148,7 @@ class Writer:
     async def close(self) -> None:
         """Commit what waits, as far as there is room, and end."""
         self._closing = True
+        self._clock_timer.cancel()
         if self._flush_timer is not None:
             self._flush_timer.cancel()
         self._wake()
@@ -200,8 +203,17 @@ class Writer:
         if left_s > 0:
             self._flush_timer = self._loop.call_later(left_s, self._flush_if_due)
         else:
-            self._enqueue(self._changes, Flush()).cancel()  # nobody waits for it
-            self._wake_soon()
+            self._flush()
+
+    def _save_clock(self) -> None:
+        """A backlog also ages while no event arrives."""
+        self._clock_timer = self._loop.call_later(SAVE_INTERVAL_MS / 1000, self._save_clock)
+        if self._committer.state.events and self._failure is None and self._blocked != "disk_full":
+            self._flush()
+
+    def _flush(self) -> None:
+        self._enqueue(self._changes, Flush()).cancel()  # nobody waits for it
+        self._wake_soon()
 
     def _defer_queued(self) -> None:
         """Those that came during a transaction need none of their own either."""

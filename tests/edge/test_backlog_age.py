@@ -1,0 +1,104 @@
+"""The backlog's age follows neither the devices' clocks nor the edge's wall clock, also across restarts and reboots."""
+
+import asyncio
+import shutil
+import sqlite3
+import time
+from contextlib import closing
+
+import pytest
+
+from tests.edge.support import event, open_log
+from tests.support.seeds import seeded
+from tidegate_edge.event_log import backlog_clock, writer
+
+DAY_MS = 86_400_000
+HOUR_MS = 3_600_000
+
+
+class Machine:
+    """Stands in for the boot clock and the wall clock."""
+
+    def __init__(self):
+        self.boot_id, self.uptime_ms, self.wall_ms = "first", 5_000, 1_800_000_000_000
+
+    def now_ms(self):
+        return self.uptime_ms
+
+    def wait(self, duration_ms):
+        self.uptime_ms += duration_ms
+        self.wall_ms += duration_ms
+
+    def reboot(self, wall_ms):
+        self.boot_id, self.uptime_ms, self.wall_ms = self.boot_id + "+", 5_000, wall_ms
+
+    async def receive(self, log, stream="events"):
+        await log.append([event(1, stream=stream, event_time_ms=4_000_000_000_000, receive_time_ms=self.wall_ms)])
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    machine = Machine()
+    monkeypatch.setattr(backlog_clock, "BootClock", lambda: machine)
+    monkeypatch.setattr(time, "time_ns", lambda: machine.wall_ms * 1_000_000)
+    return machine
+
+
+async def test_the_age_is_right_through_jumps_restarts_and_reboots(tmp_path, machine):
+    chance, waited_ms = seeded(), None
+    for _ in range(12):
+        async with open_log(tmp_path, "events", "alarms") as log:
+            for _ in range(12):
+                step = chance.choice(["receive", "jump", "wait"])
+                if step == "receive":
+                    await machine.receive(log, chance.choice(["events", "alarms"]))
+                    waited_ms = waited_ms or 0
+                elif step == "jump":
+                    machine.wall_ms = chance.randrange(4_000_000_000_000)
+                else:
+                    machine.wait(HOUR_MS)
+                    waited_ms = None if waited_ms is None else waited_ms + HOUR_MS
+                assert await log.backlog_age_ms() == waited_ms
+        if chance.random() < 0.5:
+            machine.reboot(chance.choice([0, machine.wall_ms, machine.wall_ms + 900 * DAY_MS]))
+        else:
+            machine.wait(HOUR_MS)
+            waited_ms = None if waited_ms is None else waited_ms + HOUR_MS
+
+
+async def test_an_event_that_came_after_a_jump_has_its_own_age(tmp_path, machine):
+    async with open_log(tmp_path) as log:
+        await machine.receive(log)
+        machine.wait(HOUR_MS)
+        machine.wall_ms -= 900 * DAY_MS
+        await machine.receive(log)
+        machine.wait(HOUR_MS)
+        await machine.receive(log)
+        third_ms = machine.wall_ms
+        machine.wait(60_000)
+        machine.wall_ms = 0
+        assert log._backlog_clock.age_ms(log.stats, "events", 3, third_ms) == 60_000
+
+
+async def test_a_power_cut_keeps_the_age_of_an_idle_backlog(tmp_path, machine, monkeypatch):
+    monkeypatch.setattr(writer, "SAVE_INTERVAL_MS", 10)
+    async with open_log(tmp_path / "running") as log:
+        await machine.receive(log)
+        machine.wait(3 * DAY_MS)
+        while log.stats.clock_saved_ms < 3 * DAY_MS:  # noqa: ASYNC110 # the timer has no event
+            await asyncio.sleep(0.01)
+        shutil.copytree(tmp_path / "running", tmp_path / "cut", ignore=shutil.ignore_patterns("*-reserve", "*-shm"))
+    machine.reboot(wall_ms=0)
+    async with open_log(tmp_path / "cut") as log:
+        assert await log.backlog_age_ms() == 3 * DAY_MS
+
+
+async def test_events_of_a_version_without_the_clock_age_from_their_receive_time(tmp_path, machine):
+    async with open_log(tmp_path) as log:
+        await machine.receive(log)
+    with closing(sqlite3.connect(tmp_path / "event-log.db")) as connection, connection:
+        assert connection.execute("DELETE FROM meta WHERE key = 'backlog_clock'").rowcount == 1
+    machine.wait(DAY_MS)
+    async with open_log(tmp_path) as log:
+        machine.wall_ms = 0
+        assert await log.backlog_age_ms() == DAY_MS
