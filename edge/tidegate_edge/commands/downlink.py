@@ -20,20 +20,25 @@ import structlog
 from tidegate_broker import MqttEndpoint
 from tidegate_broker.sessions.session import Session
 from tidegate_broker.sessions.subscriptions import Grant
+from tidegate_edge.commands.bridge_clock import BridgeClock
 from tidegate_edge.commands.mailbox import Mailbox
 from tidegate_edge.event_log import Change, EventLog
 from tidegate_edge.event_log.schema import has_table
+from tidegate_edge.event_log.state import meta_text, stored_meta
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.settings import CommandRule, EdgeSettings
+from tidegate_runtime.boot_clock import BootClock
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ReasonCode
-from tidegate_wire.mqtt.topics import filter_matches
+from tidegate_wire.mqtt.topics import filter_matches, split_shared
 from tidegate_wire.uplink.commands import (
     ALL,
     ANSWER_TOPICS,
     COMMAND_TOPICS,
+    EXPIRES_S_MAX,
     MESSAGE_BYTES_MAX,
+    REASON_LENGTH_MAX,
     Command,
     Poll,
     Reply,
@@ -55,8 +60,8 @@ RETRY_MAX_S: Final = 60.0
 """From a poll's PUBACK to its repetition."""
 HANG_UPS_MAX: Final = 3
 """After so many connections in a row that ended over a poll, events get a while without: some brokers refuse so."""
-CLOCK_SLACK_MS: Final = 60_000
 _SPACE_LOOK_S: Final = 0.05
+_CLOCK_KEY: Final = "bridge_clock"
 
 Handler = Callable[[Command], Awaitable[bytes]]
 """Carries out a command to the edge itself: returns the answer, or raises `RefusedError`. If the edge stops first, the
@@ -101,15 +106,31 @@ class _Site:
         return [one for one in commands if self.grant(one) and any(_allows(rule, one) for rule in self._rules)]
 
     def grant(self, command: Command) -> Grant | None:
-        """Whoever listens to everything has not asked to be commanded."""
+        """The device's best subscription that asks for the command."""
         levels = command.device_topic.split("/")
-        beginning = levels[0] or "/" if command.topic else COMMAND_TOPICS
         grants = (
             grant
             for topic_filter, grant in self.sessions[command.device].subscriptions.items()
-            if topic_filter.startswith(beginning) and filter_matches(topic_filter.split("/"), levels)
+            if _asks_for(topic_filter, levels, has_own_topic=bool(command.topic))
         )
         return max(grants, key=lambda grant: grant.qos, default=None)
+
+
+def _asks_for(topic_filter: str, levels: list[str], *, has_own_topic: bool) -> bool:
+    """A filter of wildcards alone belongs to a logger or a monitor, which has not asked to be commanded.
+
+    On the default topic, the filter has to name `commands` or the device. A share group makes no difference, because a
+    command is addressed to one client.
+    """
+    shared = split_shared(topic_filter)
+    pattern = (topic_filter if shared is None else shared.topic_filter).split("/")
+    if not filter_matches(pattern, levels):
+        return False
+    return (
+        not {"+", "#"}.issuperset(pattern)
+        if has_own_topic
+        else any(a == b for a, b in zip(pattern[1:3], levels[1:3], strict=False))
+    )
 
 
 def _allows(rule: CommandRule, command: Command) -> bool:
@@ -143,8 +164,7 @@ class Downlink:
         self._retry_s = RETRY_FIRST_S
         self._hang_ups = 0
         self._started_s = self._heard_s = self._ticked_s = time.monotonic()
-        self._bridge_ms: int | None = None
-        """Its clock at `_heard_s`."""
+        self._clock = BridgeClock(BootClock())
 
     async def load(self) -> None:
         """Take up what is on disk.
@@ -154,6 +174,13 @@ class Downlink:
         """
         if damaged := self.mailbox.restore(await self._log.query(_read_rows)):
             log.error("commands.damaged", commands=damaged, hint="those that have not ended are fetched again")
+        self._clock.restore(await self._log.query(_read_clock), self.mailbox.latest_ms)
+        if self.mailbox.waiting and not self._clock.is_known:
+            log.warning(
+                "commands.wait_for_time",
+                commands=self.mailbox.waiting,
+                reason="the machine was off for an unknown time, so only a bridge can tell whether they have expired",
+            )
 
     async def run(self, endpoint: MqttEndpoint) -> None:
         """Until cancelled.
@@ -185,7 +212,8 @@ class Downlink:
         """
         await self._written()
         if self._write is None and self.mailbox.has_changes:
-            self._write = asyncio.create_task(self._log.change(_WriteRows(self.mailbox.take_changes())))
+            change = _WriteRows(self.mailbox.take_changes(), self._clock.take_unsaved())
+            self._write = asyncio.create_task(self._log.change(change))
         await self._written()
 
     async def close(self) -> None:
@@ -234,7 +262,8 @@ class Downlink:
             raise UplinkMessageError("reply: it has a command for another edge")
         elif (poll := self._poll) is not None and reply.word == poll.word:
             self._poll, self._poll_due_s, self._retry_s, self._hang_ups = None, 0.0, RETRY_FIRST_S, 0
-            self._heard_s, self._bridge_ms = time.monotonic(), reply.time_ms
+            self._heard_s = time.monotonic()
+            self._clock.set(reply.time_ms)
             self._set_clock()
             self.mailbox.started_ms = reply.time_ms - round(1000 * (self._heard_s - self._started_s))
             self.mailbox.replied(poll, reply)
@@ -250,7 +279,7 @@ class Downlink:
     def take_answer(self, message: ReceivedMessage) -> None:
         """A device answers for itself alone."""
         topic, _, name = message.topic.rpartition("/")
-        if topic == ANSWER_TOPICS + message.client_id:
+        if topic == ANSWER_TOPICS + message.client_id and message.client_id not in ("", ALL):
             self._set_clock()
             self.mailbox.answered((name, message.client_id), message.payload)
             self._wake.set()
@@ -263,15 +292,12 @@ class Downlink:
     # Within
 
     def _set_clock(self) -> None:
-        if self._bridge_ms is None:
-            self.mailbox.now_ms = time.time_ns() // 1_000_000
-        else:
-            self.mailbox.now_ms = self._bridge_ms + round(1000 * (time.monotonic() - self._heard_s))
+        self.mailbox.now_ms = self._clock.now_ms()
 
     async def _step(self, endpoint: MqttEndpoint) -> None:
         mailbox, now_s = self.mailbox, time.monotonic()
         self._set_clock()
-        has_no_clock = self._bridge_ms is None and mailbox.now_ms < mailbox.latest_ms - CLOCK_SLACK_MS
+        has_no_clock = not self._clock.is_known
         waits = not mailbox.is_sure and (has_no_clock or self._send is not None or now_s < self._heard_s + ASK_FIRST_S)
         waits &= has_no_clock or now_s < self._heard_s + RETRY_MAX_S
         if is_tick := now_s >= self._ticked_s + TICK_S:
@@ -283,7 +309,10 @@ class Downlink:
             self._poll = mailbox.poll(secrets.token_hex(6), self._bytes_max)
         await (self.flush() if is_tick else self.flush_urgent())
         for command in due:
-            self._hand(endpoint, command)
+            try:
+                self._hand(endpoint, command)
+            except Exception as error:  # it is on disk, and would end the edge again at every start
+                self._failed(command, error)
         if self._poll is not None and self._send is not None and now_s >= self._poll_due_s:
             self._poll_due_s = math.inf
             self._send(self._poll.encode(), partial(self._confirmed, self._poll))
@@ -298,7 +327,7 @@ class Downlink:
             self._handling = asyncio.create_task(self._handle(command))
             return
         self._set_clock()
-        left_s = math.ceil((command.expires_ms - self.mailbox.now_ms) / 1000)
+        left_s = min(math.ceil((command.expires_ms - self.mailbox.now_ms) / 1000), EXPIRES_S_MAX)
         is_hindered = left_s <= 0 or self._site.obstacle(command) or self._site.refusal(command)
         if is_hindered or (grant := self._site.grant(command)) is None:
             self.mailbox.not_handed(command)
@@ -329,15 +358,18 @@ class Downlink:
         except RefusedError as error:
             self._handed(command, Status.REFUSED, str(error))
         except Exception as error:
-            log.exception("commands.handler_failed", id=command.id, topic=command.topic)
-            self._handed(command, Status.REFUSED, f"the edge failed over it: {error!r}")
+            self._failed(command, error)
         else:
             self._handed(command, None)
             self.mailbox.answered(command.key, answer)
 
+    def _failed(self, command: Command, error: Exception) -> None:
+        log.error("commands.handler_failed", id=command.id, topic=command.topic, exc_info=error)
+        self._handed(command, Status.REFUSED, f"the edge could not process it: {error!r}")
+
     def _handed(self, command: Command, status: Status | None, reason: str = "") -> None:
         self._set_clock()
-        self.mailbox.handed(command, status, reason.encode(errors="replace").decode())
+        self.mailbox.handed(command, status, reason[:REASON_LENGTH_MAX].encode(errors="replace").decode())
         self._wake.set()
 
 
@@ -346,8 +378,9 @@ async def _ping(command: Command) -> bytes:
 
 
 class _WriteRows(Change[None]):
-    def __init__(self, rows: Mapping[int, bytes | None]) -> None:
+    def __init__(self, rows: Mapping[int, bytes | None], clock: tuple[str, int] | None) -> None:
         self._rows = rows
+        self._clock = clock
 
     def apply(self, transaction: Transaction) -> None:
         connection, rows = transaction.connection, self._rows.items()
@@ -356,6 +389,13 @@ class _WriteRows(Change[None]):
         connection.executemany(
             "REPLACE INTO commands VALUES (?, ?, ?)", [(number, zlib.crc32(row), row) for number, row in rows if row]
         )
+        if self._clock is not None:
+            connection.execute("REPLACE INTO meta VALUES (?, ?)", (_CLOCK_KEY, meta_text(self._clock)))
+
+
+def _read_clock(connection: sqlite3.Connection) -> tuple[str, int] | None:
+    saved = stored_meta(connection, _CLOCK_KEY)
+    return (saved[0], saved[1]) if saved else None
 
 
 def _read_rows(connection: sqlite3.Connection) -> list[tuple[int, bytes]]:

@@ -10,11 +10,12 @@ that proves nothing of older commands, but for those that were sent while this p
 
 from __future__ import annotations
 
+import heapq
 import json
+import sys
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import islice
 from typing import Any, Final, Protocol
 
 from tidegate_wire.uplink.commands import ALL, PAGE_BYTES, PAYLOAD_BYTES_MAX, Command, Key, Outcome, Poll, Reply, Status
@@ -25,7 +26,10 @@ WAITING_MAX: Final = 10_000
 REMEMBERED_MAX: Final = 5_000
 """Commands that have ended, for a core that was restored and sends them again."""
 ENTRY_BYTES: Final = 600
-"""What a command takes on disk beside its payload, about."""
+"""About what a command takes, on disk and in memory, beside its payload and its texts."""
+REMEMBERED_BYTES_MAX: Final = 4 * 1024 * 1024
+ATTEMPTS_MAX: Final = 100
+"""A command that crashes its device, or the edge, must not block the commands after it until it expires."""
 CLOCK_SKEW_MS: Final = 60_000
 """By which a reply may be late, and the clocks of core and bridge may differ."""
 _POLL_OVERHEAD_BYTES: Final = 200
@@ -58,7 +62,9 @@ class _Entry:
     """Never on disk."""
     is_contested: bool = False
     """The core has a claim, perhaps of an earlier process."""
+    is_on_disk: bool = False
     size_bytes: int = 0
+    """What it counts for in the mailbox's budget."""
 
     @property
     def is_waiting(self) -> bool:
@@ -70,15 +76,34 @@ class _Entry:
         return to_json({"command": command, "last": last, "untold": untold, "attempts": self.attempts})
 
 
+@dataclass(slots=True)
+class _Family:
+    """The entries with one id: a command as it came and, if it is to all devices, one entry for each device.
+
+    A family is closed once all its entries have ended and the core has all their outcomes.
+    """
+
+    entries: dict[str, _Entry] = field(default_factory=dict)
+    """By device."""
+    open: int = 0
+    """How many entries have not ended."""
+    untold: int = 0
+    """How many entries have outcomes that the core lacks."""
+
+
 class Mailbox:
-    """`claim` is a random word of this process; `bytes_max` is for what waits. Set `now_ms` before each call."""
+    """`claim` is a random word of this process. Set `now_ms` before each call.
+
+    `bytes_max` limits the families that are not closed, including their entries that have ended. Answers may take as
+    much again. The work of a step does not depend on how many other commands or devices there are.
+    """
 
     def __init__(self, site: Site, claim: str, bytes_max: int) -> None:
         self.now_ms = 0
         self.started_ms = 0
         """When this mailbox began, by the clock of `now_ms`."""
         self.latest_ms = 0
-        """The last time on disk: a clock that shows less is wrong."""
+        """The last time on disk; the true time is at least this."""
         self.counts: Counter[Status] = Counter()
         self.is_urgent = False
         """Whether the changes say more than that the core was told."""
@@ -87,19 +112,23 @@ class Mailbox:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._last_number = 0
-        self._families: dict[str, dict[str, _Entry]] = {}
-        """By id and device: a command as it came, and behind one to all those for each device."""
-        self._open: dict[_Entry, None] = {}
+        self._families: dict[str, _Family] = {}
+        self._waiting = 0
+        self._deadlines: list[tuple[int, int, Key]] = []
+        """A heap of expiry, number and key. Commands that have ended are removed lazily."""
         self._queues: dict[str, OrderedDict[_Entry, None]] = {}
-        self._closed: OrderedDict[str, int] = OrderedDict()
-        """Families of whose end the core knows, the oldest first, with their sizes."""
-        self._closed_entries = 0
-        self._untold: dict[_Entry, None] = {}
-        self._unasked: dict[Key, None] = {}
+        self._closed: OrderedDict[str, tuple[int, int]] = OrderedDict()
+        """Closed families, the oldest first, with their entries and bytes."""
+        self._closed_entries = self._closed_bytes = 0
+        # A plain dict would step over all its deleted keys to find the first one.
+        self._untold: OrderedDict[_Entry, None] = OrderedDict()
+        self._unasked: OrderedDict[Key, None] = OrderedDict()
         self._unsettled: set[_Entry] = set()
         """Untold from before the core was asked: until it is told, its count of what is open says nothing."""
         self._busy: set[str] = set()
         self._to_look_at: dict[str, None] = {}
+        self._held: dict[str, None] = {}
+        """Devices whose next command waits until the core has been asked about it."""
         self._changes: dict[int, _Entry | None] = {}
         self._is_rung = False
         self._may_fetch_again = True
@@ -108,7 +137,7 @@ class Mailbox:
     @property
     def waiting(self) -> int:
         """Commands that have not ended."""
-        return len(self._open)
+        return self._waiting
 
     @property
     def is_sure(self) -> bool:
@@ -127,19 +156,22 @@ class Mailbox:
         for number, row in rows:
             self._last_number = number
             try:
-                fields = json.loads(row)
-                entry = _Entry(number, Command.from_fields(fields["command"]), Outcome.from_fields(fields["last"]))
-                entry.untold, entry.attempts = list(map(Outcome.from_fields, fields["untold"])), int(fields["attempts"])
+                entry = _decode_entry(number, row)
             except (ValueError, KeyError, TypeError):
                 self._changes[number] = None
                 continue
-            self.latest_ms = max(self.latest_ms, entry.last.time_ms)
+            self.now_ms = self.latest_ms = max(self.latest_ms, entry.last.time_ms)
             self._file(entry)
             self._weigh(entry)
+            if not entry.last.final:
+                self._unasked[entry.command.key] = None
         damaged = len(self._changes)
-        self._unasked = {entry.command.key: None for entry in self._open}
+        for family in self._families.values():
+            untold = [entry for entry in reversed(family.entries.values()) if entry.untold]
+            self._untold.update(dict.fromkeys(untold))
+            family.untold = len(untold)
         for name, family in list(self._families.items()):
-            self._untold.update({entry: None for entry in reversed(family.values()) if entry.untold})
+            self._sum_up(family)  # its last open device may have been in a damaged row
             self._close_if_done(name)
         self._unsettled = set(self._untold)
         return damaged
@@ -152,6 +184,8 @@ class Mailbox:
     def take_changes(self) -> dict[int, bytes | None]:
         """Rows by number; None where one goes."""
         changes, self._changes, self.is_urgent = self._changes, {}, False
+        for entry in filter(None, changes.values()):
+            entry.is_on_disk = True
         return {number: None if entry is None else entry.encode() for number, entry in changes.items()}
 
     # The bridge
@@ -190,7 +224,7 @@ class Mailbox:
             self.look_at(key[1])
         for outcome in poll.outcomes:
             self._told(outcome, reply)
-        if poll.asks:
+        if poll.asks and not self._unasked:
             self._unsettled = set(self._untold)
         if poll.again_after is not None:
             self._again_after, self._is_rung = reply.commands[-1].id if reply.commands else None, True
@@ -200,6 +234,8 @@ class Mailbox:
             self._again_after, self._is_rung, self._may_fetch_again = "", True, False
             return
         for command in reply.commands:
+            if self._untold and self._bytes > 2 * self._bytes_max and poll.again_after is None:
+                break  # even a refusal takes memory until it is told; the bridge offers the rest again
             self._accept(command, was_lost=poll.again_after is not None)
 
     # The devices
@@ -213,19 +249,20 @@ class Mailbox:
     def take_due(self, *, waits_for_core: bool) -> list[Command]:
         """To be handed over; `handed` or `not_handed` is to be told of each."""
         due: list[Command] = []
-        held: dict[str, None] = {}
+        if not waits_for_core:
+            self._to_look_at.update(self._held)
+            self._held.clear()
         while self._to_look_at:
             device, _ = self._to_look_at.popitem()
             if device in self._queues and device not in self._busy:
                 entry = next(iter(self._queues[device]))
                 if waits_for_core and entry.command.key in self._unasked:
-                    held[device] = None
+                    self._held[device] = None
                 elif self._may_attempt(entry):
                     entry.attempts += 1
                     self._busy.add(device)
                     self._change(entry)
                     due.append(entry.command)
-        self._to_look_at = held
         return due
 
     def handed(self, command: Command, status: Status | None, reason: str = "") -> None:
@@ -254,23 +291,32 @@ class Mailbox:
 
     def expire(self) -> None:
         """End what is overdue."""
-        for entry in [entry for entry in self._open if self._is_overdue(entry)]:
-            self._expire(entry)
+        while self._deadlines and self._deadlines[0][0] <= self.now_ms:
+            if (entry := self._open_entry(*heapq.heappop(self._deadlines)[1:])) and self._is_overdue(entry):
+                self._expire(entry)
 
     # Within
 
     def _entry(self, name: str, device: str) -> _Entry | None:
-        return self._families.get(name, {}).get(device)
+        family = self._families.get(name)
+        return None if family is None else family.entries.get(device)
+
+    def _open_entry(self, number: int, key: Key) -> _Entry | None:
+        entry = self._entry(*key)
+        return entry if entry is not None and entry.number == number and not entry.last.final else None
 
     def _accept(self, command: Command, *, was_lost: bool) -> None:
+        if command.time_ms > self.now_ms + CLOCK_SKEW_MS:  # a sender's clock must not keep it waiting for years
+            command = replace(command, time_ms=self.now_ms + CLOCK_SKEW_MS)
         if (family := self._families.get(command.id)) is not None:
-            if (known := family.get(command.device)) is None:
+            if (known := family.entries.get(command.device)) is None:
                 self._step(self._add(command), Status.REFUSED, reason="another command had this id")
             elif not known.untold:
                 self._tell_again(family)
             return
-        members = self._site.listeners(command) if command.device == ALL else []
-        reason = self._site.refusal(command) or self._lack(command, len(members))
+        reason = self._site.refusal(command)
+        members = self._site.listeners(command) if command.device == ALL and not reason else []
+        reason = reason or self._lack(command, members)
         entry = self._add(command)
         if reason:
             self._step(entry, Status.REFUSED, reason=reason, in_doubt=was_lost)
@@ -281,20 +327,20 @@ class Mailbox:
                 one.attempts = int(not command.once and bool(command.device))  # with `once` the core knows
                 self._unasked[one.command.key] = None
 
-    def _tell_again(self, family: dict[str, _Entry]) -> None:
-        for entry in reversed(family.values()):
+    def _tell_again(self, family: _Family) -> None:
+        for entry in reversed(family.entries.values()):
             if not entry.untold:
                 self._tell(
                     entry, entry.command.outcome(Status.ACCEPTED, self.now_ms) if entry.is_waiting else entry.last
                 )
 
-    def _lack(self, command: Command, members: int) -> str:
+    def _lack(self, command: Command, members: list[Command]) -> str:
         if command.device == ALL and not members:
             return "no device that it may command has subscribed"
         if len(self._queues.get(command.device, ())) >= WAITING_MAX // 2:
             return f"{WAITING_MAX // 2} commands wait for this device"
-        size_bytes = (1 + members) * (len(command.payload) + ENTRY_BYTES)
-        if len(self._open) + members >= WAITING_MAX or self._bytes + size_bytes > self._bytes_max:
+        size_bytes = sum(len(one.payload) + _bare_bytes(one) for one in (command, *members))
+        if self._waiting + len(members) >= WAITING_MAX or self._bytes + size_bytes > self._bytes_max:
             return f"the edge keeps {WAITING_MAX} commands or {self._bytes_max} bytes, and has no room for it"
         return ""
 
@@ -307,9 +353,15 @@ class Mailbox:
 
     def _file(self, entry: _Entry) -> None:
         name, device = entry.command.key
-        self._families.setdefault(name, {})[device] = entry
+        family = self._families.setdefault(name, _Family())
+        self._reopen(name)
+        family.entries[device] = entry
         if not entry.last.final:
-            self._open[entry] = None
+            family.open += 1
+            self._waiting += 1
+            if len(self._deadlines) > 2 * self._waiting + 100:
+                self._deadlines = sorted(one for one in self._deadlines if self._open_entry(*one[1:]))
+            heapq.heappush(self._deadlines, (entry.command.expires_ms, entry.number, (name, device)))
         if entry.is_waiting and device != ALL:
             self._queues.setdefault(device, OrderedDict())[entry] = None
             self.look_at(device)
@@ -320,6 +372,10 @@ class Mailbox:
             self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
         elif self._is_overdue(entry):
             self._expire(entry)
+        elif entry.attempts >= ATTEMPTS_MAX:
+            self._step(
+                entry, Status.REFUSED, reason=f"it was not confirmed in {entry.attempts} attempts", in_doubt=True
+            )
         elif reason := self._site.refusal(command):
             self._step(entry, Status.REFUSED, reason=reason, in_doubt=self._is_in_doubt(entry))
         elif not self._site.obstacle(command):
@@ -364,6 +420,7 @@ class Mailbox:
         self._change(entry, is_urgent=False)
         if not entry.untold:
             del self._untold[entry]
+            self._families[outcome.id].untold -= 1
             self._unsettled.discard(entry)
         if outcome.status is Status.CLAIMED and entry.is_waiting:
             may_be_forgotten = entry.command.time_ms < min(reply.restored_ms, self.started_ms + CLOCK_SKEW_MS)
@@ -375,53 +432,80 @@ class Mailbox:
 
     def _step(self, entry: _Entry, status: Status, *, is_news: bool = True, **facts: Any) -> None:
         name, device = entry.command.key
+        family, was_open = self._families[name], not entry.last.final
+        self._reopen(name)
         entry.last = outcome = entry.command.outcome(status, self.now_ms, **facts)
         if len(outcome.answer) > ENTRY_BYTES // 2:
             entry.last = replace(outcome, answer=b"", reason="the answer is no longer kept")
         if not entry.is_waiting:
             entry.command = replace(entry.command, payload=b"")
-            if entry in (queue := self._queues.get(device, OrderedDict())):
+            if (queue := self._queues.get(device)) and entry in queue:
                 del queue[entry]
                 if not queue:
                     del self._queues[device]
+                    self._held.pop(device, None)
                 self.look_at(device)
         if is_news:
             self.counts[status] += 1
             self._tell(entry, outcome)
         self._change(entry)
         if outcome.final:
-            self._open.pop(entry, None)
-            self._sum_up(self._families[name])
+            family.open -= was_open
+            self._waiting -= was_open
+            self._sum_up(family)
             self._close_if_done(name)
 
-    def _sum_up(self, family: dict[str, _Entry]) -> None:
+    def _sum_up(self, family: _Family) -> None:
         """A command to all ends as the worst of its devices."""
-        whole = family.get(ALL)
-        if whole is None or whole.last.final or any(one in self._open for one in islice(family.values(), 1, None)):
+        whole = family.entries.get(ALL)
+        if whole is None or whole.last.final or family.open > 1:
             return
-        ends = [entry.last for entry in family.values() if entry is not whole]
+        ends = [entry.last for entry in family.entries.values() if entry is not whole]
+        if not ends:
+            self._step(whole, Status.REFUSED, reason="its devices were lost from the edge's disk", in_doubt=True)
+            return
         counts = Counter(end.status for end in ends)
         worst = min(counts, key=[Status.REFUSED, Status.EXPIRED, Status.DELIVERED, Status.ANSWERED].index)
         reason = ", ".join(f"{count} {status}" for status, count in sorted(counts.items()))
         self._step(whole, worst, reason=reason, in_doubt=any(end.in_doubt for end in ends))
 
     def _tell(self, entry: _Entry, outcome: Outcome) -> None:
+        self._reopen(outcome.id)
+        self._families[outcome.id].untold += not entry.untold
         entry.untold.append(outcome)
-        if outcome.device == ALL:  # behind its devices
-            self._untold.pop(entry, None)
         self._untold[entry] = None
-        self._closed_entries -= self._closed.pop(outcome.id, 0)
+        if outcome.device == ALL:  # after its devices
+            self._untold.move_to_end(entry)
+
+    def _reopen(self, name: str) -> None:
+        if name in self._closed:
+            count, size_bytes = self._closed.pop(name)
+            self._closed_entries -= count
+            self._closed_bytes -= size_bytes
+            self._bytes += size_bytes
 
     def _close_if_done(self, name: str) -> None:
-        family = self._families[name]
-        if name in self._closed or any(entry.untold or not entry.last.final for entry in family.values()):
+        family = self._families.get(name)
+        if family is None or name in self._closed or family.open or family.untold:
             return
-        self._closed[name] = len(family)
-        self._closed_entries += len(family)
-        while self._closed_entries > min(REMEMBERED_MAX, self._bytes_max // ENTRY_BYTES) and len(self._closed) > 1:
-            oldest, count = self._closed.popitem(last=False)
-            self._closed_entries -= count
-            self._changes.update({entry.number: None for entry in self._families.pop(oldest).values()})
+        count, size_bytes = len(family.entries), sum(entry.size_bytes for entry in family.entries.values())
+        self._closed[name] = count, size_bytes
+        self._closed_entries += count
+        self._closed_bytes += size_bytes
+        self._bytes -= size_bytes
+        bytes_max = min(REMEMBERED_BYTES_MAX, self._bytes_max)
+        while (self._closed_entries > REMEMBERED_MAX or self._closed_bytes > bytes_max) and len(self._closed) > 1:
+            self._forget_oldest()
+
+    def _forget_oldest(self) -> None:
+        name, (count, size_bytes) = self._closed.popitem(last=False)
+        self._closed_entries -= count
+        self._closed_bytes -= size_bytes
+        for entry in self._families.pop(name).entries.values():
+            if entry.is_on_disk:
+                self._changes[entry.number] = None
+            else:  # while the disk is full, the changes must not grow with every command
+                del self._changes[entry.number]
 
     def _change(self, entry: _Entry, *, is_urgent: bool = True) -> None:
         self._changes[entry.number] = entry
@@ -429,7 +513,24 @@ class Mailbox:
         self._weigh(entry)
 
     def _weigh(self, entry: _Entry) -> None:
-        size_bytes = sum(len(outcome.answer) for outcome in entry.untold)
-        size_bytes += 0 if entry.last.final else len(entry.command.payload) + ENTRY_BYTES
+        size_bytes = _bare_bytes(entry.command) + len(entry.command.payload)
+        size_bytes += sum(len(outcome.answer) for outcome in entry.untold)
         self._bytes += size_bytes - entry.size_bytes
         entry.size_bytes = size_bytes
+
+
+def _bare_bytes(command: Command) -> int:
+    """The size of a command without its payload and answers."""
+    return ENTRY_BYTES + len(f"{command.id}{command.device}{command.topic}{command.sender}".encode())
+
+
+def _decode_entry(number: int, row: bytes) -> _Entry:
+    fields = json.loads(row, object_hook=_with_shared_texts)
+    entry = _Entry(number, Command.from_fields(fields["command"]), Outcome.from_fields(fields["last"]), is_on_disk=True)
+    entry.untold, entry.attempts = list(map(Outcome.from_fields, fields["untold"])), int(fields["attempts"])
+    return entry
+
+
+def _with_shared_texts(fields: dict[str, Any]) -> dict[str, Any]:
+    """A command and its outcomes repeat the same texts. They share one copy, as they did before they were written."""
+    return fields | {name: sys.intern(fields[name]) for name in fields.keys() & {"edge", "device", "id", "sender"}}

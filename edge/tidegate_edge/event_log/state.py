@@ -235,9 +235,8 @@ class LogState(LogStats):
         return state
 
     def store_meta(self, key: str, value: object) -> None:
-        """Have a value written to `meta` as JSON with a checksum, together with the next change of a stream."""
-        text = json.dumps(value, separators=(",", ":"))
-        self.unwritten_meta = {**self.unwritten_meta, key: f"{crc32c(text.encode())} {text}"}
+        """Have a value written to `meta` together with the next change of a stream."""
+        self.unwritten_meta = {**self.unwritten_meta, key: meta_text(value)}
 
     @property
     def batches(self) -> list[CutBatch]:
@@ -245,8 +244,14 @@ class LogState(LogStats):
         return [batch for stream in self.streams.values() for batch in stream.batches]
 
 
+def meta_text(value: object) -> str:
+    """A value for the table `meta`: JSON after its checksum."""
+    text = json.dumps(value, separators=(",", ":"))
+    return f"{crc32c(text.encode())} {text}"
+
+
 def stored_meta(connection: sqlite3.Connection, key: str) -> list[Any]:
-    """The list that `LogState.store_meta` wrote; empty if it is missing or damaged."""
+    """The list that was stored as `meta_text`; empty if it is missing or damaged."""
     row = connection.execute("SELECT CAST(value AS BLOB) FROM meta WHERE key = ?", (key,)).fetchone()
     crc, _, text = ((row and row[0]) or b"").partition(b" ")
     return list(json.loads(text)) if text and crc == b"%d" % crc32c(text) else []
