@@ -1,9 +1,11 @@
-"""Runs an edge: one agent, and another whenever wanted settings ask for it."""
+"""Runs an edge: one agent at a time, replaced whenever the desired configuration changes its settings."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
 import structlog
@@ -17,7 +19,7 @@ from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tasks import first_of
-from tidegate_wire.errors import ConfigError, UnreachableError
+from tidegate_wire.errors import UnreachableError
 from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER
 
 SWITCH_INTERVAL_S: Final = 50e-6
@@ -45,10 +47,9 @@ async def run(settings: EdgeSettings) -> None:
         while True:
             try:
                 await _serve(wanted)
-            except (ConfigError, UnreachableError) as error:
-                if wanted.on_trial is None:
+            except Exception as error:
+                if not await wanted.recover_from(error):
                     raise
-                await wanted.go_back(str(error))
     finally:
         log.info("edge.stopped", edge=settings.id)
 
@@ -59,11 +60,12 @@ async def _serve(wanted: DesiredConfiguration) -> None:
     agent = Agent(settings, handlers={SETTINGS_HANDLER: wanted.handle})
     wanted.introduce(agent)
     try:
-        async with (
-            credentials_kept(settings),
-            observable(EdgeMetrics(agent, settings), settings.metrics_listen) as metrics_at,
-        ):
-            address = await agent.start()
+        async with AsyncExitStack() as stack:
+            async with _start_timeout(wanted.start_timeout_s):
+                await stack.enter_async_context(credentials_kept(settings))
+                metrics = observable(EdgeMetrics(agent, settings), settings.metrics_listen)
+                metrics_at = await stack.enter_async_context(metrics)
+                address = await agent.start()
             assert agent.running is not None
             addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}
             announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
@@ -75,3 +77,14 @@ async def _serve(wanted: DesiredConfiguration) -> None:
             await asyncio.shield(closing)
         finally:
             await closing  # SIGTERM may come between two agents, and an open log would keep the process alive
+
+
+@asynccontextmanager
+async def _start_timeout(timeout_s: float | None) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(timeout_s) as timeout:
+            yield
+    except TimeoutError as error:
+        if timeout.expired():
+            raise UnreachableError(f"the edge did not start within {timeout_s:g} s") from error
+        raise

@@ -12,7 +12,7 @@ from tidegate_cli.configuration.loading import ConfigFile
 from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import Command, Outcome, Status
-from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text
+from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text, check_values
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.topics import is_edge_id
 
@@ -109,11 +109,13 @@ class FleetFile:
         patterns = settings.pop("sites", None) if keys[0] == "groups" else ["*"]
         if not isinstance(patterns, list) or not all(isinstance(pattern, str) for pattern in patterns):
             self._mistakes.append(f'{place(keys)} needs its sites, as in sites = ["plant-7", "truck-*"]')
-        for name, value in settings.items():
-            if why := self._mistake_in(name, value):
-                self._mistakes.append(f"{place([*keys, name])}: {why}")
+        devices = self._table(*keys, "devices")
         try:
-            return _Layer(patterns, Document(settings=settings, devices=self._table(*keys, "devices")))
+            check_values(settings, devices)
+            for name, value in settings.items():
+                if why := self._mistake_in(name, value):
+                    self._mistakes.append(f"{place([*keys, name])}: {why}")
+            return _Layer(patterns, Document(settings=settings, devices=devices))
         except UplinkMessageError as error:
             self._mistakes.append(f"{place(keys)}: {error}")
             return _Layer((), Document())
@@ -132,7 +134,7 @@ class Site:
     failure: str = ""
     """Why the last document that was sent to it did not stay."""
     version_max: int = 0
-    """Of all that was sent."""
+    """Of all that was sent, except `VERSION_MAX`."""
 
     @property
     def applied(self) -> Document | None:
@@ -149,7 +151,8 @@ class Site:
         with suppress(UplinkMessageError):  # somebody else's, and the edge has told them
             if command.payload:
                 sent = Document.decode(command.payload)
-                self.version_max = max(self.version_max, sent.version)
+                if sent.version < VERSION_MAX:
+                    self.version_max = max(self.version_max, sent.version)
                 self.on_its_way = sent if end is None else None
                 self.failure = "" if end is None or end.ok else f"version {sent.version} {end.status}: {end.reason}"
             if end is not None and end.status is Status.ANSWERED:

@@ -320,6 +320,10 @@ def read_toml(file: Path) -> ConfigFile:
         if not found.isascii():  # what word processors and web pages put in looks like the right thing
             reason = f"{unicodedata.name(found, 'a strange character').lower()} instead of a plain one"
         raise ConfigError(f"{file}:{place[1]}: is not TOML: {reason} in column {place[2]}") from error
+    except RecursionError as error:
+        raise ConfigError(f"{file}: a value has too many levels of lists or tables") from error
+    except ValueError as error:  # Python's limit on the digits of an integer
+        raise ConfigError(f"{file}: a number has too many digits") from error
 
 
 def _from_environment(

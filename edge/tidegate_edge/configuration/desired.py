@@ -1,38 +1,52 @@
-"""Wanted settings at an edge: checked, tried, and then kept or given up.
+"""Desired configuration at an edge: a document is validated, tried, and then kept or rejected.
 
-    a document comes --wrong--> refused
+    a document arrives --invalid--> rejected
           |
-    the attempt is counted on disk, the agent is replaced --it can't start, or the uplink does not hold--> refused,
-          |                                                                                     and replaced again
+    the attempt is counted on disk, the agent is replaced --it fails, or the uplink does not hold--> rejected,
+          |                                                                                and replaced again
     the document is written to disk: kept, answered
 
-Settings on trial are in memory only, so whatever ends the process brings back those that were kept. The command stays
-open all the while, and each new agent hands it in again; that is how it gets its answer, or another attempt.
+Settings on trial are in memory only, so after a crash the edge starts with the kept ones. The command stays open
+during the trial, and each new agent passes it in again. That is how it gets its answer, or another attempt.
+
+Kept settings can stop working later, for example when another program takes their port. The edge then starts without
+them, so that it stays reachable for the document that corrects them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import difflib
+import math
 import time
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, get_args
 
 import structlog
-from pydantic import AliasChoices, ValidationError
+from pydantic import AliasChoices, TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
+from tidegate_edge.errors import EventLogDamaged, EventLogFailed, EventLogInUse, EventLogTooNew, WrongEdge
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import hide_password
 from tidegate_runtime.files import replace_file
-from tidegate_wire.errors import RefusedError
+from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.uplink.commands import Command
-from tidegate_wire.uplink.desired_config import DEVICES_HANDLER, SETTINGS_TOPICS, DeviceStandings, Document, as_text
+from tidegate_wire.uplink.desired_config import (
+    DEVICES_HANDLER,
+    SETTINGS_TOPICS,
+    VERSION_MAX,
+    DeviceStandings,
+    Document,
+    as_text,
+    check_device_name,
+)
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
 
 if TYPE_CHECKING:
@@ -45,11 +59,24 @@ ATTEMPTS_MAX: Final = 3
 """One end of the process in a trial is a power cut; so many may well be the settings' doing."""
 LOOK_INTERVAL_S: Final = 0.1
 REASON_LENGTH_MAX: Final = 500
-"""It travels in every presence."""
+"""The reason is part of every status report."""
+MISTAKES_SHOWN_MAX: Final = 5
+FILE_BYTES_MAX: Final = 4 * 1024 * 1024
+START_TIMEOUT_S_MIN: Final = 60.0
+"""An agent on trial has `trial_s` to start, and at least this long."""
+RETRY_DELAYS_S: Final = (10.0, 60.0, 600.0, 3_600.0)
+"""Before each new attempt to start with kept settings that failed. After the last, the edge runs on without them."""
+INTERVAL_S_MIN: Final = 0.01
+"""A shorter timer would pass its trial, and then keep the CPU or the uplink busy."""
+INTEGER_MAX: Final = 2**63 - 1
+"""The largest that SQLite and status reports hold."""
+
+_ADDRESSES: Final = frozenset({"listen", "tls_listen", "listen_ws", "listen_wss", "metrics_listen"})
+_LOG_ERRORS: Final = (EventLogDamaged, EventLogFailed, EventLogInUse, EventLogTooNew, WrongEdge)
 
 SITE_ONLY: Final = frozenset(
     {"id", "join", "commands", "listeners", "allow_anonymous", "tls_require_certificate", "use_username_as_clientid"}
-    | {"log_level", "log_format"}
+    | {"trust_usernames", "client_id_prefix", "access_dialect", "log_level", "log_format"}
     | {
         name
         for name, info in EdgeSettings.model_fields.items()
@@ -77,7 +104,23 @@ def mistake_in(name: str, value: Any) -> str:
     try:
         EdgeSettings.model_validate({name: value})
     except ValidationError as error:
-        return _in_words(one for one in error.errors() if one["loc"][:1] == (name,))
+        if mistakes := _in_words(one for one in error.errors() if one["loc"][:1] == (name,)):
+            return mistakes
+    return _danger_in(TODAYS_NAMES[name], value)
+
+
+def _danger_in(name: str, value: Any) -> str:
+    """Why a valid value could still cut the edge off, when nobody is at the site to correct it."""
+    if "\\u0000" in as_text(value).replace("\\\\", ""):
+        return "has a NUL character"
+    annotation = EdgeSettings.model_fields[name].annotation
+    if value is None or not {int, float} & {annotation, *get_args(annotation)}:
+        return ""
+    number = TypeAdapter[Any](annotation).validate_python(value)  # it may be given as text
+    if not abs(number) <= INTEGER_MAX:
+        return f"should be at most {INTEGER_MAX}"
+    if name.endswith(("_s", "_s_max")) and 0 < number < INTERVAL_S_MIN:
+        return f"should be at least {INTERVAL_S_MIN}"
     return ""
 
 
@@ -89,8 +132,9 @@ def overlaid(own: EdgeSettings, wanted: Mapping[str, Any]) -> EdgeSettings:
     """
     if not wanted:
         return own
-    if mistakes := [f"{name}: {why}" for name, value in wanted.items() if (why := mistake_in(name, value))]:
-        raise RefusedError("; ".join(mistakes))
+    mistakes = (f"{name[:80]}: {why}" for name, value in wanted.items() if (why := mistake_in(name, value)))
+    if reason := "; ".join(islice(mistakes, MISTAKES_SHOWN_MAX)):
+        raise RefusedError(reason)
     given = {name: getattr(own, name) for name in own.model_fields_set}
     try:
         return own.model_validate(given | {TODAYS_NAMES[name]: value for name, value in wanted.items()})
@@ -101,9 +145,9 @@ def overlaid(own: EdgeSettings, wanted: Mapping[str, Any]) -> EdgeSettings:
 def _in_words(errors: Iterable[ErrorDetails]) -> str:
     return hide_password(
         "; ".join(
-            "".join(f"{key}: " for key in error["loc"][1:])
-            + error["msg"].removeprefix("Value error, ").removeprefix("Input ").replace("valid tuple", "list")
-            for error in errors
+            "".join(f"{key!s:.80}: " for key in error["loc"][1:])
+            + error["msg"][:2_000].removeprefix("Value error, ").removeprefix("Input ").replace("valid tuple", "list")
+            for error in islice(errors, MISTAKES_SHOWN_MAX)
         )
     )
 
@@ -137,7 +181,7 @@ class Stored:
 
     def encode(self) -> bytes:
         """The file. A flipped bit in a number would still be JSON, hence the checksum."""
-        state = asdict(self)
+        state = {one.name: getattr(self, one.name) for one in fields(self)} | {"kept": self.kept.to_fields()}
         return to_json({"format": FORMAT, "crc32": zlib.crc32(to_json(state)), "state": state})
 
     @classmethod
@@ -153,7 +197,32 @@ class Stored:
         state = get(whole, "state", dict)
         if get(whole, "crc32", int) != zlib.crc32(to_json(state)):
             raise UplinkMessageError("it is damaged, or was edited")
-        return cls(**state | {"kept": Document(**state["kept"])})
+        kept, versions = get(state, "kept", dict), get(state, "device_versions", dict)
+        document = Document.from_fields(kept)
+        for name in (*versions, *document.devices):
+            check_device_name(name)
+            get(versions, name, int)
+        return cls(
+            kept=document,
+            device_versions=versions,
+            command=get(state, "command", str),
+            attempts=get(state, "attempts", int),
+            refusal=get(state, "refusal", str)[:REASON_LENGTH_MAX],
+        )
+
+    @classmethod
+    def read(cls, path: Path) -> Self:
+        """Read the file; without one, nothing is stored.
+
+        Raises:
+            UplinkMessageError: it is damaged, or of a later version.
+            OSError: it can't be read.
+        """
+        if not path.exists():
+            return cls()
+        if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
+            raise UplinkMessageError(f"it is not a regular file of at most {FILE_BYTES_MAX} bytes")
+        return cls.decode(path.read_bytes())
 
 
 class Trial:
@@ -184,27 +253,31 @@ class DesiredConfiguration:
         self._own = self._kept_settings = own
         self._requests: asyncio.Queue[tuple[Command, asyncio.Future[str]]] = asyncio.Queue()
         self.unusable = ""
+        self._has_started = False
+        self._fallbacks: Iterator[EdgeSettings] | None = None
+        """The settings that are left to try; None unless the kept ones have failed to start."""
+        self._retry_delays_s = iter(RETRY_DELAYS_S)
         try:
-            stored = Stored.decode(self.path.read_bytes())
+            stored = Stored.read(self.path)
             self._kept_settings, self.stored = overlaid(own, stored.kept.settings), stored
-        except (FileNotFoundError, NotADirectoryError):
-            pass
-        except (OSError, ValueError, RefusedError) as error:
-            self.unusable = f"{FILE_NAME} can't be used, so its own settings hold: {error}"[:REASON_LENGTH_MAX]
-            # The wanted limit of the backlog may have been higher than its own.
-            self._kept_settings = own.model_copy(update={"when_full": "refuse"})
+        except Exception as error:  # no content of the file may keep the edge from starting
+            self.unusable = _reportable(f"{FILE_NAME} can't be used, so its own settings hold: {_describe(error)}")
+            self._kept_settings = self._own_without_drops()
 
     @property
     def settings(self) -> EdgeSettings:
         """For the next agent."""
         return self._kept_settings if self.on_trial is None else overlaid(self._own, self.on_trial.settings)
 
+    @property
+    def start_timeout_s(self) -> float | None:
+        """How long the next agent may take to start."""
+        return None if self.on_trial is None else max(self.on_trial.trial_s, START_TIMEOUT_S_MIN)
+
     def introduce(self, agent: Agent) -> None:
         """Before an agent starts: the log and its presence say what it runs with, and it can tell of its devices."""
-        kept = self.stored.kept
-        if self.unusable:
-            log.error("settings.unusable", reason=self.unusable, hint="tidegate config apply sends them again")
-        elif kept.version and self.on_trial is None:
+        kept, self._has_started = self.stored.kept, False
+        if kept.version and self.on_trial is None and not self.unusable:
             log.info("settings.wanted", version=kept.version, names=sorted(kept.settings), file=str(self.path))
         agent.handlers[DEVICES_HANDLER] = partial(self._tell_of_devices, agent)
         self._report(agent)
@@ -225,28 +298,71 @@ class DesiredConfiguration:
         """Beside an agent that has started; returns when it is to be replaced."""
         running = agent.running
         assert running is not None
+        self._has_started = True
+        if self.unusable:
+            log.error("settings.unusable", reason=self.unusable, hint="send a new document with tidegate config apply")
         self._publish(running, self.stored.device_versions)
         if self.on_trial is not None:
             try:
                 await self._try(self.on_trial, running)
             except RefusedError as error:
-                await self.go_back(str(error))
+                await self._go_back(str(error))
                 return
+        retry_at_s = time.monotonic() + (next(self._retry_delays_s, math.inf) if self._fallbacks else math.inf)
         while True:
             self._report(agent)
-            command, verdict = await self._requests.get()
+            try:
+                async with asyncio.timeout(retry_at_s - time.monotonic() if retry_at_s < math.inf else None):
+                    command, verdict = await self._requests.get()
+            except TimeoutError:
+                if self._fallbacks is not None:
+                    self._use_kept()
+                    return
+                retry_at_s = math.inf  # a new document has corrected them
+                continue
             if verdict.cancelled():  # with the agent before this one
                 continue
             try:
                 await self._take(command, running)
-            except (RefusedError, UplinkMessageError) as error:
-                await self._refuse(command.id, str(error))
+            except Exception as error:  # no document may end the edge
+                await self._refuse(command.id, _describe(error))
             if self.on_trial is not None:
                 return
             if not verdict.cancelled():
                 verdict.set_result(self.stored.refusal if self.stored.command == command.id else "")
 
-    async def go_back(self, reason: str) -> None:
+    async def recover_from(self, error: Exception) -> bool:
+        """An agent has failed. Returns whether the desired settings may be the cause, and the next agent has others."""
+        if self.on_trial is not None:
+            await self._go_back(_describe(error))
+            return True
+        if self._has_started or isinstance(error, _LOG_ERRORS) or not self.stored.kept.settings:
+            return False
+        if self._fallbacks is None:
+            self._fallbacks = self._settings_to_fall_back_on()
+            self.unusable = _reportable(
+                f"can't start with all of version {self.stored.kept.version}: {_describe(error)}"
+            )
+        if (fallback := next(self._fallbacks, None)) is None:
+            return False
+        self._kept_settings = fallback
+        return True
+
+    def _settings_to_fall_back_on(self) -> Iterator[EdgeSettings]:
+        kept = self.stored.kept.settings
+        if kept.keys() & _ADDRESSES:
+            with suppress(RefusedError):
+                yield overlaid(self._own, {name: value for name, value in kept.items() if name not in _ADDRESSES})
+        yield self._own_without_drops()
+
+    def _own_without_drops(self) -> EdgeSettings:
+        """The desired limit of the backlog may have been higher than the edge's own."""
+        return self._own.model_copy(update={"when_full": "refuse"})
+
+    def _use_kept(self) -> None:
+        self._kept_settings, self._fallbacks, self.unusable = overlaid(self._own, self.stored.kept.settings), None, ""
+
+    async def _go_back(self, reason: str) -> None:
         """End the trial: the next agent runs with what was kept."""
         assert self.on_trial is not None
         version, self.on_trial = self.on_trial.version, None
@@ -265,7 +381,7 @@ class DesiredConfiguration:
         document = Document.decode(command.payload)
         if document == stored.kept:
             return
-        if document.version <= stored.kept.version:
+        if document.version <= stored.kept.version % VERSION_MAX:
             raise RefusedError(f"version {document.version} is not above {stored.kept.version}, which the edge has")
         settings = overlaid(self._own, document.settings)
         _check_room_for_devices(document, settings)
@@ -292,13 +408,14 @@ class DesiredConfiguration:
 
     async def _keep(self, document: Document, running: Running) -> None:
         await self._store(self.stored.keeping(document))
-        self._kept_settings, self.on_trial, self.unusable = overlaid(self._own, document.settings), None, ""
+        self.on_trial, self._retry_delays_s = None, iter(RETRY_DELAYS_S)
+        self._use_kept()
         versions = self.stored.device_versions
         self._publish(running, [device for device in versions if versions[device] == document.version])
         log.info("settings.applied", version=document.version)
 
     async def _refuse(self, command: str, reason: str) -> None:
-        self.stored = replace(self.stored, command=command, refusal=reason[:REASON_LENGTH_MAX])
+        self.stored = replace(self.stored, command=command, refusal=_reportable(reason))
         log.warning("settings.refused", reason=self.stored.refusal, goes_on_with=self.stored.kept.version)
         with suppress(RefusedError):  # at worst it is judged once more
             await self._store(self.stored)
@@ -316,7 +433,18 @@ class DesiredConfiguration:
 
     def _report(self, agent: Agent) -> None:
         agent.settings_version = self.stored.kept.version
-        agent.settings_trouble = self.stored.refusal or self.unusable
+        agent.settings_trouble = "; ".join(filter(None, (self.unusable, self.stored.refusal)))
+
+
+def _describe(error: Exception) -> str:
+    is_expected = isinstance(error, TidegateError | UplinkMessageError | OSError)
+    return str(error) if is_expected else f"{type(error).__name__}: {error}"
+
+
+def _reportable(reason: str) -> str:
+    """The reason as short, valid Unicode without passwords. It is never empty, because empty means accepted."""
+    text = hide_password(reason[:4_000])[:REASON_LENGTH_MAX].encode(errors="replace").decode()
+    return text or "no reason is known"
 
 
 def _check_room_for_devices(document: Document, settings: EdgeSettings) -> None:

@@ -6,6 +6,8 @@ The answer is the document that the edge then runs with. A command without a pay
 from __future__ import annotations
 
 import json
+import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, NamedTuple, Self
@@ -28,7 +30,13 @@ HOLD_S: Final = 60.0
 TRIAL_S: Final = 300.0
 TRIAL_S_MAX: Final = 86_400.0
 VERSION_MAX: Final = 2**53
-"""What JSON's numbers hold in any language."""
+"""What JSON's numbers hold in any language. No version is above it, so any version may follow it."""
+DEPTH_MAX: Final = 64
+"""Levels of lists and tables in a value."""
+
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_INTEGER_BITS_MAX: Final = 1024
+_NAME_LENGTH_SHOWN: Final = 60
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,8 +64,7 @@ class Document:
         if {type(self.hold_s), type(self.trial_s)} - {int, float} or not 0 <= self.hold_s < self.trial_s <= TRIAL_S_MAX:
             raise UplinkMessageError(f"'hold_s' is from 0 to below 'trial_s', and that is {TRIAL_S_MAX:.0f} at most")
         for name, settings in self.devices.items():
-            if not 0 < len(name) <= TEXT_LENGTH_MAX or not name.isprintable() or {"+", "#", "*"} & set(name):
-                raise UplinkMessageError(f"{name[:80]!r} is no device: give one client id, without +, # and *")
+            check_device_name(name)
             if not isinstance(settings, dict):
                 raise UplinkMessageError(f"the settings of device {name} are no table")
         if (size_bytes := len(self.encode())) > PAYLOAD_BYTES_MAX:
@@ -81,6 +88,16 @@ class Document:
         given, known = from_json(payload, "wanted settings"), [one.name for one in fields(cls)]
         if unknown := given.keys() - known:
             raise UplinkMessageError(f"{min(unknown)[:64]!r} is none of {', '.join(known)}")
+        check_values(get(given, "settings", dict, {}), get(given, "devices", dict, {}))
+        return cls.from_fields(given)
+
+    @classmethod
+    def from_fields(cls, given: dict[str, Any]) -> Self:
+        """The reverse of `to_fields`, without `check_values`: an earlier version may have stored deeper values.
+
+        Raises:
+            UplinkMessageError: they are no document's.
+        """
         return cls(
             version=get(given, "version", int),
             settings=get(given, "settings", dict, {}),
@@ -88,6 +105,45 @@ class Document:
             hold_s=given.get("hold_s", HOLD_S),
             trial_s=given.get("trial_s", TRIAL_S),
         )
+
+
+def check_device_name(name: str) -> None:
+    """Check that a client id can be the last part of a topic.
+
+    Raises:
+        UplinkMessageError: it can't.
+    """
+    if not 0 < len(name) <= TEXT_LENGTH_MAX or not name.isprintable() or {"+", "#", "*"} & set(name):
+        raise UplinkMessageError(f"{name[:80]!r} is no device: give one client id, without +, # and *")
+
+
+def check_values(settings: Mapping[str, Any], devices: Mapping[str, Any]) -> None:
+    """Check that the values of a new document can be stored, and sent as JSON.
+
+    Raises:
+        UplinkMessageError: a value can't; the message names its setting.
+    """
+    of_devices = ((f"devices.{name[:_NAME_LENGTH_SHOWN]}.", table) for name, table in devices.items())
+    for prefix, table in (("", settings), *of_devices):
+        for name, value in table.items() if isinstance(table, dict) else [("", table)]:
+            if mistake := _mistake_in_value(name, 0) or _mistake_in_value(value, 0):
+                shown = (prefix + name[:_NAME_LENGTH_SHOWN]).encode(errors="backslashreplace").decode()
+                raise UplinkMessageError(f"{shown.rstrip('.')}: {mistake}")
+
+
+def _mistake_in_value(value: Any, depth: int) -> str:
+    if isinstance(value, dict | list):
+        if depth >= DEPTH_MAX:
+            return f"has more than {DEPTH_MAX} levels of lists and tables"
+        parts = [*value, *value.values()] if isinstance(value, dict) else value
+        return next(filter(None, (_mistake_in_value(part, depth + 1) for part in parts)), "")
+    if isinstance(value, str):
+        return "has a lone surrogate, which is not valid Unicode" if _SURROGATE.search(value) else ""
+    if isinstance(value, float):
+        return "" if math.isfinite(value) else f"is {value}, which JSON can't represent"
+    if isinstance(value, int):
+        return "" if value.bit_length() <= _INTEGER_BITS_MAX else f"has more than {_INTEGER_BITS_MAX} bits"
+    return "" if value is None else f"is a {type(value).__name__}, which JSON can't represent; put it in quotes"
 
 
 class Applied(NamedTuple):
@@ -148,7 +204,9 @@ class DeviceStandings:
         """
         given = from_json(payload, "devices")
         applied, silent = (strings(get(given, name, list), name) for name in ("applied", "silent"))
-        return cls(applied=applied, silent=silent, refused=get(given, "refused", dict))
+        refused = get(given, "refused", dict)
+        strings(list(refused.values()), "refused")
+        return cls(applied=applied, silent=silent, refused=refused)
 
 
 def as_text(value: Any) -> str:

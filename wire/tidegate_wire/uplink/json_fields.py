@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import reprlib
 from typing import Any, Final
 
 
@@ -43,7 +44,7 @@ def get(fields: Any, key: str, kind: type, default: Any = _MISSING) -> Any:
     if value is _MISSING:
         raise UplinkMessageError(f"{key!r} is missing")
     if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-        raise UplinkMessageError(f"{key!r} is {value!r}, not {kind.__name__}")
+        raise UplinkMessageError(f"{key!r} is {reprlib.repr(value)}, not {kind.__name__}")
     if isinstance(value, int) and value.bit_length() > 64:
         raise UplinkMessageError(f"{key!r} has more than 64 bits")
     return value
