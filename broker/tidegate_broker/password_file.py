@@ -8,8 +8,9 @@ from __future__ import annotations
 import hashlib
 import hmac
 from base64 import b64decode, b64encode
+from collections import Counter
 from dataclasses import dataclass
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from tidegate_wire.errors import ConfigError
 
@@ -22,11 +23,17 @@ SALT_BYTES: Final = 12
 """What mosquitto 2.0 takes; 2.1 writes 64 bytes."""
 USERNAME_BYTES_MAX: Final = 256
 """As many as a client id may have, since one may become the other."""
+MISTAKES_MAX: Final = 100
+"""Wrong lines that are reported; a file with more is the wrong file."""
 
 _HASH_BYTES: Final = 64
 _SHA512: Final = "6"
 _PBKDF2: Final = "7"
 _AGAIN: Final = "write the password anew with `tidegate passwd`, or `mosquitto_passwd -H sha512-pbkdf2`"
+
+
+class UnsupportedAccountError(ConfigError):
+    """An account with which a client could log in to mosquitto, but can't log in here."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +59,9 @@ class PasswordHash:
         """
         kind, *fields = text.removeprefix("$").split("$")
         if kind.startswith("argon2"):
-            raise ConfigError("it is an argon2 hash of mosquitto 2.1, which can't be checked here", hint=_AGAIN)
+            raise UnsupportedAccountError(
+                "it is an argon2 hash of mosquitto 2.1, which can't be checked here", hint=_AGAIN
+            )
         counts = kind == _PBKDF2 and bool(fields) and fields[0].isdecimal() and len(fields[0]) < 10
         iterations = int(fields.pop(0)) if counts else None
         if len(fields) != 2 or kind != (_SHA512 if iterations is None else _PBKDF2) or not text.startswith("$"):
@@ -60,7 +69,8 @@ class PasswordHash:
                 "it is no hash of mosquitto_passwd: $7$iterations$salt$hash, or $6$salt$hash", hint=_AGAIN
             )
         if iterations is not None and not 0 < iterations <= ITERATIONS_MAX:
-            raise ConfigError(f"it has {iterations} iterations; 1 to {ITERATIONS_MAX} are taken", hint=_AGAIN)
+            failure = UnsupportedAccountError if iterations else ConfigError
+            raise failure(f"it has {iterations} iterations; 1 to {ITERATIONS_MAX} are taken", hint=_AGAIN)
         try:
             salt, digest = (b64decode(field, validate=True) for field in fields)
         except ValueError:
@@ -80,42 +90,74 @@ class PasswordHash:
         return f"{kind}${b64encode(self.salt).decode()}${b64encode(self.digest).decode()}"
 
 
-def parse_passwords(text: str, source: str) -> dict[str, PasswordHash]:
-    """The accounts of a password file, by user name; `source` names it in errors.
+class PasswordFile(NamedTuple):
+    """The usable accounts of a file by user name, and an error for each line that is wrong."""
 
-    Raises:
-        ConfigError: a line is no account; the message names it. mosquitto leaves such lines out, and whoever is meant
-            by them.
+    accounts: dict[str, PasswordHash]
+    mistakes: list[ConfigError]
+
+
+def scan_passwords(text: str, source: str) -> PasswordFile:
+    """Read a file as mosquitto 2.0 does: a line that is no account is skipped, and a user's last account wins.
+
+    `source` names the file in the mistakes, of which at most `MISTAKES_MAX` of each kind are kept.
     """
     accounts: dict[str, PasswordHash] = {}
+    mistakes: list[ConfigError] = []
+    counts: Counter[type] = Counter()
     for number, line in enumerate(text.split("\n"), start=1):
         if line.startswith("#") or not line.strip():
             continue
-        where = f"{source}, line {number}"
-        name, colon, rest = (part.strip() for part in line.partition(":"))
-        if not colon:
-            raise ConfigError(f"{where}: there is no colon between a user name and a hash", hint=_AGAIN)
-        check_username(name, where)
-        if name in accounts:
-            raise ConfigError(f"{where}: {name} is there twice", hint="delete the line that is not meant")
         try:
-            accounts[name] = PasswordHash.parse(rest)
+            _add_account(accounts, line, f"{source}, line {number}")
         except ConfigError as error:
-            raise ConfigError(f"{where}: {name}: {error}", hint=error.hint) from error
+            counts[type(error)] += 1
+            if counts[type(error)] <= MISTAKES_MAX:
+                mistakes.append(error)
+    return PasswordFile(accounts, mistakes)
+
+
+def parse_passwords(text: str, source: str) -> dict[str, PasswordHash]:
+    """The accounts of a password file that has no mistakes, by user name; `source` names the file in errors.
+
+    Raises:
+        ConfigError: a line is no account, or repeats a user; the message names the line.
+    """
+    accounts, mistakes = scan_passwords(text, source)
+    if mistakes:
+        raise mistakes[0]
     return accounts
 
 
+def _add_account(accounts: dict[str, PasswordHash], line: str, where: str) -> None:
+    name, colon, rest = (part.strip() for part in line.partition(":"))
+    if not colon:
+        raise ConfigError(f"{where}: there is no colon between a user name and a hash", hint=_AGAIN)
+    try:
+        check_username(name, where)
+    except ConfigError as error:
+        if name and name[0] != "#" and rest.startswith("$"):
+            raise UnsupportedAccountError(str(error), hint="give the device another user name") from error
+        raise
+    try:
+        account = PasswordHash.parse(rest.partition(":")[0].rstrip())  # mosquitto ignores further fields
+    except ConfigError as error:
+        if isinstance(error, UnsupportedAccountError):
+            accounts.pop(name, None)  # this line replaced the earlier password
+        raise type(error)(f"{where}: {name}: {error}", hint=error.hint) from error
+    is_duplicate = name in accounts
+    accounts[name] = account
+    if is_duplicate:
+        raise ConfigError(f"{where}: {name} is there twice", hint="delete the line that is not meant")
+
+
 def with_password(text: str, username: str, password_hash: PasswordHash) -> str:
-    """The password file with the user's new hash, in its place or at the end; all other lines stay as they are."""
-    account = f"{username}:{password_hash}"
+    """The password file with one line for the user, in place of the old ones or at the end; other lines stay."""
     lines = text.removesuffix("\n").split("\n") if text else []
-    for place, line in enumerate(lines):
-        if not line.startswith("#") and line.partition(":")[0].strip() == username:
-            lines[place] = account
-            break
-    else:
-        lines.append(account)
-    return "\n".join(lines) + "\n"
+    is_old = [not line.startswith("#") and line.partition(":")[0].strip() == username for line in lines]
+    kept = [line for line, old in zip(lines, is_old, strict=True) if not old]
+    kept.insert(is_old.index(True) if any(is_old) else len(kept), f"{username}:{password_hash}")
+    return "\n".join(kept) + "\n"
 
 
 def check_username(name: str, where: str) -> None:

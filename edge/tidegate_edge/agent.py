@@ -12,7 +12,7 @@ import structlog
 
 from tidegate_broker import MqttEndpoint
 from tidegate_edge.commands.downlink import Downlink, Handler
-from tidegate_edge.devices.access import DeviceAccess
+from tidegate_edge.devices.access import DeviceAccess, device_access
 from tidegate_edge.devices.broker_store import BrokerStore
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
@@ -73,8 +73,8 @@ class Agent:
         settings = self._settings
         if settings.tls_identity is not None:
             settings.tls_identity.client_context()  # what is wrong with its files shows now
-        rules = {_rules_name(one): _device_access(one) for one in settings.listeners if one.own_rules}
-        rules[""] = _device_access(settings)
+        rules = {_rules_name(one): device_access(settings, one) for one in settings.listeners if one.own_rules}
+        rules[""] = device_access(settings)
         names = (*(stream.name for stream in settings.streams), settings.default_stream)
         try:
             self._log = await EventLog.open(
@@ -174,19 +174,8 @@ class Agent:
 def _rules_name(listener: ListenerSettings) -> str:
     """What sessions remember of the rules that they began under; listeners with the same rules share their sessions."""
     rules = (listener.password_file, listener.acl_file, listener.allow_anonymous, listener.use_username_as_clientid)
-    return " ".join(map(str, rules)) if listener.own_rules else ""
-
-
-def _device_access(settings: EdgeSettings | ListenerSettings) -> DeviceAccess | None:
-    """None where everybody may do everything."""
-    if settings.password_file is None and settings.acl_file is None and not settings.use_username_as_clientid:
-        return None
-    return DeviceAccess(
-        settings.password_file,
-        settings.acl_file,
-        use_username_as_clientid=settings.use_username_as_clientid,
-        allow_anonymous=settings.allow_anonymous,
-    )
+    suffix = "" if listener.use_identity_as_username else " login"
+    return " ".join(map(str, rules)) + suffix if listener.own_rules else ""
 
 
 async def _listen(endpoint: MqttEndpoint, setting: str, listener: ListenerSettings, tls: ServerTls | None) -> Address:

@@ -10,6 +10,7 @@ from typing import Final, Literal, Self
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_broker.limits import EndpointLimits
+from tidegate_edge.devices.acl_file import Dialect
 from tidegate_edge.event_log.schema import STREAMS_MAX
 from tidegate_edge.event_log.settings import LogSettings
 from tidegate_edge.uplink.settings import UplinkSettings
@@ -88,11 +89,14 @@ class ListenerSettings(BaseModel):
     tls_certificate: Path | None = Field(default=None, description="The certificate shown there; unset: the edge's")
     tls_key: Path | None = Field(default=None, description="The key of this listener's tls_certificate")
     tls_authorities: Path | None = Field(default=None, description="Who signs clients' certificates; unset: the edge's")
-    own_rules: bool = Field(default=False, description="The four settings below hold there, in place of the edge's")
+    own_rules: bool = Field(default=False, description="The five settings below hold there, in place of the edge's")
     password_file: Path | None = Field(default=None, description="With own_rules: accounts; unset: nobody logs in")
     acl_file: Path | None = Field(default=None, description="With own_rules: topic rules; unset: everything")
     allow_anonymous: bool = Field(default=False, description="With own_rules: clients without a user name are let in")
     use_username_as_clientid: bool = Field(default=False, description="With own_rules: as the edge's setting")
+    use_identity_as_username: bool = Field(
+        default=True, description="With own_rules, false: a client with a certificate also has to log in"
+    )
 
     @field_validator("listen")
     @classmethod
@@ -111,6 +115,8 @@ class ListenerSettings(BaseModel):
             for name in names:
                 if getattr(self, name) and not getattr(self, switch):
                     raise ValueError(f"the listener {self.listen} has {name}: set {switch} too")
+        if not self.use_identity_as_username and not self.own_rules:
+            raise ValueError(f"the listener {self.listen} has use_identity_as_username: set own_rules too")
         return self
 
 
@@ -176,6 +182,14 @@ class EdgeSettings(LogSettings, UplinkSettings):
     use_username_as_clientid: bool = Field(
         default=False,
         description="A device's name in events is its user name, or its certificate's, whatever client id it gives",
+    )
+    trust_usernames: bool = Field(
+        default=False, description="Without a password_file, accept any user name unchecked, as mosquitto does"
+    )
+    client_id_prefix: str = Field(default="", description="Only clients whose id begins with this text may connect")
+    access_dialect: Dialect = Field(
+        default="tidegate",
+        description="Read password_file and acl_file as this mosquitto does: skip wrong accounts, fill in %u and %c",
     )
     commands: tuple[CommandRule, ...] = Field(
         default=(CommandRule(edge=True),),
@@ -344,7 +358,8 @@ class EdgeSettings(LogSettings, UplinkSettings):
 
     @model_validator(mode="after")
     def _user_names_are_checked(self) -> Self:
-        if self.use_username_as_clientid and self.password_file is None and not self.asks_for_certificates:
+        has_names = self.password_file is not None or self.asks_for_certificates or self.trust_usernames
+        if self.use_username_as_clientid and not has_names:
             raise ValueError("use_username_as_clientid: no device has a user name; set password_file or tls_listen")
         return self
 

@@ -3,29 +3,54 @@
 # ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load the edge
 from __future__ import annotations
 
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_wire.errors import ConfigError
 
 HELP = """\b
 Examples:
   tidegate edge import /etc/mosquitto/mosquitto.conf > edge.toml
+  tidegate edge import mosquitto.conf --mosquitto-version 2.1 --ignore max_qos > edge.toml
 
-Print the settings of an edge that takes this mosquitto's place, and name each line that can't be carried over.
+Print the settings of an edge that replaces this mosquitto, and report each difference on stderr. Run it on mosquitto's
+machine, as a user who may read its files. The exit code is 2 if the edge would allow more than mosquitto did, lock
+clients out, serve nobody, or not start.
 """
 
 
+class MosquittoVersion(StrEnum):
+    """The versions whose configuration can be imported."""
+
+    V2_0 = "2.0"
+    V2_1 = "2.1"
+
+
 def convert(
-    file: Annotated[Path, typer.Argument(help="A mosquitto.conf.", show_default=False)], *, debug: Debug = False
+    file: Annotated[Path, typer.Argument(help="A mosquitto.conf.", show_default=False)],
+    *,
+    mosquitto_version: Annotated[
+        MosquittoVersion | None, typer.Option(help="The version that ran it; by default 2.0, unless FILE needs 2.1.")
+    ] = None,
+    ignore: Annotated[
+        list[str] | None, typer.Option(metavar="DIRECTIVE", help="A directive to do without; may be repeated.")
+    ] = None,
+    debug: Debug = False,
 ) -> None:
-    """Turn mosquitto's settings into an edge's."""
+    """Convert mosquitto's configuration into an edge's settings."""
     with failures_reported(debug=debug, prints_data=True), extra_required("edge import", "edge"):
         from tidegate_edge.mosquitto_import.converter import convert
 
-        converted = convert(file)
+        converted = convert(file, version=mosquitto_version.value if mosquitto_version else None, ignored=ignore or ())
         typer.echo(converted.toml, nl=False)
-        for line in converted.left_out:
-            say(line)
+        for finding in converted.findings:
+            say(str(finding))
+        if converted.errors:
+            raise ConfigError(
+                "an edge with these settings can't replace this mosquitto yet",
+                hint="keep mosquitto running, fix the errors above, and import again",
+            )

@@ -6,19 +6,32 @@
     pattern readwrite devices/%u/#       for everybody; %u is the user name, %c the client id
 
 What no rule names is forbidden. A deny wins over what else matches; a user's own topics win over patterns.
+
+mosquitto 2.0 and 2.1 fill in %u and %c differently: see `Dialect`.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Flag
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from tidegate_broker.access import Client
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
+
+Dialect = Literal["tidegate", "mosquitto-2.0", "mosquitto-2.1"]
+"""How %u and %c are filled in:
+
+                   inside a level   a name with a slash   a name that begins with $, at the start of a pattern
+    tidegate       filled in        matches nothing       matches
+    mosquitto-2.0  filled in        is several levels     matches
+    mosquitto-2.1  stays as it is   matches nothing       matches nothing
+"""
+_PLACEHOLDER: Final = re.compile("%[cu]")
 
 
 class Right(Flag):
@@ -54,23 +67,34 @@ class AccessRules:
     topics: dict[str | None, list[Rule]] = field(default_factory=dict)
     """By user name; None: clients without one."""
     patterns: list[Rule] = field(default_factory=list)
+    dialect: Dialect = "tidegate"
+
+    @property
+    def grants_nothing(self) -> bool:
+        """Whether no client may publish or receive anything."""
+        return not any(rule.rights for rules in (*self.topics.values(), self.patterns) for rule in rules)
+
+    @property
+    def depends_on_dialect(self) -> bool:
+        """Whether a pattern has %u or %c."""
+        return any(_PLACEHOLDER.search(level) for rule in self.patterns for level in rule.levels)
 
     def allow(self, client: Client, right: Right, topic: str) -> bool:
         """Whether a client has a right on a topic."""
         levels = topic.split("/")
         verdict = _verdict(self.topics.get(client.username, ()), right, levels)
         if verdict is None and self.patterns and not _has_wildcard(client):
-            verdict = _verdict(_written_out(self.patterns, client), right, levels)
+            verdict = _verdict(_filled_in(self.patterns, client, self.dialect), right, levels)
         return verdict is True
 
 
-def parse_acl(text: str, source: str) -> AccessRules:
+def parse_acl(text: str, source: str, dialect: Dialect = "tidegate") -> AccessRules:
     """Read a file; `source` names it in errors.
 
     Raises:
         ConfigError: a line is no rule; the message names it.
     """
-    rules = AccessRules()
+    rules = AccessRules(dialect=dialect)
     username: str | None = None
     for number, line in enumerate(text.split("\n"), start=1):
         if line.startswith("#") or not line.strip():
@@ -106,7 +130,8 @@ def _rule(text: str) -> Rule:
         raise ConfigError(f"{word[:40]!r} is not read, write, readwrite or deny")
     topic_filter = topic_filter.strip()
     try:
-        check_topic_filter(topic_filter)
+        # In a rule, $share is a level like any other; the space keeps it from being checked as a shared subscription.
+        check_topic_filter(topic_filter.replace("$share/", "$share /", 1))
     except MqttError as error:
         raise ConfigError(str(error)) from error
     return Rule(tuple(topic_filter.split("/")), rights)
@@ -128,11 +153,16 @@ def _has_wildcard(client: Client) -> bool:
     return any(sign in name for name in (client.client_id, client.username or "") for sign in "+#")
 
 
-def _written_out(patterns: list[Rule], client: Client) -> Iterable[Rule]:
-    """The patterns as they are for one client; %u is left out for one without a name. A name is one level: with a slash
-    in it, it matches nothing.
-    """
+def _filled_in(patterns: list[Rule], client: Client, dialect: Dialect) -> Iterable[Rule]:
+    """The patterns with the client's names in them. A pattern with %u does not apply to a client without a name."""
     names = {"%c": client.client_id, "%u": client.username or ""}
     for levels, rights in patterns:
-        if client.username is not None or "%u" not in levels:
-            yield Rule(tuple(names.get(level, level) for level in levels), rights)
+        if client.username is None and any("%u" in level for level in levels):
+            continue
+        if dialect == "mosquitto-2.1":
+            is_empty = any(names.get(level) == "" for level in levels)
+            if not is_empty and not names.get(levels[0], "").startswith("$"):
+                yield Rule(tuple(names.get(level, level) for level in levels), rights)
+            continue
+        filled = [_PLACEHOLDER.sub(lambda found: names[found[0]], level) if "%" in level else level for level in levels]
+        yield Rule(tuple("/".join(filled).split("/") if dialect == "mosquitto-2.0" else filled), rights)
