@@ -113,7 +113,7 @@ def _danger_in(name: str, value: Any) -> str:
     """Why a valid value could still cut the edge off, when nobody is at the site to correct it."""
     if "\\u0000" in as_text(value).replace("\\\\", ""):
         return "has a NUL character"
-    annotation = EdgeSettings.model_fields[name].annotation
+    annotation: Any = EdgeSettings.model_fields[name].annotation
     if value is None or not {int, float} & {annotation, *get_args(annotation)}:
         return ""
     number = TypeAdapter[Any](annotation).validate_python(value)  # it may be given as text

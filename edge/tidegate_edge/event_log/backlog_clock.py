@@ -32,6 +32,7 @@ class BacklogClock:
     def __init__(self, connection: sqlite3.Connection, state: LogState) -> None:
         """Continue from what the log has saved, and put the spans into `state`."""
         self._boot = BootClock()
+        self._base_ms: int
         boot_id, self._base_ms, saved_ms, spans = stored_meta(connection, _META_KEY) or ("", 0, 0, [])
         is_same_boot = boot_id == self._boot.boot_id and self.now_ms() > saved_ms - JUMP_MS_MIN
         if not is_same_boot:
