@@ -125,6 +125,17 @@ class BridgeSettings(BaseModel):
         le=64 * 1024 * 1024,
         description="The largest record batch taken; the bridge warns where a stream's max.message.bytes is less.",
     )
+    records_bytes_max: int = Field(
+        default=16 * 1024 * 1024,
+        ge=1_024,
+        le=64 * 1024 * 1024,
+        description="The most bytes that a batch may decompress to. A value below batch_bytes_max counts as that.",
+    )
+    edge_streams_max: int = Field(
+        default=100,
+        ge=0,
+        description="How many streams one edge may create while this bridge runs. Existing streams do not count.",
+    )
     window_batches_max: int = Field(
         default=32, ge=1, le=1_000, description="How many batches an edge is told to have in flight at most."
     )

@@ -10,11 +10,17 @@ TIME_MS = 1_700_000_000_000
 SENT_MS = TIME_MS + 50
 
 
+def own_headers(edge: str = "edge-1", sequence: int = 1) -> list[tuple[bytes, bytes | None]]:
+    texts = {"edge": edge, "topic": "plant/meter", "sequence": sequence, "received": TIME_MS}
+    return [(name.encode(), str(value).encode()) for name, value in texts.items()]
+
+
 def cut(
     producer_id: int,
     base_sequence: int,
     values: list[bytes],
     *,
+    edge: str = "edge-1",
     producer_epoch: int = 0,
     compression: Compression = Compression.ZSTD,
     is_control: bool = False,
@@ -29,7 +35,7 @@ def cut(
         is_transactional=is_transactional,
     )
     for index, value in enumerate(values):
-        builder.append(TIME_MS + index, b"device", value)
+        builder.append(TIME_MS + index, b"device", value, own_headers(edge, max(0, base_sequence) + index + 1))
     return builder.build()
 
 
@@ -43,4 +49,5 @@ def checked(producer_id: int, base_sequence: int, count: int = 1, *, text: str =
         header=check_batch(record_batch),
         record_batch=record_batch,
         sent_ms=SENT_MS,
+        records_bytes=len(record_batch),
     )

@@ -23,12 +23,14 @@ GOOD = cut(7, 0, [b"value"])
 
 def _check(record_batch: bytes) -> CheckedBatch | AckError:
     return check_form(
-        "edge-1", Batch(stream="telemetry", partition=3, record_batch=record_batch, sent_ms=SENT_MS), LIMIT
+        "edge-1", Batch(stream="telemetry", partition=3, record_batch=record_batch, sent_ms=SENT_MS), LIMIT, LIMIT
     )
 
 
 def _checked(stream: str, partition: int = 0) -> CheckedBatch:
-    result = check_form("edge-1", Batch(stream=stream, partition=partition, record_batch=GOOD, sent_ms=SENT_MS), LIMIT)
+    result = check_form(
+        "edge-1", Batch(stream=stream, partition=partition, record_batch=GOOD, sent_ms=SENT_MS), LIMIT, LIMIT
+    )
     assert isinstance(result, CheckedBatch)
     return result
 

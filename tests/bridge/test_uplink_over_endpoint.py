@@ -289,7 +289,7 @@ async def test_hundreds_of_batches_of_many_edges_arrive_each_once(stage: Stage) 
             for number, edge in enumerate(edges):
                 producer_id = producers[edge.edge]
                 assert producer_id is not None
-                record_batch = cut(producer_id, sequence, [struct.pack(">ii", number, sequence)])
+                record_batch = cut(producer_id, sequence, [struct.pack(">ii", number, sequence)], edge=edge.edge)
                 edge.send(record_batch, partition=number % 2)
         for edge in edges:
             await edge.wait_for_stored(range(30))

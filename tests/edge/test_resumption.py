@@ -89,7 +89,14 @@ class World:
                 header = BatchHeader.parse(data)
                 self.progress.stored(
                     CheckedBatch(
-                        edge="e", stream="s", partition=batch.partition, header=header, record_batch=data, sent_ms=0
+                        edge="e",
+                        stream="s",
+                        partition=batch.partition,
+                        header=header,
+                        record_batch=data,
+                        sent_ms=0,
+                        records_bytes=len(data),
+                        last_sequence=self.core[-1][0],
                     ),
                     len(self.core),
                     0,

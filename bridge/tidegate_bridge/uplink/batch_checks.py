@@ -1,5 +1,7 @@
-"""Is what an edge sent one record batch that may go to the core as it is? No I/O; the order of the checks is part of
-the uplink's contract (size, form, whose producer id, which stream, which partition).
+"""The checks of a batch that need only its header: size, form, stream and partition. No I/O.
+
+The order of all checks is part of the uplink's contract: size, form, records (`record_checks`), producer id, stream,
+partition.
 """
 
 from __future__ import annotations
@@ -11,7 +13,8 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from tidegate_bridge.kafka.api import TopicSpec
-from tidegate_wire.records import BatchError, BatchHeader, CorruptBatch, check_batch
+from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, CorruptBatch, check_batch
+from tidegate_wire.records.compression import portable_zstd_bytes
 from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.messages import Ack, AckError, Batch
 
@@ -53,7 +56,11 @@ class StreamPolicy:
         return TopicSpec(partitions=partitions, configs={}, configs_if_known=_ANY_TIME)
 
 
-MALFORMED = "malformed_batch"
+MALFORMED: Final = "malformed_batch"
+TOO_LARGE: Final = "message_too_large"
+
+TIMESTAMP_MS_MAX: Final = (2**63 - 1) // 1_000_000
+"""The year 2262. Neither a Linux clock nor a reader that counts nanoseconds in 64 bits goes further."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +74,10 @@ class CheckedBatch:
     record_batch: bytes | memoryview
     sent_ms: int
     """By the edge's clock."""
+    records_bytes: int
+    """The size of the records after decompression."""
+    last_sequence: int = 0
+    """The header `sequence` of the last record. It is known once the records are checked."""
 
     def ack(self, *, offset: int | None = None, error: AckError | None = None) -> Ack:
         """The answer to this batch."""
@@ -107,25 +118,23 @@ def try_parse_header(batch: Batch) -> BatchHeader | None:
         return None
 
 
-def check_form(edge: str, batch: Batch, batch_bytes_max: int) -> CheckedBatch | AckError:
+def check_form(edge: str, batch: Batch, batch_bytes_max: int, records_bytes_max: int) -> CheckedBatch | AckError:
     """Size, and whether it is exactly one batch of events that an idempotent producer wrote."""
     size_bytes = len(batch.record_batch)
     if size_bytes > batch_bytes_max:
-        return refuse("message_too_large", f"the batch has {size_bytes} bytes; the limit is {batch_bytes_max}")
+        return refuse(TOO_LARGE, f"the batch has {size_bytes} bytes; the limit is {batch_bytes_max}")
     try:
         header = check_batch(batch.record_batch)
+        _check_header(header)
+        payload = memoryview(batch.record_batch)[HEADER_BYTES:]
+        records_bytes = portable_zstd_bytes(payload) if header.compression is Compression.ZSTD else len(payload)
     except CorruptBatch as error:
         return refuse("corrupt_message", str(error))
     except BatchError as error:
         return refuse(MALFORMED, str(error))
-    if header.is_control or header.is_transactional:
-        return refuse(MALFORMED, "control and transactional batches are not for edges")
-    if not header.has_producer_id or header.producer_epoch < 0 or header.base_sequence < 0:
-        return refuse(MALFORMED, "a batch needs producer id, epoch and base sequence, or it can't be recognised again")
-    if header.record_count == 0 or header.has_gaps:
-        return refuse(
-            MALFORMED, f"{header.record_count} records with a last offset delta of {header.last_offset_delta}"
-        )
+    if records_bytes > (bytes_max := max(records_bytes_max, batch_bytes_max)):
+        reason = f"the batch decompresses to {records_bytes} bytes; the bridge's records_bytes_max is {bytes_max}"
+        return refuse(TOO_LARGE, reason)
     return CheckedBatch(
         edge=edge,
         stream=batch.stream,
@@ -133,7 +142,21 @@ def check_form(edge: str, batch: Batch, batch_bytes_max: int) -> CheckedBatch | 
         header=header,
         record_batch=batch.record_batch,
         sent_ms=batch.sent_ms,
+        records_bytes=records_bytes,
     )
+
+
+def _check_header(header: BatchHeader) -> None:
+    if header.is_control or header.is_transactional:
+        raise BatchError("control and transactional batches are not for edges")
+    if not header.has_producer_id or header.producer_epoch < 0 or header.base_sequence < 0:
+        raise BatchError("a batch needs producer id, epoch and base sequence, or it can't be recognised again")
+    if header.record_count == 0 or header.has_gaps:
+        raise BatchError(f"{header.record_count} records with a last offset delta of {header.last_offset_delta}")
+    if header.attributes not in (Compression.NONE, Compression.ZSTD):
+        raise BatchError(f"the batch has the attributes {header.attributes:#x}; an edge may only set the codec zstd")
+    if not 0 <= header.base_timestamp_ms <= header.max_timestamp_ms <= TIMESTAMP_MS_MAX:
+        raise BatchError("the batch's first and highest timestamp are not in order between the years 1970 and 2262")
 
 
 def check_stream(batch: CheckedBatch, policy: StreamPolicy) -> AckError | None:

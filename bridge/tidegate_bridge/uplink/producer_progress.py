@@ -8,16 +8,10 @@ still has a producer's last batch before an edge drops anything.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, Self
 
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
-from tidegate_wire.records import HEADER_BYTES, BatchError
-from tidegate_wire.records.compression import decompress
-from tidegate_wire.records.reader import RECORDS_BYTES_MAX
-from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint
-from tidegate_wire.uplink.event import HEADER_SEQUENCE
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
 from tidegate_wire.uplink.resumption import OPEN_END, Mark, Reach, read_epochs, read_row
 
@@ -27,8 +21,8 @@ RECORDS_OF_EDGE_MAX: Final = 400
 TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Of all records, some 250 bytes each; beyond it each new one takes the place of its edge's oldest."""
 
-UNREAD_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Of the last batches of all partitions. Most are followed by another before anybody asks, and are never unpacked."""
+EDGE_BYTES_MAX: Final = 512 * 1024
+"""One edge's share of the table. Beyond it, each new record of that edge replaces its oldest."""
 
 WRITE_AFTER_S_MIN: Final = 1.0
 WRITE_AFTER_S_MAX: Final = 3_600.0
@@ -85,8 +79,8 @@ class _Writing:
     write_after_s: float = WRITE_AFTER_S_MIN
     due_s: float | None = None
     """None: its record is written."""
-    unread: dict[tuple[str, int], tuple[CheckedBatch, int]] = field(default_factory=dict)
-    """By stream and partition, each with its offset."""
+    marks: dict[tuple[str, int], Mark] = field(default_factory=dict)
+    """By stream and partition, the progress that is not in its record yet."""
 
 
 class Progress:
@@ -97,7 +91,9 @@ class Progress:
         self._records: dict[str, dict[int, bytes]] = {}
         self._records_bytes = 0
         self._writing: dict[str, _Writing] = {}
-        self._unread_bytes = 0
+        self._edge_bytes: dict[str, int] = {}
+        self._unwritten: set[str] = set()
+        """The edges whose record is due to be written."""
 
     def learn(self, producer_id: int, value: bytes) -> None:
         """A record was read or written. Several bridges may each know a part of one producer's way."""
@@ -115,7 +111,7 @@ class Progress:
                 for partition, mark in reach.marks.items():
                     record.advance(stream, partition, mark)
         elif known is not None:
-            self._read_batches(record.edge)
+            self._apply_marks(record.edge)
         self._keep(producer_id, record)
 
     def stored(self, batch: CheckedBatch, offset: int | None, now_s: float) -> None:
@@ -130,23 +126,17 @@ class Progress:
             self._write_down(batch.edge)
             writing = self._writing[batch.edge] = _Writing(producer_id)
         key = batch.stream, batch.partition
-        before, before_offset = writing.unread.get(key, (None, -1))
-        if before_offset >= offset:
-            self._read_batches(batch.edge)  # one that was sent again must not hide a later one
-        elif before is not None:
-            self._unread_bytes -= len(before.record_batch)
-        writing.unread[key] = batch, offset
-        self._unread_bytes += len(batch.record_batch)
+        known = writing.marks.get(key, Mark(0, None))
+        if known.sequence < batch.last_sequence < OPEN_END // 2:  # a retransmission must not hide a later batch
+            writing.marks[key] = Mark(batch.last_sequence, offset)
         if writing.due_s is None:
             writing.due_s = now_s + writing.write_after_s
-        if self._unread_bytes > UNREAD_BYTES_MAX:
-            for edge in self._writing:
-                self._read_batches(edge)
+            self._unwritten.add(batch.edge)
 
     def write_due(self, now_s: float, is_away: Callable[[str], bool]) -> None:
         """Have the records written whose time has come, or whose edge has gone."""
-        for edge, writing in self._writing.items():
-            if writing.due_s is not None and (now_s >= writing.due_s or is_away(edge)):
+        for edge in list(self._unwritten):
+            if now_s >= (self._writing[edge].due_s or 0.0) or is_away(edge):
                 self._write_down(edge)
 
     def reaches(self, edge: str, cluster: str) -> dict[str, dict[int, Reach]]:
@@ -162,21 +152,20 @@ class Progress:
     def _write_down(self, edge: str) -> None:
         writing = self._writing.get(edge)
         if writing is not None and writing.due_s is not None:
-            self._read_batches(edge)
+            self._apply_marks(edge)
+            self._unwritten.discard(edge)
             writing.due_s, writing.write_after_s = None, min(WRITE_AFTER_S_MAX, 2 * writing.write_after_s)
             if (value := self._records[edge].get(writing.producer_id)) is not None:
                 self._write(str(writing.producer_id), value)
 
-    def _read_batches(self, edge: str) -> None:
+    def _apply_marks(self, edge: str) -> None:
         writing = self._writing.get(edge)
-        if writing is None or not writing.unread:
+        if writing is None or not writing.marks:
             return
-        batches, writing.unread = writing.unread.values(), {}
-        self._unread_bytes -= sum(len(batch.record_batch) for batch, _ in batches)
+        marks, writing.marks = writing.marks, {}
         if (record := self._record(edge, writing.producer_id)) is not None:
-            for batch, offset in batches:
-                with suppress(BatchError, ValueError):  # not laid out as an edge does it
-                    record.advance(batch.stream, batch.partition, Mark(_last_sequence(batch), offset))
+            for (stream, partition), mark in marks.items():
+                record.advance(stream, partition, mark)
             self._keep(writing.producer_id, record)
 
     def _record(self, edge: str, producer_id: int) -> ProducerRecord | None:
@@ -185,33 +174,18 @@ class Progress:
 
     def _keep(self, producer_id: int, record: ProducerRecord) -> None:
         records, value = self._records.setdefault(record.edge, {}), record.encode()
-        self._records_bytes += len(value) - len(records.pop(producer_id, b""))
+        self._count_bytes(record.edge, len(value) - len(records.pop(producer_id, b"")))
         records[producer_id] = value
-        if len(records) > (RECORDS_OF_EDGE_MAX if self._records_bytes <= TABLE_BYTES_MAX else 2):
-            self._records_bytes -= len(records.pop(next(iter(records))))
+        is_full = self._records_bytes > TABLE_BYTES_MAX
+        if len(records) > (2 if is_full else RECORDS_OF_EDGE_MAX):
+            self._drop_oldest(record.edge)
+        while len(records) > 2 and self._edge_bytes[record.edge] > EDGE_BYTES_MAX:
+            self._drop_oldest(record.edge)
 
+    def _drop_oldest(self, edge: str) -> None:
+        records = self._records[edge]
+        self._count_bytes(edge, -len(records.pop(next(iter(records)))))
 
-def _last_sequence(batch: CheckedBatch) -> int:
-    """That of the last record, 0 if it has none; the others are stepped over, ten times as fast as they are read."""
-    data = bytes(decompress(batch.header.compression, memoryview(batch.record_batch)[HEADER_BYTES:], RECORDS_BYTES_MAX))
-
-    def take(at: int) -> tuple[bytes, int]:
-        size, start = decode_varint(data, at)
-        end = start + max(0, size)
-        return data[start:end], end
-
-    at = 0
-    for _ in range(batch.header.record_count - 1):
-        size, at = decode_varint(data, at)
-        at += abs(size)
-    for _ in ("length", "attributes", "time", "offset"):
-        at = decode_varint(data, at, VARLONG_BYTES_MAX)[1]
-    for _ in ("key", "value"):
-        at = take(at)[1]
-    headers, at = decode_varint(data, at)
-    for _ in range(headers):
-        name, at = take(at)
-        value, at = take(at)
-        if name == HEADER_SEQUENCE.encode():
-            return int(value) if int(value) < OPEN_END // 2 else 0
-    return 0
+    def _count_bytes(self, edge: str, size_bytes: int) -> None:
+        self._records_bytes += size_bytes
+        self._edge_bytes[edge] = self._edge_bytes.get(edge, 0) + size_bytes

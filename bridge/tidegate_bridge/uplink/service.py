@@ -35,12 +35,15 @@ from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, chec
 from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.record_pattern import record_pattern
+from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.event import BRIDGES_STREAM
+from tidegate_wire.uplink.json_fields import from_portable_json
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusReport
 from tidegate_wire.uplink.topics import UplinkKind, topic
@@ -112,6 +115,9 @@ class UplinkService:
         self.stats = UplinkStats()
         self._publish = publish
         self._batch_bytes_max = settings.batch_bytes_max
+        self._records_bytes_max = settings.records_bytes_max
+        self._verifier = Verifier()
+        record_pattern()  # compiled now, so that it does not delay the first batch
         self._window = InFlightWindow(
             batches_max=settings.in_flight_batches_max,
             bytes_max=settings.in_flight_bytes_max,
@@ -192,6 +198,7 @@ class UplinkService:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._verifier.close()
         await self._say_goodbye()
         await self._hellos.close()
         await self._admission.close()
@@ -291,7 +298,7 @@ class UplinkService:
     def _receive_presence(self, edge: str, payload: bytes, *, is_retained: bool) -> None:
         if len(payload) > PRESENCE_BYTES_MAX:
             raise UplinkMessageError(f"presence: {len(payload)} bytes; the limit is {PRESENCE_BYTES_MAX}")
-        presence = StatusReport.decode(payload)
+        presence = StatusReport.from_fields(from_portable_json(payload, "presence"))
         if presence.edge != edge:
             raise UplinkMessageError("presence: it names another edge than its topic does")
         if not self._presences.put(presence, payload, is_retained=is_retained):
@@ -300,7 +307,7 @@ class UplinkService:
     def _receive_batch(self, edge: str, payload: bytes, done: Done) -> None:
         self.stats.batches += 1
         batch = Batch.decode(payload)
-        checked = check_form(edge, batch, self._batch_bytes_max)
+        checked = check_form(edge, batch, self._batch_bytes_max, self._records_bytes_max)
         if isinstance(checked, AckError):
             ack = make_ack(batch.stream, batch.partition, try_parse_header(batch), error=checked)
             self._send_ack(edge, ack)
@@ -312,22 +319,26 @@ class UplinkService:
             self._send_ack(edge, checked.ack(error=error))
             done()
             return
-        self._admit(checked, size_bytes, done)
 
-    def _admit(self, checked: CheckedBatch, size_bytes: int, done: Done) -> None:
-        edge = checked.edge
+        def verified(result: CheckedBatch | AckError) -> None:
+            if isinstance(result, AckError):
+                self._settle(checked, size_bytes, done, None, result)
+            else:
+                self._admission.admit(result, partial(self._settle, result, size_bytes, done))
 
-        def settled(offset: int | None, error: AckError | None) -> None:
-            self._window.release(edge, size_bytes)
-            if error is None:
-                self._producers.progress.stored(checked, offset, time.monotonic())
-                self.stats.stored += 1
-                self.stats.stored_events += checked.header.record_count
-                self.stats.stored_bytes += size_bytes
-            self._send_ack(edge, checked.ack(offset=offset, error=error))
-            done()
+        self._verifier.verify(checked, verified)
 
-        self._admission.admit(checked, settled)
+    def _settle(
+        self, batch: CheckedBatch, size_bytes: int, done: Done, offset: int | None, error: AckError | None
+    ) -> None:
+        self._window.release(batch.edge, size_bytes)
+        if error is None:
+            self._producers.progress.stored(batch, offset, time.monotonic())
+            self.stats.stored += 1
+            self.stats.stored_events += batch.header.record_count
+            self.stats.stored_bytes += size_bytes
+        self._send_ack(batch.edge, batch.ack(offset=offset, error=error))
+        done()
 
     def _send_ack(self, edge: str, ack: Ack) -> None:
         if ack.error is not None:

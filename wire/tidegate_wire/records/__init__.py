@@ -1,6 +1,13 @@
 """Kafka record batches (magic 2): written once, at the edge, and moved unchanged by everyone after it."""
 
-from tidegate_wire.records.builder import NO_HEADERS, Header, RecordBatchBuilder, encode_headers, encode_record_body
+from tidegate_wire.records.builder import (
+    NO_HEADERS,
+    Header,
+    RecordBatchBuilder,
+    encode_headers,
+    encode_record_body,
+    replace_records,
+)
 from tidegate_wire.records.compression import ZSTD_LEVEL_DEFAULT
 from tidegate_wire.records.errors import (
     BatchError,
@@ -50,6 +57,7 @@ __all__ = [
     "iter_batches",
     "read_fetched_records",
     "read_records",
+    "replace_records",
     "stamp",
     "stamp_log_append_time",
 ]

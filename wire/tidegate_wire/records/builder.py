@@ -24,6 +24,7 @@ from tidegate_wire.records.header import (
     HEADER_BYTES,
     LENGTH_PREFIX_BYTES,
     MAGIC,
+    BatchHeader,
     Compression,
 )
 from tidegate_wire.records.varint import SMALL_VARINTS, SMALL_VARINTS_COUNT, encode_varint
@@ -45,6 +46,15 @@ def encode_headers(headers: Sequence[Header]) -> bytes:
 def encode_record_body(key: bytes | None, value: bytes | None, headers: bytes = NO_HEADERS) -> bytes:
     """A record's body; `headers` comes from `encode_headers`."""
     return b"".join((_nullable(key), _nullable(value), headers))
+
+
+def replace_records(header: BatchHeader, records: bytes) -> bytes:
+    """Return the batch of `header` with other encoded records, which have the same count and timestamps."""
+    assert header.compression in {Compression.NONE, Compression.ZSTD}, header.compression
+    payload = compress_zstd(records) if header.compression is Compression.ZSTD else records
+    header = header._replace(batch_length=HEADER_BYTES - LENGTH_PREFIX_BYTES + len(payload))
+    crc = crc32c(payload, crc32c(HEADER.pack(*header)[CRC_START:]))
+    return HEADER.pack(*header._replace(crc=crc)) + payload
 
 
 def _nullable(value: bytes | None) -> bytes:

@@ -59,6 +59,42 @@ def decompress(codec: Compression, data: Buffer, bytes_max: int) -> Buffer:
     return _DECOMPRESSORS[codec](data, bytes_max)
 
 
+def portable_zstd_bytes(data: Buffer) -> int:
+    """Return the decompressed size of a zstd frame, without decompressing it.
+
+    Raises:
+        MalformedRecords: the frame does not state its size, or needs more memory than every decoder has.
+    """
+    try:
+        frame = zstandard.get_frame_parameters(data)
+    except zstandard.ZstdError as error:
+        raise MalformedRecords(f"zstd: {error}") from error
+    if data[:4] != zstandard.FRAME_HEADER or frame.content_size in (0, zstandard.CONTENTSIZE_UNKNOWN):
+        raise MalformedRecords("zstd: the records are not in a frame that states its size")
+    if frame.window_size > _ZSTD_WINDOW_BYTES_MAX:
+        raise MalformedRecords(f"zstd: a window of {frame.window_size} bytes; the limit is {_ZSTD_WINDOW_BYTES_MAX}")
+    return frame.content_size
+
+
+def decompress_portable_zstd(data: Buffer) -> bytes:
+    """Decompress exactly one frame that every Kafka client can read. The caller has limited `portable_zstd_bytes`.
+
+    Raises:
+        MalformedRecords: it is damaged, or bytes follow it.
+    """
+    size_bytes = portable_zstd_bytes(data)
+    records = _unzstd(data, size_bytes)
+    if size_bytes > zstandard.get_frame_parameters(data).window_size:
+        # Java decompresses as a stream, which fails where a match reaches further back than the window.
+        try:
+            streamed = zstandard.ZstdDecompressor().decompressobj().decompress(data)
+        except zstandard.ZstdError as error:
+            raise MalformedRecords(f"zstd: {error}") from error
+        if streamed != records:
+            raise MalformedRecords("zstd: the frame refers to bytes outside its window")
+    return records
+
+
 def _stored(data: Buffer, bytes_max: int) -> Buffer:
     if len(data) > bytes_max:
         raise _too_large(bytes_max)

@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
 import reprlib
+from collections.abc import Iterable
 from typing import Any, Final
+
+DEPTH_MAX: Final = 200
+"""How deep lists and objects may be nested. Far deeper ones exhaust the stack of whatever handles them next."""
+
+PORTABLE_DEPTH_MAX: Final = 16
+"""The same for JSON that the bridge passes on unchanged. Common parsers stop at 64 levels."""
 
 
 class UplinkMessageError(ValueError):
@@ -22,13 +30,71 @@ def from_json(payload: bytes | memoryview, kind: str) -> dict[str, Any]:
     Raises:
         UplinkMessageError: it is none.
     """
+    return _load(bytes(payload), kind, DEPTH_MAX)
+
+
+def from_portable_json(payload: bytes, kind: str) -> dict[str, Any]:
+    """Like `from_json`, but only for JSON in which every other parser sees the same values.
+
+    Parsers differ in which of two equal keys they take, and some ignore a key's case or end it at a NUL character.
+
+    Raises:
+        UplinkMessageError: it is not an object in UTF-8, a key is ambiguous, or a value is not valid JSON.
+    """
+    if json.detect_encoding(payload) != "utf-8":
+        raise UplinkMessageError(f"{kind}: the payload is not JSON in UTF-8")
+    fields = _load(
+        payload, kind, PORTABLE_DEPTH_MAX, object_pairs_hook=_unambiguous, parse_constant=_finite, parse_float=_finite
+    )
+    if not payload.isascii() or b"\\u" in payload:
+        try:
+            to_json(fields)
+        except UnicodeEncodeError as error:
+            raise UplinkMessageError(f"{kind}: a string is not valid Unicode") from error
+    return fields
+
+
+def _load(payload: bytes, kind: str, depth_max: int, **hooks: Any) -> dict[str, Any]:
     try:
-        fields = json.loads(bytes(payload))
+        fields = json.loads(payload, **hooks)
+    except UplinkMessageError as error:
+        raise UplinkMessageError(f"{kind}: {error}") from error
     except (ValueError, RecursionError) as error:
         raise UplinkMessageError(f"{kind}: the payload is not JSON") from error
     if not isinstance(fields, dict):
         raise UplinkMessageError(f"{kind}: the payload is not a JSON object")
+    if payload.count(b"[") + payload.count(b"{") > depth_max and _is_deeper(fields, depth_max):
+        raise UplinkMessageError(f"{kind}: the payload is nested more than {depth_max} levels deep")
     return fields
+
+
+def _is_deeper(fields: dict[str, Any], depth_max: int) -> bool:
+    level: list[Any] = [fields]
+    for _ in range(depth_max):
+        level = [
+            value
+            for outer in level
+            for value in (outer.values() if type(outer) is dict else outer)
+            if type(value) in (dict, list)
+        ]
+        if not level:
+            return False
+    return True
+
+
+def _unambiguous(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in fields or (key != "edge" and key.casefold().partition("\0")[0] == "edge"):
+            raise UplinkMessageError(f"the key {reprlib.repr(key)} is repeated, or may be taken for 'edge'")
+        fields[key] = value
+    return fields
+
+
+def _finite(text: str) -> float:
+    if not math.isfinite(number := float(text)):
+        raise UplinkMessageError(f"{text[:20]} is not a finite number")
+    return number
 
 
 _MISSING: Final = object()
@@ -45,8 +111,10 @@ def get(fields: Any, key: str, kind: type, default: Any = _MISSING) -> Any:
         raise UplinkMessageError(f"{key!r} is missing")
     if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
         raise UplinkMessageError(f"{key!r} is {reprlib.repr(value)}, not {kind.__name__}")
-    if isinstance(value, int) and value.bit_length() > 64:
+    if isinstance(value, int) and not -(2**63) <= value < 2**63:
         raise UplinkMessageError(f"{key!r} has more than 64 bits")
+    if isinstance(value, str) and not value.isascii():
+        _check_unicode(value, key)
     return value
 
 
@@ -67,4 +135,13 @@ def strings(values: list[Any], key: str) -> list[str]:
     """
     if not all(isinstance(value, str) for value in values):
         raise UplinkMessageError(f"{key!r} holds something that is not a string")
+    _check_unicode("".join(values), key)
     return values
+
+
+def _check_unicode(text: str, key: str) -> None:
+    """JSON can spell half a surrogate pair, which can't be encoded, logged or stored."""
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        raise UplinkMessageError(f"{key!r} is not valid Unicode") from error

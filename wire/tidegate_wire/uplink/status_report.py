@@ -127,7 +127,15 @@ class StatusReport:
         Raises:
             UplinkMessageError: it is not a presence.
         """
-        fields = from_json(payload, "presence")
+        return cls.from_fields(from_json(payload, "presence"), with_devices=with_devices)
+
+    @classmethod
+    def from_fields(cls, fields: dict[str, Any], *, with_devices: bool = True) -> Self:
+        """Read the JSON object of a payload.
+
+        Raises:
+            UplinkMessageError: it is not a status report.
+        """
         return cls(
             edge=get(fields, "edge", str),
             online=get(fields, "online", bool),
