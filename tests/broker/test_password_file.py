@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from contextlib import suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -13,9 +14,12 @@ from hypothesis import strategies as st
 from tests.support.peers import require_peer
 from tidegate_broker.password_file import (
     ITERATIONS_MAX,
+    MISTAKES_MAX,
     USERNAME_BYTES_MAX,
     PasswordHash,
+    UnsupportedAccountError,
     parse_passwords,
+    scan_passwords,
     with_password,
 )
 from tidegate_wire.errors import ConfigError
@@ -78,6 +82,30 @@ def test_a_line_that_is_no_account_is_named(line: str, reason: str) -> None:
 def test_any_text_is_read_or_refused(text: str) -> None:
     with suppress(ConfigError):
         parse_passwords(text, "file")
+
+
+def test_scanning_skips_wrong_lines_and_keeps_the_last_account_of_a_user() -> None:
+    new = PasswordHash.of(b"new", SALT, 1)
+    text = f"ann:{GOOD}\nstray\nann:{new}:a remark\nann:plain\nbob:{GOOD}\nbob:$argon2id$v=19$m=8$c2FsdA$aGFzaA\n"
+    accounts, mistakes = scan_passwords(text, "file")
+    assert accounts == {"ann": new}
+    assert [type(mistake) for mistake in mistakes] == [ConfigError] * 3 + [UnsupportedAccountError]
+
+
+def test_a_new_password_replaces_every_line_of_the_user() -> None:
+    new = PasswordHash.of(b"new", SALT, 1)
+    assert with_password(f"ann:{GOOD}\n#\nann:{GOOD}\n", "ann", new) == f"ann:{new}\n#\n"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_no_wrong_line_costs_another_account(seed: int) -> None:
+    rng = Random(seed)
+    pieces = ("x", ":", "$", "$7$", "$6$", "101", "²", "٣", "9" * 5_000, "é", "=", "\x1b", "A" * 100_000, str(GOOD))
+    lines = ["".join(rng.choices(pieces, k=rng.randint(1, 6))) for _ in range(500)]
+    accounts, mistakes = scan_passwords("\n".join([*lines, f"ann:{GOOD}"]), "file")
+    assert accounts["ann"] == GOOD
+    assert MISTAKES_MAX <= len(mistakes) <= 2 * MISTAKES_MAX
+    assert max(len(str(mistake)) for mistake in mistakes) < 500
 
 
 def test_what_mosquitto_passwd_writes_is_read(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Set
 from pathlib import Path
 
@@ -175,6 +176,10 @@ async def test_a_file_that_is_being_written_is_left_until_it_rests(file: Path) -
 def test_a_file_that_can_not_be_used_keeps_the_edge_from_starting(tmp_path: Path, file: Path) -> None:
     with pytest.raises(ConfigError, match=r"acl_file: .*missing can't be read: No such file"):
         access_of(file, tmp_path / "missing")
+    os.mkfifo(tmp_path / "pipe")
+    for endless in (tmp_path / "pipe", Path("/dev/zero")):
+        with pytest.raises(ConfigError, match="a pipe or a device"):
+            access_of(endless)
     file.write_bytes(b"\xff\xff")
     with pytest.raises(ConfigError, match=r"password_file: .*:1: .*UTF-8"):
         access_of(file)

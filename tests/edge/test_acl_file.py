@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from random import Random
+from typing import get_args
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate_broker.access import Client
-from tidegate_edge.devices.acl_file import Right, parse_acl
+from tidegate_edge.devices.acl_file import Dialect, Right, parse_acl
 from tidegate_wire.errors import ConfigError
 
 FILE = """\
@@ -69,6 +71,47 @@ def test_what_a_file_allows(client: Client, topic: str, rights: str) -> None:
     rules = parse_acl(FILE, "acl")
     assert rules.allow(client, Right.READ, topic) == ("r" in rights)
     assert rules.allow(client, Right.WRITE, topic) == ("w" in rights)
+
+
+@pytest.mark.parametrize(
+    ("username", "topic", "allowed_in"),
+    [
+        ("plug", "tele/dev_plug/power", {"tidegate", "mosquitto-2.0"}),
+        ("plug", "tele/dev_%u/power", {"mosquitto-2.1"}),
+        (None, "tele/dev_/power", set()),
+        ("%c", "tele/dev_id/power", set()),
+        ("hall/1", "hall/1/power", {"mosquitto-2.0"}),
+        ("$SYS", "$SYS/uptime", {"tidegate", "mosquitto-2.0"}),
+        ("guest", "notes/about-guest", {"mosquitto-2.1"}),
+    ],
+)
+def test_each_dialect_fills_in_names_in_its_own_way(username, topic, allowed_in) -> None:
+    text = "pattern tele/dev_%u/#\npattern %u/#\npattern notes/#\npattern deny notes/about-%u\n"
+    for dialect in get_args(Dialect):
+        allowed = parse_acl(text, "acl", dialect).allow(Client("id", username), Right.WRITE, topic)
+        assert allowed == (dialect in allowed_in), dialect
+
+
+def test_a_rule_may_name_shared_subscriptions() -> None:
+    assert not parse_acl("topic read $share/#\ntopic read $share/+/a\n", "acl").allow(NOBODY, Right.READ, "a")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_rules_are_refused_or_give_a_verdict(seed: int) -> None:
+    rng = Random(seed)
+    pieces = ("%u", "%c", "%", "/", "/", "+", "#", "$share/", "a", " ", "\t", "\\1", "é", "a/" * 50_000)
+    starts = ("topic ", "pattern ", "pattern deny ", "user ", "")
+    verdicts = set()
+    for _ in range(150):
+        text, name, topic = ("".join(rng.choices(pieces, k=rng.randint(1, 3))) for _ in range(3))
+        try:
+            rules = parse_acl(f"pattern a/#\n{rng.choice(starts)}{text}", "acl", rng.choice(get_args(Dialect)))
+        except ConfigError as error:
+            verdicts.add(str(error)[:11])
+            assert len(str(error)) < 300  # noqa: PT017 # most inputs raise nothing
+        else:
+            verdicts.add(rules.allow(Client(name[:256], name[:256]), Right.READ, topic))
+    assert verdicts == {True, False, "acl, line 2"}
 
 
 def test_an_empty_file_allows_nothing() -> None:

@@ -11,10 +11,10 @@ from typing import Self
 
 import pytest
 
+from tests.support.mosquitto import mosquitto_version
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
 from tidegate_broker import MqttEndpoint
-from tidegate_broker.access import Client, Login
 from tidegate_edge.devices.access import DeviceAccess
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt import Decoder, ProtocolVersion, ReceivedMessage, encode
@@ -36,9 +36,9 @@ V5 = ProtocolVersion.V5
 FILES = 12
 DEADLINE_S = 20.0
 
-CLIENTS = (("a", "ann"), ("ann", "b"), ("b", None), ("c", "no+body"), ("$d", "ann"))
+CLIENTS = (("a", "ann"), ("ann", "b"), ("b", None), ("c", "no+body"), ("$d", "ann"), ("a/b", "b/ann"))
 """Client ids and user names."""
-LEVELS = ("a", "b", "ann", "", "$d")
+LEVELS = ("a", "b", "ann", "", "$d", "b-ann")
 
 
 def random_path(rng: Random, *others: str) -> str:
@@ -58,17 +58,10 @@ def random_acl(rng: Random) -> str:
             case "topic":
                 lines.append(f"topic {word}{random_path(rng, '+', '+')}")
             case "pattern":
-                lines.append(f"pattern {word}{random_path(rng, '+', '%c', '%u', '%c', '%u')}")
+                lines.append(f"pattern {word}{random_path(rng, '+', '%c', '%u', '%c', '%u', 'b-%u', '%c-%u')}")
             case comment:
                 lines.append(f"{comment} topic readwrite #")
     return "\n".join(lines) + "\n"
-
-
-class Believing(DeviceAccess):
-    """Everybody is who he says, as mosquitto has it without a password_file."""
-
-    async def admit(self, login: Login) -> Client:
-        return Client(login.client_id, login.username)
 
 
 class Talker:
@@ -153,7 +146,9 @@ async def test_refused_and_heard_as_at_mosquitto(tmp_path: Path, seed: int) -> N
     async def append(_messages: Sequence[ReceivedMessage]) -> None:
         pass
 
-    endpoint = MqttEndpoint(append, access=Believing(None, file, use_username_as_clientid=False))
+    dialect = f"mosquitto-{mosquitto_version(require_peer('mosquitto'))}"
+    access = DeviceAccess(None, file, use_username_as_clientid=False, trust_usernames=True, dialect=dialect)
+    endpoint = MqttEndpoint(append, access=access)
     ours = await outcome(await endpoint.start(Address("127.0.0.1", 0)), topics, filters)
     await endpoint.close()
     with mosquitto_broker(require_peer("mosquitto"), tmp_path, extra_config=f"user root\nacl_file {file}") as port:
