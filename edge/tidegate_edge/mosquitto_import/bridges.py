@@ -27,7 +27,7 @@ def _forwarded(line: Line, report: Report) -> str | None:
     """The local filter of `topic PATTERN [DIRECTION [QOS [LOCAL_PREFIX REMOTE_PREFIX]]]`, if it is sent out."""
     first, *others = re.findall(r'"[^"]*"|\S+', line.text())
     comment = next((place for place, word in enumerate(others) if word.startswith("#")), len(others))
-    words = [word.strip('"') for word in (first, *others[:comment])]
+    words: list[str] = [word.strip('"') for word in (first, *others[:comment])]
     words += ["", "out", "0", "", ""][len(words) :]
     pattern, direction, _, local_prefix, remote_prefix = words[:5]
     direction, topic_filter = direction.lower(), local_prefix + pattern

@@ -53,8 +53,8 @@ def convert_listener(listener: Listener, version: Version, report: Report) -> li
         report.add("error", line, f"the listener on port {listener.port} is left out: {reason}")
     if obstacles:
         return []
-    if reason := _why_nobody_connects(listener, table):
-        report.add("warning", place, f"left out, since mosquitto lets nobody in there either: {reason}")
+    if cause := _why_nobody_connects(listener, table):
+        report.add("warning", place, f"left out, since mosquitto lets nobody in there either: {cause}")
         return []
     try:
         return [{"listen": str(address), **table} for address in addresses_of(listener, report)]
@@ -117,7 +117,7 @@ def _rules(listener: Listener, tls: Table, obstacles: list[Obstacle], report: Re
 
 def _access_files(listener: Listener, obstacles: list[Obstacle], report: Report) -> dict[str, str]:
     """The password file and the ACL file, whether a directive or a plugin names them."""
-    named = [(name, listener.options[name]) for name in ("password_file", "acl_file") if name in listener.options]
+    named = [(name, line) for name, line in sorted(listener.options.items()) if name in _FILE_PLUGINS.values()]
     for plugin in listener.plugins:
         if setting := _FILE_PLUGINS.get(plugin.library):
             if plugin.options.keys() == {setting}:
