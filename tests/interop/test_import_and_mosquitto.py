@@ -1,6 +1,8 @@
 """One configuration runs in mosquitto and, imported, in an edge: the same clients get in and receive the same."""
 
 import queue
+import re
+import shlex
 import ssl
 import subprocess
 import sys
@@ -140,3 +142,19 @@ def test_the_command_fails_where_the_edge_would_allow_more(tmp_path):
     assert (done.returncode, ":1999" in done.stdout) == (2, False)
     assert f"error: {conf}:3: max_qos" in done.stderr
     assert run_import(conf, "--ignore", "max_qos").returncode == 0
+
+
+def test_the_how_to_page_works_as_printed(tmp_path):
+    page = (Path(__file__).parents[2] / "docs/how-to/mosquitto.md").read_text(encoding="utf-8")
+    convert, start, watch = re.findall(r"^ +((?:tidegate|mosquitto_sub) .*)$", page, re.MULTILINE)
+    port, nobody = free_ports(2)
+    (conf := tmp_path / "mosquitto.conf").write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\n")
+    convert = convert.replace("/etc/mosquitto/mosquitto.conf", str(conf))
+    subprocess.run(["sh", "-c", f"{Path(sys.executable).parent}/{convert}"], cwd=tmp_path, check=True)
+    start = start.replace(":1884", f":{nobody}").replace(" edge.toml", f" {tmp_path}/edge.toml")
+    arguments = shlex.split(start.replace(" edge-data", f" {tmp_path}/edge-data"))[1:]
+    with TidegatePart([*arguments, "--disk-free-bytes-min", "0"], tmp_path) as edge:
+        edge.wait_ready()
+        command = [require_peer("mosquitto_sub"), *shlex.split(watch)[1:], "-h", "127.0.0.1", "-p", str(port)]
+        command += ["-C", "1"]
+        assert subprocess.check_output(command, timeout=DEADLINE_S).startswith(b"$SYS/broker/clients/connected ")
