@@ -1,7 +1,6 @@
 """Commands between real processes: the manual's page as it is pasted, kill -9, and released parts."""
 
 import asyncio
-import os
 import shlex
 import subprocess
 import sys
@@ -12,12 +11,13 @@ import pytest
 
 import tidegate
 from tests.bridge.waiting import eventually
+from tests.e2e.dev_environment import Dev
 from tests.e2e.test_released_uplink import released  # noqa: F401 # a fixture
-from tests.e2e.test_status_streams import last
 from tests.support.cluster import Cluster
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import programs_of
+from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
 from tidegate.kafka_admin import KafkaAdmin, Place
@@ -25,7 +25,6 @@ from tidegate.kafka_admin.client import leader_of
 from tidegate_cli.local import topology
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
-from tidegate_wire.uplink.event import EDGES_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -39,39 +38,35 @@ def parts(tmp_path):
         yield gateway
 
 
-def here(parts, text):
-    text = text.replace("-p 1883", f"-h 127.0.0.1 -p {parts.ports['edge']}").replace("dev-edge", "edge-1")
-    return text.replace("127.0.0.1:9092", parts.address("core"))
-
-
 def valve(parts):
-    require_peer("mosquitto_sub")
-    return Process(shlex.split(here(parts, programs_of(PAGE, "sh")[0])), parts.directory / "valve.log")
+    address = ["-h", "127.0.0.1", "-p", str(parts.ports["edge"])]
+    command = [require_peer("mosquitto_sub"), *address, "-i", "valve-3", "-q", "1", "-t", "tidegate/commands/valve-3/+"]
+    return Process(command, parts.directory / "valve.log")
 
 
-def test_the_page_works_as_it_is_pasted(parts):
+def test_the_page_works_as_it_is_pasted_beside_tidegate_dev(tmp_path):
     def run(text, program=("sh", "-ec"), code=0):
-        path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-        command = [*program, here(parts, text)]
-        done = subprocess.run(command, env=os.environ | path, capture_output=True, timeout=TIMEOUT_S, check=False)
+        done = subprocess.run(
+            [*program, text], env=dev.environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
         assert done.returncode == code, done.stderr
-        return done.stdout.decode()
+        return done.stdout
 
     require_peer("kcat")
-    parts.start("core", "bridge", "edge")
-    wait_until(lambda: last(parts, EDGES_STREAM, "edge-1").get("online"), TIMEOUT_S, "the edge has reported")
-    _, send, plainly = programs_of(PAGE, "sh")
-    with valve(parts) as device:
-        assert run(send) == "edge-1 valve-3 delivered\n"
-        printed = run(programs_of(PAGE)[0], (sys.executable, "-c"))
-        assert printed == "delivered\nedge-1 valve-3 delivered \nedge-1 * delivered 1 delivered\n"
-        assert "order-17 - edge-1 valve-3 flush" in run(plainly)
-        wait_until(lambda: "flush\n" in device.output(), TIMEOUT_S, "the plain record arrives")
-        assert device.output() == '{"open": true}\n{"open":false}\nreport\nflush\n'
-    assert "refused: no rule" in run(f"{send.strip()} --topic other", code=4)
-    assert run(f"{send.strip()} --wait 0.1", code=3) == ""
+    require_peer("mosquitto_sub")
+    subscribe, send, with_kcat = programs_of(PAGE, "sh")
+    # In a network of its own, `tidegate dev` gets its default ports whatever else runs on the machine.
+    with Network(0) as network, network.inside(), Dev(tmp_path, chooses_ports=False) as dev:
+        dev.start_and_wait()
+        with Process(shlex.split(subscribe), tmp_path / "valve.log") as device:
+            assert [run(send), run(programs_of(PAGE)[0], (sys.executable, "-c"))] == programs_of(PAGE, "text")
+            assert "order-17 - dev-edge valve-3 flush" in run(with_kcat)
+            wait_until(lambda: "flush\n" in device.output(), TIMEOUT_S, "the plain record arrives")
+            assert device.output() == '{"open": true}\n{"open":false}\nreport\nflush\n'
+        assert "refused: no rule" in run(f"{send.strip()} --topic other", code=4)
+        assert run(f"{send.strip()} --wait 0.1", code=3) == ""
     rules = tomllib.loads(programs_of(PAGE, "toml")[0])
-    settings = EdgeSettings(id="e", uplink="mqtt://127.0.0.1:1", data_dir=parts.directory, **rules)
+    settings = EdgeSettings(id="e", uplink="mqtt://127.0.0.1:1", data_dir=tmp_path, **rules)
     assert settings.commands[:1] == EdgeSettings.model_fields["commands"].default
 
 

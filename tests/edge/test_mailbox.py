@@ -1,6 +1,7 @@
 """An edge's mailbox against a bridge's ledger, without I/O: lost, late and doubled messages, power cuts, backups."""
 
 import json
+import sys
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
@@ -265,3 +266,29 @@ def test_the_last_possible_timestamp_does_not_stop_the_ledger():
         record = SimpleNamespace(offset=0, timestamp_ms=2**63 - 1, key=b"e", value=b'{"device": "a"}')
         assert ledger.add_command(COMMANDS_STREAM, record) == "e"
         assert ledger.expected_by_ms("e") == 0
+
+
+def lines_run_for_a_command_to(devices):
+    """How many lines of the mailbox run while a command to all devices is accepted, delivered and reported."""
+    names, lines = [f"d{number}" for number in range(devices)], 0
+
+    def trace(frame, _event, _argument):
+        nonlocal lines
+        lines += 1
+        return trace if frame.f_code.co_filename == mailbox.__file__ else None
+
+    with closing(World()) as world:
+        world.awake, world.listeners = set(names), lambda command: [replace(command, device=name) for name in names]
+        world.send(device="*", once=False, answer=False, expires_s=900)
+        world.disk, world.is_disk_full, before = {}, True, sys.gettrace()
+        sys.settrace(trace)
+        try:
+            world.settle()
+        finally:
+            sys.settrace(before)
+        assert len(world.got) == devices
+    return lines
+
+
+def test_the_cost_of_a_command_to_all_devices_grows_linearly():
+    assert lines_run_for_a_command_to(300) < 11 * lines_run_for_a_command_to(30)

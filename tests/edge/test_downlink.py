@@ -1,0 +1,79 @@
+"""Commands in a running edge: which subscriptions they reach, and which clock makes them expire."""
+
+import asyncio
+import time
+
+import pytest
+
+from tests.edge.command_source import command_source, commanded_edge
+from tests.support.device import Device
+from tidegate_runtime import boot_clock
+from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
+from tidegate_wire.uplink.commands import Status
+
+YEAR_S = 365 * 86_400
+
+
+def subscribe(device, topic_filter):
+    device.connect()
+    device.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter=topic_filter, qos=1),)))
+    device.receive(Suback)
+
+
+def take(device):
+    message = device.receive(Publish)
+    device.send(Puback(packet_id=message.packet_id))
+    return message.payload
+
+
+async def test_commands_reach_wildcard_and_shared_subscriptions_but_not_a_logger(tmp_path, monkeypatch):
+    filters = ["+/commands/d0/+", "+/+/d1/#", "$share/pool/tidegate/commands/+/+", "$share/pool/+/commands/#"]
+    async with command_source() as source, commanded_edge(monkeypatch, source, tmp_path):
+        with Device(source.port, "logger") as logger:
+            await asyncio.to_thread(subscribe, logger, "#")
+            for number, topic_filter in enumerate(filters):
+                with Device(source.port, f"d{number}") as device:
+                    await asyncio.to_thread(subscribe, device, topic_filter)
+                    command = source.send(device.client_id, payload=b"open")
+                    assert await asyncio.to_thread(take, device) == b"open"
+                    assert (await source.outcome(command)).status is Status.DELIVERED
+            await source.outcome(source.send("*"), Status.ACCEPTED)
+            assert source.agent.running.downlink.mailbox.waiting == 1 + len(filters)
+
+
+@pytest.mark.parametrize(("jump_s", "waited_s"), [(YEAR_S, 0), (-YEAR_S, 0), (-YEAR_S, 700)])
+async def test_the_wall_clock_does_not_decide_whether_a_command_has_expired(tmp_path, monkeypatch, jump_s, waited_s):
+    async with command_source() as source:
+        async with commanded_edge(monkeypatch, source, tmp_path):
+            first = source.send("valve", payload=b"first", expires_s=600)
+            await source.outcome(source.send("valve", payload=b"second", expires_s=6_000), Status.ACCEPTED)
+        wall_ns, ticks_ms = time.time_ns, boot_clock._ticks_ms
+        monkeypatch.setattr(time, "time_ns", lambda: wall_ns() + jump_s * 10**9)
+        monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+        monkeypatch.setattr("tidegate_edge.commands.downlink.ASK_FIRST_S", 0)
+        source.is_online = False
+        async with commanded_edge(monkeypatch, source, tmp_path):
+            monkeypatch.setattr(boot_clock, "_ticks_ms", lambda: ticks_ms() + 1000 * waited_s)
+            with Device(source.port, "valve") as device:
+                await asyncio.to_thread(subscribe, device, "tidegate/commands/valve/+")
+                assert await asyncio.to_thread(take, device) == (b"second" if waited_s else b"first")
+                source.connect()
+                assert (await source.outcome(first)).status is (Status.EXPIRED if waited_s else Status.DELIVERED)
+
+
+async def test_after_a_reboot_a_command_waits_until_a_bridge_tells_the_time(tmp_path, monkeypatch):
+    async with command_source() as source:
+        async with commanded_edge(monkeypatch, source, tmp_path / "data"):
+            command = source.send("valve", expires_s=600)
+            await source.outcome(command, Status.ACCEPTED)
+        (tmp_path / "boot_id").write_text("another boot")
+        monkeypatch.setattr(boot_clock, "BOOT_ID_PATH", tmp_path / "boot_id")
+        monkeypatch.setattr("tidegate_edge.commands.downlink.ASK_FIRST_S", 0)
+        source.is_online, source.now_ms = False, source.now_ms + 700_000
+        async with commanded_edge(monkeypatch, source, tmp_path / "data"):
+            with Device(source.port, "valve") as device:
+                await asyncio.to_thread(subscribe, device, "tidegate/commands/valve/+")
+                with pytest.raises(TimeoutError):
+                    await asyncio.to_thread(device.receive, Publish, 0.3)
+                source.connect()
+                assert (await source.outcome(command)).status is Status.EXPIRED
