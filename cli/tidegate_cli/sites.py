@@ -1,7 +1,8 @@
 """Both ends of enrolment that people touch: the authority's directory, and the machine that joins.
 
 DIR/site-authority.pem        for bridges: it signs sites' certificates (and .crt, for devices that check their edge)
-DIR/sites.json                where sites join, and their uplink
+DIR/sites.json                where new sites join, their uplink, and the join listeners of all bridges
+DIR/site-list.jsonl           every revocation, and every join that a command has read from a cluster
 DIR/sites/SITE/DEVICE.crt     a folder for each site that was added, with the certificates and keys of its devices
 DIR/sites/SITE/DEVICE.added   a device that was given a token instead
 DIR/removed/SITE              so that a removal may be typed again
@@ -9,35 +10,37 @@ DIR/removed/SITE              so that a removal may be typed again
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import secrets
+import shlex
 import shutil
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from cryptography import x509
 
+from tidegate_cli.bridge_client import PAUSES_S, BridgeClient
 from tidegate_cli.pki import AUTHORITY, CLOCK_SLACK, check_name, read_authority, site_authority
+from tidegate_cli.site_sync import SITE_LIST_FILE, BridgeTooOldError, Difference, SiteListSync, starts_now_s
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.csv_tables import read_rows
-from tidegate_runtime.enrolment import EST_PATH, ask
-from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, new_key, pem, read_key
+from tidegate_runtime.enrolment import EST_PATH, SITES_STREAM, SYNC_HINT
+from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, new_key, pem, read_key, read_pem
+from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
 from tidegate_runtime.files import read_text, replace_file
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
-from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
-_ORDER_S: Final = 3_600
-"""How long a bridge acts on an order; as far as clocks may differ."""
-_PAUSES_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)
-"""Before a question is asked again: an election in the core is over by then."""
+_TOKEN_CHARS_MAX: Final = 6_000
+"""A token and a public key have to fit in one request to a bridge."""
 _SITE_COLUMNS: Final = ("site", "sitename", "siteid", "edge", "edgeid")
 _DEVICE_COLUMNS: Final = ("device", "devicename", "deviceid", "name")
 
@@ -45,19 +48,33 @@ _DEVICE_COLUMNS: Final = ("device", "devicename", "deviceid", "name")
 class SiteOffice:
     """The directory of an authority. All methods raise `TidegateError`s with hints, and `OSError`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        bridges: Sequence[str] = (),
+        warn: Callable[[str], None] = lambda _text: None,
+        pauses_s: Sequence[float] = PAUSES_S,
+    ) -> None:
+        """With `bridges`, ask only these join listeners. `warn` receives problems that don't stop a command."""
         self._directory = directory
         self._signer = read_authority(directory)
+        self._given_bridges, self._warn, self._pauses_s = [*map(_join_address, bridges)], warn, pauses_s
 
     def open(self, *, join: str, uplink: str) -> Path:
-        """Note where bridges are, and make the site authority unless there is one; returns its file."""
+        """Add a bridge, at which new sites join from now on. Create the site CA if needed, and return its file."""
         try:
-            url, addresses = MqttUrl.parse(uplink), {"join": str(Address.parse(join)), "uplink": uplink}
+            url = MqttUrl.parse(uplink)
         except AddressError as error:
             raise ConfigError(str(error)) from error
         if not url.is_tls or url.password is not None:
             raise ConfigError("--uplink: sites show their certificates, so it is mqtts://HOST:PORT, without a password")
-        replace_file(self._directory / "sites.json", json.dumps(addresses).encode(), mode=0o644)
+        host_name(url.address.host)
+        bridges = [_join_address(join)]
+        with suppress(ConfigError):
+            bridges += self._addresses()[0]
+        noted = {"join": str(bridges[0]), "uplink": uplink.strip(), "bridges": [*dict.fromkeys(map(str, bridges))]}
+        replace_file(self._directory / "sites.json", json.dumps(noted).encode(), mode=0o644)
         return site_authority(self._directory)
 
     def token(self, name: str, *, hosts: Sequence[str], hours: float) -> str:
@@ -65,11 +82,11 @@ class SiteOffice:
         check_name(name)
         if (other := self._sites().get(name.casefold(), name)) != name:
             raise ConfigError(f"there is {other}, and names should differ in more than letter case")
-        join, uplink = self._addresses()
+        (join, *_), uplink = self._addresses()
         token = Statement(
             kind="join",
             name=name,
-            starts_s=_starts_s(),
+            starts_s=starts_now_s(),
             expires_s=int(time.time() + hours * 3_600),
             hosts=[str(host_name(host).value) for host in hosts],
             join=str(join),
@@ -77,8 +94,10 @@ class SiteOffice:
             authority=fingerprint(self._signer.certificate),
             nonce=secrets.token_hex(8),
         )
+        if len(signed := self._signer.state(token)) > _TOKEN_CHARS_MAX:
+            raise ConfigError(f"{len(hosts)} hosts don't fit in a token", hint="give fewer --host options")
         (self._directory / "sites" / name).mkdir(mode=0o700, parents=True, exist_ok=True)
-        return self._signer.state(token)
+        return signed
 
     def device_line(self, name: str, *, hours: float) -> str:
         """The command with which one device has its own key certified as `SITE/DEVICE`. No bridge is asked."""
@@ -90,19 +109,19 @@ class SiteOffice:
         token = Statement(
             kind="enrol",
             name=f"{site}/{device}",
-            starts_s=_starts_s(),
+            starts_s=starts_now_s(),
             expires_s=int(time.time() + hours * 3_600),
             nonce=secrets.token_hex(8),
         )
         (self._directory / "sites" / f"{token.name}.added").touch()
-        return (
-            f"curl -sS --fail-with-body --retry 5 --cacert {AUTHORITY}.crt --data-binary @{device}.csr -o {device}.crt "
-            f"https://{self._addresses()[0]}{EST_PATH}simpleenroll -u {device}:{self._signer.state(token)}"
-        )
+        url = f"https://{self._addresses()[0][0]}{EST_PATH}simpleenroll"
+        files = ["--cacert", f"{AUTHORITY}.crt", "--data-binary", f"@{device}.csr", "-o", f"{device}.crt"]
+        login = f"{device}:{self._signer.state(token)}"
+        return shlex.join(["curl", "-sS", "--fail-with-body", "--retry", "5", *files, url, "-u", login])
 
     def revoke(self, name: str, *, remove: bool, force: bool) -> None:
         """Void all certificates and tokens that were made for `name` until now. To `remove` a site voids those of its
-        devices too, and deletes their files here.
+        devices too, and deletes their files here. The cluster is then synced with this folder.
         """
         if remove and "/" in name:
             raise ConfigError(f"{name} is a device", hint=f"tidegate site revoke {name}")
@@ -117,13 +136,21 @@ class SiteOffice:
         by_hand = self._directory / f"{name}.crt"
         if remove and by_hand.exists() and (role := read_certificate(by_hand).role) not in (None, "edge"):
             raise ConfigError(f"{name} is no site: its role is {role}", hint=f"tidegate site revoke {name}")
-        now_s = _starts_s()
-        expires_s = int(time.time()) + _ORDER_S
-        self._ask(
-            "revoke", Statement(kind="remove" if remove else "revoke", name=name, starts_s=now_s, expires_s=expires_s)
-        )
-        while _starts_s() == now_s:  # certificates count in seconds, and the next one made here has to be valid
-            time.sleep(0.05)
+        try:
+            self._site_list.revoke(name, remove=remove)
+        except UnreachableError as error:
+            raise UnreachableError(
+                f"{name} is not locked out yet, because no bridge has answered:\n{error}",
+                hint=f"the revocation is saved in {self._directory}; when a bridge and the core run, "
+                "`tidegate site sync` delivers it (--bridge HOST:PORT names another bridge)",
+            ) from error
+        try:
+            if (difference := self.sync()).needs_sync:
+                self._warn(f"the cluster's site list was out of date; {difference.describe_repair()}")
+        except BridgeTooOldError:
+            pass
+        except TidegateError as error:
+            self._warn(f"the rest of the site list was not compared: {error}; {SYNC_HINT}")
         if remove:
             (self._directory / "removed" / name).mkdir(parents=True, exist_ok=True)
             for file in (by_hand, by_hand.with_suffix(".key")):
@@ -132,14 +159,41 @@ class SiteOffice:
                 shutil.rmtree(self._directory / "sites" / name)
 
     def states(self) -> dict[str, str]:
-        """By name: added, joined, revoked or removed."""
-        told = self._ask("list", Statement(kind="list", expires_s=int(time.time()) + _ORDER_S))
-        states = {path.name: "added" for path in self._directory.glob("sites/*")}
-        states |= dict.fromkeys(told["revoked"], "revoked") | dict.fromkeys(told["removed"], "removed")
+        """By name: added, joined, revoked or removed. Warns if the cluster lacks something that this folder has."""
+        with suppress(BridgeTooOldError):
+            if (difference := self.compare()).needs_sync:
+                self._warn(f"{difference.describe()}; run `tidegate site sync`")
+        told, remembered = self._site_list.ask("list", "list"), self._site_list.remembered
         revoked = Revocations()
         revoked.add(told["revoked"])
-        states |= {name: "joined" for name, at_s in told["joined"].items() if not revoked.has(name, at_s)}
+        revoked.add(remembered.revoked.until_s)
+        states = {path.name: "added" for path in self._directory.glob("sites/*")}
+        states |= dict.fromkeys(revoked.until_s, "revoked")
+        states |= dict.fromkeys([*told["removed"], *remembered.removed], "removed")
+        joins = [*told["joined"].items(), *remembered.joined.items()]
+        states |= {name: "joined" for name, at_s in joins if not revoked.has(name, at_s)}
         return {name: state for name, state in sorted(states.items()) if not name.endswith("/")}
+
+    def compare(self) -> Difference:
+        """Remember the cluster's joins and revocations in this folder, and return what the cluster lacks."""
+        difference, remembered = self._site_list.compare(), self._site_list.remembered
+        try:
+            remembered.save()
+        except OSError as error:
+            self._warn(f"{remembered.path} can't be written, so this folder learns no joins: {error.strerror}")
+        if difference.unreadable:
+            self._warn(f"{difference.unreadable} records of {SITES_STREAM} can't be read, and are skipped")
+        return difference
+
+    def sync(self) -> Difference:
+        """Bring the cluster in line with this folder, and return what the cluster lacked."""
+        remembered = self._site_list.remembered
+        difference = self._site_list.sync()
+        if not remembered.records and any(self._directory.glob("sites/*")):
+            self._warn(
+                "neither this folder nor the cluster lists a join; if sites were revoked before, revoke them again"
+            )
+        return difference
 
     def issue_devices(self, file: Path, *, days: int, renew: bool) -> dict[Path, bool]:
         """Certificates for a CSV list of sites and devices, or none if it has a mistake; for each whether it is new."""
@@ -185,16 +239,35 @@ class SiteOffice:
         names = [path.stem for path in self._directory.glob("*.crt")]
         return {name.casefold(): name for name in (*names, *(path.name for path in self._directory.glob("sites/*")))}
 
-    def _addresses(self) -> tuple[Address, str]:
+    def _addresses(self) -> tuple[list[Address], str]:
+        """The bridges' join listeners, the newest first, and the uplink of new sites."""
         try:
             noted = json.loads(read_text(self._directory / "sites.json"))
-            return Address.parse(noted["join"]), noted["uplink"]
-        except (ConfigError, ValueError, KeyError, TypeError) as error:
+            return [Address.parse(one) for one in (noted["join"], *noted.get("bridges", ()))], noted["uplink"]
+        except (ConfigError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ConfigError(f"{self._directory} knows no bridge: {error}", hint="tidegate site init") from error
 
-    def _ask(self, what: str, statement: Statement) -> dict[str, Any]:
-        context = TlsTrust(self._directory / f"{AUTHORITY}.crt").client_context()
-        return _ask(self._addresses()[0], context, {"ask": what, "statement": self._signer.state(statement)})
+    @cached_property
+    def _site_list(self) -> SiteListSync:
+        remembered = StoredSiteList(self._directory / SITE_LIST_FILE)
+        if remembered.damaged_lines:
+            self._warn(f"{remembered.damaged_lines} lines of {remembered.path} are damaged, and are skipped")
+        bridges = self._given_bridges
+        if not bridges:  # an older sites.json has only the last bridge, but each token names the one where it was used
+            in_tokens = {SiteRecord.decode(value, None).statement.join for value in remembered.records.values()}
+            bridges = [*self._addresses()[0], *map(Address.parse, sorted(in_tokens - {""}))]
+        authorities = self._directory / f"{AUTHORITY}.crt"
+        client = BridgeClient(bridges, TlsTrust(authorities).client_context(), self._pauses_s)
+        return SiteListSync(remembered, self._signer, read_pem(authorities), client)
+
+
+def _join_address(text: str) -> Address:
+    try:
+        address = Address.parse(text)
+    except AddressError as error:
+        raise ConfigError(str(error)) from error
+    host_name(address.host)
+    return address
 
 
 def site_settings(token: str, directory: Path) -> dict[str, str]:
@@ -220,16 +293,16 @@ def enrol(token: str, directory: Path) -> None:
         OSError: the directory can't be written.
     """
     claimed = Statement.unverified(token)
-    bridge = Address.parse(claimed.join)
-    context = _pinned(bridge, claimed.authority)
-    authorities = _ask(bridge, context, {"ask": "authorities"})["authorities"].encode()
+    address = _join_address(claimed.join)
+    bridge = BridgeClient([address], _pinned(address, claimed.authority))
+    authorities = bridge.ask({"ask": "authorities"})["authorities"].encode()
     nonce = Statement.verified(token, x509.load_pem_x509_certificates(authorities)).nonce
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     pending = directory / f"token-{nonce}.key"
     if not pending.exists():
         replace_file(pending, pem(new_key()), mode=0o600)
     key = read_key(pending)
-    answer = _ask(bridge, context, {"ask": "join", "statement": token, "key": pem(key.public_key()).decode()})
+    answer = bridge.ask({"ask": "join", "statement": token, "key": pem(key.public_key()).decode()})
     replace_file(directory / "authority.crt", authorities + answer["devices"].encode(), mode=0o644)
     replace_file(directory / "site.key", pem(key), mode=0o600)
     replace_file(directory / "site.crt", answer["certificate"].encode(), mode=0o644)
@@ -245,22 +318,9 @@ def _pinned(bridge: Address, wanted: str) -> ssl.SSLContext:
     """A context that believes the token's authority alone. To fetch that, nothing is believed, and nothing is told."""
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
-    offered = str(_ask(bridge, anybody, {"ask": "authorities"}).get("authorities"))
+    offered = str(BridgeClient([bridge], anybody).ask({"ask": "authorities"}).get("authorities"))
     with suppress(ValueError):
         for certificate in x509.load_pem_x509_certificates(offered.encode()):
             if fingerprint(certificate) == wanted:
                 return ssl.create_default_context(cadata=pem(certificate).decode())
     raise RefusedError(f"{bridge} is of another authority than the token", hint="does its name lead to your bridge?")
-
-
-def _ask(bridge: Address, context: ssl.SSLContext, question: Mapping[str, object]) -> dict[str, Any]:
-    for pause_s in _PAUSES_S:
-        with suppress(UnreachableError):
-            return asyncio.run(ask(bridge, context, question))
-        time.sleep(pause_s)
-    return asyncio.run(ask(bridge, context, question))
-
-
-def _starts_s() -> int:
-    """When a certificate begins that is made now."""
-    return int(time.time() - CLOCK_SLACK.total_seconds())

@@ -28,7 +28,8 @@ async def credentials_kept(settings: EdgeSettings) -> AsyncIterator[None]:
     if identity is None:
         raise ConfigError("join is set without tls_certificate, tls_key and tls_authorities", hint="tidegate edge join")
     revoked_in = settings.data_dir if settings.asks_for_certificates else None
-    keeper = asyncio.create_task(keep_renewed(identity, asking(settings.join, identity), revoked_in=revoked_in))
+    bridge, version_file = asking(settings.join, identity), settings.data_dir / "site-list.version"
+    keeper = asyncio.create_task(keep_renewed(identity, bridge, revoked_in=revoked_in, version_file=version_file))
     try:
         yield
     finally:

@@ -1,17 +1,17 @@
 """Sites join here, renew their certificates and are revoked (`tidegate_runtime.enrolment` has the protocol).
 
 The bridge signs with the site authority, which only bridges believe: neither a stolen site nor this key opens the
-core. All that has to be remembered is in the stream `tidegate.sites`, so any bridge may be asked.
+core. The site list is in the stream `tidegate.sites`, so any bridge may be asked.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from typing import Any, Final, cast
 
 import structlog
@@ -20,53 +20,39 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_public_key
 
-from tidegate_bridge.errors import CoreRefused
-from tidegate_bridge.kafka.api import TopicSpec
-from tidegate_bridge.kafka.internal_streams import TOPIC as COMPACTED
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.sites import est
+from tidegate_bridge.sites.follower import SiteListFollower, default_copy_file
+from tidegate_bridge.sites.listener import Answer, JoinListener
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address
-from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, FOLLOW_INTERVAL_S, SITES_STREAM, WAIT_S
-from tidegate_runtime.enrolment.register import Register
+from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, WAIT_S
 from tidegate_runtime.enrolment.renewal import keep_renewed
 from tidegate_runtime.enrolment.signing import PublicKey, Signer, Statement, fingerprint, hosts_of, pem, read_pem
-from tidegate_runtime.tls.acceptor import REVIEW_INTERVAL_S, TlsAcceptor
+from tidegate_runtime.enrolment.site_list import SiteRecord
+from tidegate_runtime.tls.acceptor import REVIEW_INTERVAL_S
 from tidegate_runtime.tls.certificates import REVOKED, Certificate
 from tidegate_runtime.tls.identity import ListenerContext
-from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
-from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import RecordBatchBuilder
-from tidegate_wire.uplink.event import EDGES_STREAM, partition_for
-from tidegate_wire.uplink.topics import is_edge_id
+from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 LATE_MAX: Final = timedelta(days=365)
 """So long after its end a certificate is still renewed: a site may be off for a season, not be found in a drawer."""
 
 CHECK_INTERVAL_S: Final = 86_400
 
-QUESTION_BYTES_MAX: Final = 8_192
-STRANGERS_MAX: Final = 256
-"""Connections without a certificate, and as many handshakes; the oldest makes room."""
-REFUSALS_LOGGED_MAX: Final = 20
-"""In a minute."""
+PAGE_RECORDS_MAX: Final = 1_000
+"""In one answer to `records`."""
 
-_TOPIC: Final = TopicSpec(
-    partitions=1, configs={"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-)
 _NEW_TOKEN: Final = "`tidegate site add` makes a new token"
-
-Answer = Mapping[str, object]
 
 _log = structlog.get_logger()
 
 
 class Sites:
-    """Follows the register, and answers questions."""
+    """Answers the requests at `join_listen`."""
 
     def __init__(self, settings: BridgeSettings, service: UplinkService, gate: UplinkGate) -> None:
-        """`gate` is closed until it is known who is revoked.
+        """`gate` stays closed until the site list has been read.
 
         Raises:
             ConfigError: a file can't be used.
@@ -88,14 +74,15 @@ class Sites:
             lenient=True,
             further=pem(self._devices.certificate).decode(),
         )
-        self._settings, self._client, self._is_read = settings, service.client, gate.opened
-        self._gate = gate
-        gate.close("the core has not said yet who is revoked")
+        self._settings, self._gate = settings, gate
         self._lifetime = timedelta(days=settings.site_certificate_days)
-        self._register = Register(identity.authorities, REVOKED)
-        self._forget, service.shut_out = service.forget, self._register.removed
-        self._reading = asyncio.Lock()
-        self._news = asyncio.Event()
+        self._issuer = Certificate.decode(self._signer.certificate.public_bytes(Encoding.DER)).serial.issuer
+        file = settings.site_list_file or default_copy_file(identity.certificate)
+        self._list = SiteListFollower(
+            service.client, gate, authorities=identity.authorities, file=file, forget=service.forget
+        )
+        service.shut_out = self._list.known.removed
+        gate.checks.append(self._check_listed)
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[str | None]:
@@ -105,62 +92,28 @@ class Sites:
             ConfigError: it can't be listened on.
         """
         async with AsyncExitStack() as stack:
-            stack.callback(asyncio.create_task(self._follow(), name="sites").cancel)
+            stack.callback(asyncio.create_task(self._list.run(), name="sites").cancel)
             stack.callback(asyncio.create_task(keep_renewed(self._identity, self._ask_self)).cancel)
             listen = self._settings.join_listen
-            desk = _Desk(self._answer)
-            yield listen and await stack.enter_async_context(desk.open(Address.parse(listen), self._context))
+            listener = JoinListener(self._answer)
+            yield listen and await stack.enter_async_context(listener.open(Address.parse(listen), self._context))
 
-    async def _follow(self) -> None:
-        said = ""
-        while True:
-            try:
-                await self._read()
-                said = ""
-            except TidegateError as error:
-                if not said:
-                    _log.warning("sites_not_read", reason=str(error), lets_edges_in=self._is_read.is_set())
-                said = str(error)
-            await asyncio.sleep(FOLLOW_INTERVAL_S)
-
-    async def _read(self) -> None:
-        register = self._register
-        async with self._reading:
-            await self._partitions(SITES_STREAM, _TOPIC)
-            while True:
-                version = REVOKED.version
-                fetched = await self._client.fetch(SITES_STREAM, 0, register.position)
-                if fetched.error_code is ErrorCode.offset_out_of_range:
-                    register.position = await self._client.earliest_offset(SITES_STREAM, 0)
-                    continue
-                removed = set(register.removed)
-                has_moved = register.read(fetched.records)
-                for site in filter(is_edge_id, register.removed - removed):
-                    self._forget(site)
-                if REVOKED.version != version:
-                    self._news.set()
-                    self._news = asyncio.Event()
-                if not has_moved or register.position >= fetched.high_watermark:
-                    break
-        self._gate.open()
-
-    async def _partitions(self, stream: str, spec: TopicSpec) -> int:
-        found = self._client.partition_count(stream) or (await self._client.ensure_topics({stream: spec}))[stream]
-        if isinstance(found, CoreRefused):
-            raise found
-        return found
-
-    async def _write(self, stream: str, partition: int, key: str, fields: Answer | None) -> None:
-        builder = RecordBatchBuilder()
-        builder.append(time.time_ns() // 1_000_000, key.encode(), json.dumps(fields).encode() if fields else None)
-        await self._client.produce(stream, partition, builder.build())
+    async def _check_listed(self, shown: Certificate) -> None:
+        """Raise `UnreachableError` if the site list is out of date, which a joined site's certificate may reveal."""
+        if shown.serial.issuer == self._issuer:
+            await self._list.note_joined(shown)
+        self._gate.check_open()
 
     async def _answer(self, question: Mapping[str, Any], shown: bytes | None) -> Answer:
         asked = question.get("ask")
         if asked == "authorities":
             return {"authorities": b"".join(map(pem, read_pem(self._authorities))).decode()}
         if asked == "cacerts":
-            return {"certificate": (pem(self._signer.certificate) + pem(self._devices.certificate)).decode()}
+            # An EST client trusts only these from now on, so they include the CA of the bridge's own certificate.
+            anchors = [*read_pem(self._authorities), self._signer.certificate, self._devices.certificate]
+            return {"certificate": b"".join(dict.fromkeys(map(pem, anchors))).decode()}
+        if asked == "status":
+            return {"closed": self._gate.closed_because}
         if asked == "check" and shown is not None:
             return await self._check(shown, question)
         if asked == "reenrol":
@@ -171,25 +124,55 @@ class Sites:
             ended = datetime.fromtimestamp(statement.expires_s, UTC)
             hint = _NEW_TOKEN if statement.nonce else "is the clock of this machine right?"
             raise RefusedError(f"the token ended at {ended:%Y-%m-%d %H:%M} UTC", hint=hint)
-        await self._read()
+        await self._list.read()
         match asked, statement.kind:
             case ("join", "join") | ("enrol", "enrol"):
                 return await self._join(statement, signed, _public_key(str(question.get("key"))))
             case "revoke", "revoke" | "remove":
                 return await self._revoke(statement, signed)
             case "list", "list":
-                register = self._register
-                return {"joined": register.joined, "revoked": REVOKED.until_s, "removed": sorted(register.removed)}
+                known = self._list.known
+                return {"joined": known.joined, "revoked": REVOKED.until_s, "removed": sorted(known.removed)}
+            case "records", "list":
+                await self._list.note_version(question.get("version"))
+                return self._page(question.get("offset"))
+            case "sync", "sync":
+                return await self._sync(question.get("records"))
         raise RefusedError("the token is for something else")
+
+    def _page(self, offset: object) -> Answer:
+        listed = self._list.listed
+        if not isinstance(offset, int) or offset < 0:
+            raise RefusedError("offset is a number from 0 on")
+        start = min(offset, len(listed.records))
+        return {
+            "records": list(islice(listed.records.values(), start, start + PAGE_RECORDS_MAX)),
+            "count": len(listed.records),
+            "version": listed.version and listed.version.encode(),
+            "closed": self._gate.closed_because,
+            "unreadable": self._list.unreadable,
+        }
+
+    async def _sync(self, values: object) -> Answer:
+        if not isinstance(values, list):
+            raise RefusedError("records is a list")
+        authorities = read_pem(self._authorities)
+        records = list(filter(self._list.listed.lacks, (SiteRecord.decode(str(one), authorities) for one in values)))
+        await self._list.write(records)
+        await self._list.read()
+        for site in self._list.known.removed.intersection(record.statement.name for record in records):
+            await self._list.delete_status(site)
+        return {"closed": self._gate.closed_because}
 
     async def _join(self, token: Statement, signed: str, key: PublicKey) -> Answer:
         """The same key may use a token again: its answer may have been lost."""
         if REVOKED.has(token.name, token.starts_s):
             raise RefusedError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
-        if token.nonce not in self._register.keys:
-            await self._write(SITES_STREAM, 0, token.name, {"statement": signed, "key": fingerprint(key)})
-            await self._read()
-        first = self._register.keys.get(token.nonce)
+        self._gate.check_open()
+        if token.nonce not in self._list.listed.keys:
+            await self._list.write([SiteRecord(token, signed, fingerprint(key))])
+            await self._list.read()
+        first = self._list.listed.keys.get(token.nonce)
         if first is None:
             raise UnreachableError("the core does not show yet what it was given")
         if first != fingerprint(key):
@@ -212,10 +195,12 @@ class Sites:
                 "to renew, a device shows the certificate that it has enrolled for",
                 hint="curl --cert and --key; one of a list gets a new one by `tidegate site devices --renew`",
             )
-        await self._read()
+        await self._list.read()
         shown = Certificate.decode(der)
         if self._context.is_revoked(shown):
             raise RefusedError(f"{shown.full_name} is refused: its certificate is revoked", hint=_NEW_TOKEN)
+        await self._list.note_joined(shown)
+        self._gate.check_open()
         _log.info("device_certificate_renewed", site=shown.device_of, device=shown.name)
         return self._certify_device(str(shown.device_of), str(shown.name), key, shown.starts)
 
@@ -225,28 +210,33 @@ class Sites:
         return {"certificate": pem(made).decode()}
 
     async def _revoke(self, statement: Statement, signed: str) -> Answer:
-        await self._write(SITES_STREAM, 0, statement.name, {"statement": signed})
-        await self._read()
+        await self._list.write([SiteRecord(statement, signed)])
+        await self._list.read()
         _log.warning("revoked", name=statement.name)
         if statement.kind == "remove":
             await asyncio.sleep(FOLLOW_INTERVAL_S + 2 * REVIEW_INTERVAL_S)  # until no bridge hears the site any more
-            partition = partition_for(statement.name, await self._partitions(EDGES_STREAM, COMPACTED))
-            await self._write(EDGES_STREAM, partition, statement.name, None)
+            await self._list.delete_status(statement.name)
         return {}
 
     async def _check(self, der: bytes, question: Mapping[str, Any]) -> Answer:
-        if not self._is_read.is_set():
-            await self._read()
+        if not self._list.has_read:
+            await self._list.read()
+        shown, seen, wait = Certificate.decode(der), question.get("seen"), bool(question.get("wait"))
+        self._check_standing(shown)
+        await self._list.note_version(question.get("version"))
+        await self._check_listed(shown)
         if "successor" in question:
             return self._succession(der, str(question["successor"]))
-        shown, seen, wait = Certificate.decode(der), question.get("seen"), bool(question.get("wait"))
         again_s = min(self._lifetime.total_seconds() / 6, CHECK_INTERVAL_S)
         answer = self._news_for(shown, seen) | self._renewal(shown, x509.load_der_x509_certificate(der))
         with suppress(TimeoutError):
             async with asyncio.timeout(min(again_s, WAIT_S)):
                 while wait and not answer:
-                    await self._news.wait()
+                    await self._list.news.wait()
                     answer = self._news_for(shown, seen)
+        version = self._list.known.version
+        if version is not None and question.get("version") not in (None, version.signed):
+            answer["version"] = version.signed
         return answer | {"again_s": 0 if wait else again_s}
 
     async def _ask_self(self, question: Mapping[str, Any]) -> Answer:
@@ -274,7 +264,7 @@ class Sites:
 
     def _news_for(self, shown: Certificate, seen: object) -> dict[str, object]:
         self._check_standing(shown)
-        revoked = self._register.revoked_at(shown.name or "")
+        revoked = self._list.known.revoked_at(shown.name or "")
         mark = sum(revoked.values())  # it grows with every revocation, and is the same at every bridge
         return {} if seen in (None, mark) else {"revoked": revoked, "seen": mark}
 
@@ -300,112 +290,3 @@ def _public_key(text: str) -> PublicKey:
         if isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2_048:
             return key
     raise RefusedError("the key is no public key on P-256 or P-384, nor of RSA with 2,048 bits or more")
-
-
-class _Desk:
-    """The listener. Strangers share a few places; each certificate has two: one waits, and `tidegate doctor` asks."""
-
-    def __init__(self, answer: Callable[[Mapping[str, Any], bytes | None], Awaitable[Answer]]) -> None:
-        self.answer = answer
-        self._visits: dict[bytes | None, list[_Visit]] = {}
-        self._minute, self._refusals = 0.0, 0
-
-    @asynccontextmanager
-    async def open(self, address: Address, context: ListenerContext) -> AsyncIterator[str]:
-        acceptor = TlsAcceptor(context, lambda: _Visit(self), handshakes_max=STRANGERS_MAX, on_refused=self.refused)
-        try:
-            server = await asyncio.get_running_loop().create_server(acceptor, address.host, address.port)
-        except OSError as error:
-            raise ConfigError(f"join_listen = {address}: {error.strerror}", hint="choose another port") from error
-        try:
-            yield str(Address(*server.sockets[0].getsockname()[:2]))
-        finally:
-            server.close()
-            acceptor.close()
-            for visit in [visit for visits in self._visits.values() for visit in visits]:
-                visit.transport.abort()
-
-    def enter(self, visit: _Visit) -> None:
-        visits = self._visits.setdefault(visit.shown, [])
-        visits.append(visit)
-        for oldest in visits[: -(2 if visit.shown else STRANGERS_MAX)]:
-            oldest.transport.abort()
-
-    def leave(self, visit: _Visit) -> None:
-        self._visits[visit.shown].remove(visit)
-        if not self._visits[visit.shown]:
-            del self._visits[visit.shown]
-
-    def refused(self, peer: str, reason: str) -> None:
-        minute = time.monotonic() // 60
-        self._minute, self._refusals = minute, self._refusals + 1 if minute == self._minute else 1
-        if self._refusals <= REFUSALS_LOGGED_MAX:
-            _log.warning("site_refused", peer=peer, reason=reason)
-
-
-class _Visit(asyncio.BufferedProtocol):
-    """One question, and its answer."""
-
-    def __init__(self, desk: _Desk) -> None:
-        self._desk = desk
-        self._buffer = bytearray(QUESTION_BYTES_MAX)
-        self._filled = 0
-        self._task: asyncio.Task[None] | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
-        self.shown: bytes | None = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        patience_s = ANSWER_TIMEOUT_S + (WAIT_S if self.shown else 0)
-        self._deadline = asyncio.get_running_loop().call_later(patience_s, self.transport.abort)
-        self._desk.enter(self)
-
-    def get_buffer(self, _size_hint: int) -> memoryview:
-        return memoryview(self._buffer)[self._filled :]
-
-    def buffer_updated(self, nbytes: int) -> None:
-        self._filled += nbytes
-        received = bytes(self._buffer[: self._filled])
-        if self._task is not None:
-            self.transport.abort()
-        elif received[:1].isupper():
-            self._take_http(received)
-        elif self._filled == QUESTION_BYTES_MAX:
-            self.transport.abort()
-        elif received.endswith(b"\n"):
-            self._task = asyncio.create_task(self._respond(None))
-
-    def _take_http(self, received: bytes) -> None:
-        try:
-            if request := est.read_request(received, bytes_max=QUESTION_BYTES_MAX):
-                self._task = asyncio.create_task(self._respond(request))
-        except est.BadRequestError as error:
-            self._note_refusal(error)
-            self._end_with(error.response)
-
-    def connection_lost(self, _error: Exception | None) -> None:
-        self._deadline.cancel()
-        self._desk.leave(self)
-        if self._task is not None:
-            self._task.cancel()
-
-    async def _respond(self, http: est.Request | None) -> None:
-        try:
-            answer = await self._desk.answer(http.question if http else self._question(), self.shown)
-        except TidegateError as error:
-            self._note_refusal(error)
-            answer = {"error": str(error), "hint": error.hint, "passes": type(error) is not RefusedError}
-        self._end_with(http.response(answer) if http else json.dumps(answer).encode() + b"\n")
-
-    def _note_refusal(self, error: TidegateError) -> None:
-        peer = self.transport.get_extra_info("peername")
-        self._desk.refused(str(peer and Address(*peer[:2])), str(error))
-
-    def _end_with(self, answer: bytes) -> None:
-        self.transport.write(answer)
-        self.transport.close()
-
-    def _question(self) -> dict[str, Any]:
-        try:
-            return dict(json.loads(self._buffer[: self._filled]))
-        except (ValueError, TypeError, RecursionError) as error:
-            raise RefusedError("a question is a JSON object on one line") from error

@@ -25,15 +25,15 @@ Examples:
   tidegate site add plant-7
   tidegate site revoke plant-7
 
-Let sites join with a token, give their devices certificates, and shut them out again. Typed where the authority is.
+Add sites with a token, issue certificates for their devices, and revoke them. Run it where the CA's folder is.
 """
 
 INIT_HELP = """\b
 Examples:
   tidegate site init --join bridge.example:8884 --uplink mqtts://bridge.example:8883
 
-Make site-authority.pem, with which bridges sign the certificates of sites, and note where sites reach the bridges.
-Called again, it only notes the new addresses.
+Create site-authority.pem, with which bridges sign the certificates of sites, and save a bridge's addresses. Run it
+once for each bridge. New sites join at the bridge that was named last; the other site commands try all bridges.
 """
 
 ADD_HELP = """\b
@@ -52,8 +52,9 @@ Examples:
   tidegate site revoke plant-7/boiler
   tidegate site revoke dashboards
 
-Void every certificate and token that was made until now for a site, a site's device, or a name of `tidegate pki issue`.
-Its connections end within seconds. What is made for the name afterwards is valid.
+Revoke every certificate and token that was issued until now for a site, a site's device, or a name of
+`tidegate pki issue`. Its connections are closed within seconds. Certificates issued for the name afterwards are valid.
+The CA's folder remembers the revocation, and the cluster is synced with the folder.
 """
 
 REMOVE_HELP = """\b
@@ -69,7 +70,18 @@ LIST_HELP = """\b
 Examples:
   tidegate site list --json
 
-Print who was added, has joined, is revoked or removed.
+Print who was added, has joined, is revoked or is removed. Save new joins in the CA's folder, and warn if the cluster
+lacks a join or a revocation that the folder has.
+"""
+
+SYNC_HELP = """\b
+Examples:
+  tidegate site sync
+  tidegate site sync --bridge new-bridge.example:8884
+
+Give the cluster every join and revocation that the CA's folder remembers, and save those that only the cluster has.
+Run it after restoring a cluster or moving to another one: bridges admit no edge while they know that the cluster's
+site list is out of date. It never undoes a revocation, and is safe to run at any time.
 """
 
 DEVICES_HELP = """\b
@@ -81,8 +93,12 @@ open that site's edge, and nothing else.
 """
 
 Name = Annotated[str, typer.Argument(help="The site: its edge's id.", show_default=False)]
-Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="Where the authority is.")]
+Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="The CA's folder.")]
 Force = Annotated[bool, typer.Option("--force", help="Also a name that this directory does not know.")]
+Bridges = Annotated[
+    list[str] | None,
+    typer.Option("--bridge", metavar="HOST:PORT", help="Ask this join_listen, not the known ones; may be repeated."),
+]
 _PKI = Path("pki")
 
 
@@ -93,17 +109,18 @@ def make_app() -> typer.Typer:
     app.command("add", help=ADD_HELP, short_help="Print the line with which a site joins.")(_add)
     app.command("devices", help=DEVICES_HELP, short_help="Make certificates for a list of devices.")(_devices)
     app.command("list", help=LIST_HELP, short_help="Print the sites.")(_list)
-    app.command("revoke", help=REVOKE_HELP, short_help="Shut out a site, a device or a client.")(_revoke)
+    app.command("revoke", help=REVOKE_HELP, short_help="Revoke a site, a device or a client.")(_revoke)
     app.command("remove", help=REMOVE_HELP, short_help="Take a site away for good.")(_remove)
+    app.command("sync", help=SYNC_HELP, short_help="Restore a cluster's joins and revocations.")(_sync)
     return app
 
 
 @contextmanager
-def _office(directory: Path, *, debug: bool) -> Iterator[SiteOffice]:
+def _office(directory: Path, bridges: list[str] | None = None, *, debug: bool) -> Iterator[SiteOffice]:
     with failures_reported(debug=debug, prints_data=True), extra_required("site", "pki"):
         from tidegate_cli.sites import SiteOffice  # noqa: PLC0415 # `tidegate --help` must not load cryptography
 
-        yield SiteOffice(directory)
+        yield SiteOffice(directory, bridges=bridges or (), warn=lambda text: say(f"warning: {text}"))
 
 
 def _init(
@@ -154,12 +171,18 @@ def _list(
     *,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     directory: Directory = _PKI,
+    bridges: Bridges = None,
     debug: Debug = False,
 ) -> None:
-    with _office(directory, debug=debug) as office:
+    with _office(directory, bridges, debug=debug) as office:
         states = office.states()
         for line in [json.dumps(states)] if as_json else (f"{state:<8} {name}" for name, state in states.items()):
             typer.echo(line)
+
+
+def _sync(*, directory: Directory = _PKI, bridges: Bridges = None, debug: Debug = False) -> None:
+    with _office(directory, bridges, debug=debug) as office:
+        say(f"the cluster's site list: {office.sync().describe_repair()}")
 
 
 def _revoke(
@@ -167,9 +190,10 @@ def _revoke(
     *,
     force: Force = False,
     directory: Directory = _PKI,
+    bridges: Bridges = None,
     debug: Debug = False,
 ) -> None:
-    with _office(directory, debug=debug) as office:
+    with _office(directory, bridges, debug=debug) as office:
         office.revoke(name, remove=False, force=force)
         say(f"{name} is revoked")
 
@@ -185,10 +209,11 @@ def _remove(
     core: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The core, for --delete-events.")] = None,
     force: Force = False,
     directory: Directory = _PKI,
+    bridges: Bridges = None,
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    with _office(directory, debug=debug) as office:
+    with _office(directory, bridges, debug=debug) as office:
         if not streams:
             office.revoke(name, remove=True, force=force)
             say(f"{name} is revoked and removed; its events stay")

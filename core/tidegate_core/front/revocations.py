@@ -94,13 +94,15 @@ def _leader(node: Node | None) -> Address | None:
 async def _read_to_end(connection: KafkaConnection, register: Any) -> None:
     fetch = importlib.import_module("kio.schema.fetch.v11.request")  # the core's own Fetch does without kio
     while True:
-        asked = fetch.FetchPartition(partition=0, fetch_offset=register.position, partition_max_bytes=_FETCH_BYTES_MAX)
+        asked = fetch.FetchPartition(
+            partition=0, fetch_offset=register.fetch_offset, partition_max_bytes=_FETCH_BYTES_MAX
+        )
         topics = (fetch.FetchTopic(topic=SITES_STREAM, partitions=(asked,)),)
         request = fetch.FetchRequest(max_wait=timedelta(0), min_bytes=1, topics=topics, forgotten_topics_data=())
         answer = (await connection.call(request)).responses[0].partitions[0]
         if answer.error_code is ErrorCode.offset_out_of_range:
-            register.position = max(answer.log_start_offset, 0)
+            register.restart(max(answer.log_start_offset, 0))
         if answer.error_code is not ErrorCode.none:
             raise UnreachableError(f"{SITES_STREAM} can't be read at {connection.address}: {answer.error_code.name}")
-        if not register.read(answer.records or b""):
+        if register.read(answer.records or b"", answer.high_watermark):
             return

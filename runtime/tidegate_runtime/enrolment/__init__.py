@@ -7,11 +7,16 @@ A connection is TLS, and carries one line of JSON each way. `{"error": ..., "hin
     join          a statement (the token)      key (PEM)      certificate; devices, the authority of those that enrol
     enrol         a device's token             key (PEM)      certificate
     reenrol       a device, its certificate    key (PEM)      certificate
-    cacerts       nobody, nothing                             certificate: the authorities of sites and of devices
-    check         an edge, its certificate     seen, wait     seen, again_s; revoked and certificate if there are news
+    cacerts       nobody, nothing                             certificate: the CAs of the gateway, sites and devices
+    check         an edge, its certificate     seen, wait,    seen, again_s; revoked, certificate and version if they
+                                               version        have changed
     check         a node, its certificate      successor      again_s; certificate if it is due
     revoke        a statement
-    list          a statement                                 joined, revoked
+    list          a statement                                 joined, revoked, removed
+    records       a statement                  offset,        a page of the site list's records; count, version, closed,
+                                               version        unreadable
+    sync          a statement                  records        closed: why the bridge admits no edge, or empty
+    status        nobody, nothing                             closed
 
 Statements are signed by the gateway's authority (`signing`, which alone needs `cryptography`).
 """
@@ -33,6 +38,10 @@ from tidegate_wire.errors import RefusedError, UnreachableError
 SITES_STREAM: Final = "tidegate.sites"
 """Who joined and who is revoked, for ever, in partition 0."""
 
+SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"
+
+QUESTION_BYTES_MAX: Final = 8_192
+
 EST_PATH: Final = "/.well-known/est/"
 """Below it devices ask `enrol`, `reenrol` and `cacerts` in HTTP."""
 
@@ -43,6 +52,8 @@ WAIT_S: Final = 4 * 3_600.0
 """How long a `check` with `wait` is held when there are no news: six handshakes a day are some 25 kB."""
 
 _ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
+_NEXT_ADDRESS_S: Final = 2.0
+"""If one name stands for several bridges: how long a silent one is waited for before the next is tried too."""
 _KEEPALIVE_S: Final = 120
 """Keeps a router's memory of a connection that waits, for some 80 kB a day."""
 
@@ -73,7 +84,9 @@ async def ask(bridge: Address, context: ssl.SSLContext, question: Mapping[str, o
 
 async def _exchange(bridge: Address, context: ssl.SSLContext, question: Mapping[str, object]) -> bytes:
     async with asyncio.timeout(ANSWER_TIMEOUT_S):
-        reader, writer = await asyncio.open_connection(bridge.host, bridge.port, ssl=context, limit=_ANSWER_BYTES_MAX)
+        reader, writer = await asyncio.open_connection(
+            bridge.host, bridge.port, ssl=context, limit=_ANSWER_BYTES_MAX, happy_eyeballs_delay=_NEXT_ADDRESS_S
+        )
     try:
         if connected := writer.get_extra_info("socket"):
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

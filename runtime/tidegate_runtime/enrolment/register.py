@@ -1,90 +1,86 @@
-"""Who has joined and who is revoked, as the stream `tidegate.sites` says; bridges and core nodes each read it whole.
+"""Follows the site list in the stream `tidegate.sites`. Bridges and core nodes each read the whole stream. No I/O.
 
-A record is `{"statement": ...}`, with `"key"`, a fingerprint, where a token was used. The stream gives all readers one
-order, so of two keys that use one token at two bridges at once, everybody knows which was first. Records count by the
-authority's signature, not by who wrote them.
+The stream gives all readers one order, so if two keys use one token at two bridges at once, everybody agrees which was
+first. A record counts because the CA has signed it, whoever wrote it.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable
 from pathlib import Path
 
 import structlog
-from cryptography import x509
 
-from tidegate_runtime.enrolment import SITES_STREAM
-from tidegate_runtime.enrolment.signing import Statement, read_pem
+from tidegate_runtime.enrolment import SYNC_HINT
+from tidegate_runtime.enrolment.signing import read_pem
+from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
 from tidegate_runtime.tls.certificates import Revocations
-from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_wire.errors import RefusedError
 from tidegate_wire.identifiers import Offset
-from tidegate_wire.records import BatchError, TornBatch, check_batch, iter_batches, read_records
+from tidegate_wire.records import Record, read_fetched_records
 
 _log = structlog.get_logger()
 
 
 class Register:
-    """What was read so far; reading a record twice changes nothing."""
+    """The list as the stream holds it now.
 
-    def __init__(self, authorities: Path, revoked: Revocations) -> None:
-        self._authorities = authorities
-        self.revoked = revoked
-        self.position = Offset(0)
-        self.keys: dict[str, str] = {}
-        """By a token's nonce, the fingerprint of the key that used it first."""
-        self.joined: dict[str, int] = {}
-        """By site or enrolled device, when its newest certificate begins."""
-        self.removed: set[str] = set()
-        self._for_edges: dict[str, dict[str, int]] = {}
-        """Revocations that an edge has to know, by site; those for all edges under the empty name."""
+    A restore can replace the stream between two reads, and the new stream may have grown past the old position. So
+    each pass starts by fetching the last record again. If that record has changed, the stream is read from its start.
+    """
 
-    def revoked_at(self, site: str) -> dict[str, int]:
-        """Its own devices, and certificates made by hand. Other sites never open an edge, so its link is spared."""
-        return self._for_edges.get("", {}) | self._for_edges.get(site, {})
+    def __init__(
+        self, authorities: Path, revoked: Revocations, on_record: Callable[[SiteRecord], object] = lambda _record: None
+    ) -> None:
+        """Every revocation is added to `revoked`, and stays there when the stream loses it."""
+        self._authorities, self._revoked, self._on_record = authorities, revoked, on_record
+        self.restart(Offset(0))
 
-    def read(self, batches: bytes | memoryview) -> bool:
-        """Take in what was fetched from `position`; whether that moved.
+    def restart(self, log_start: Offset) -> None:
+        """Forget what the stream held, and read it from `log_start`."""
+        self.listed = SiteList()
+        self.unreadable = 0
+        """How many offsets of the stream were skipped because their batch can't be read."""
+        self._position = log_start
+        self._last: Record | None = None
+        self._must_compare = False
+
+    @property
+    def fetch_offset(self) -> Offset:
+        """Where the next Fetch has to start."""
+        return self._last.offset if self._last is not None and self._must_compare else self._position
+
+    def read(self, batches: bytes | memoryview, high_watermark: int) -> bool:
+        """Take in the answer to a Fetch from `fetch_offset`, and return whether the pass has reached the end.
 
         Raises:
-            ConfigError: the authorities can't be read.
-            UnreachableError: these are no record batches.
+            ConfigError: the file of the CAs can't be read.
         """
-        before = self.position
-        authorities = read_pem(self._authorities) if batches else []
-        try:
-            with suppress(TornBatch):  # an answer may end inside one
-                for batch in iter_batches(batches):
-                    header = check_batch(batch)
-                    for record in () if header.is_control else read_records(batch):
-                        self._take(record.value or b"", authorities)
-                    self.position = Offset(header.last_offset + 1)
-        except BatchError as error:
-            raise UnreachableError(f"{SITES_STREAM} can't be read: {error}") from error
-        return self.position > before
+        asked = self.fetch_offset
+        fetched = read_fetched_records(batches, asked)
+        records = fetched.records
+        if self._must_compare and self._last is not None:
+            if records[:1] != [self._last]:
+                self.restart(Offset(0))
+                return False
+            records = records[1:]
+        authorities = read_pem(self._authorities) if records else []
+        for first, last, reason in fetched.skipped:
+            if last >= self._position:
+                self.unreadable += last - first + 1
+                _log.error("site_records_unreadable", first_offset=first, reason=reason, hint=SYNC_HINT)
+        for record in (one for one in records if one.offset >= self._position):
+            self._last = record
+            try:
+                self._take(SiteRecord.decode(record.value or b"", authorities))
+            except RefusedError as error:
+                _log.warning("site_record_passed_over", offset=record.offset, reason=str(error))
+        self._position = max(self._position, fetched.next_offset)
+        self._must_compare = self._position >= high_watermark or fetched.next_offset <= asked
+        return self._must_compare
 
-    def _take(self, value: bytes, authorities: Sequence[x509.Certificate]) -> None:
-        try:
-            fields = json.loads(value)
-            statement = Statement.verified(str(fields["statement"]), authorities)
-        except (ValueError, KeyError, TypeError, RecursionError, RefusedError) as error:
-            _log.warning("site_record_passed_over", offset=self.position, reason=str(error))
-            return
-        name, starts_s = statement.name, statement.starts_s
-        if statement.kind in ("join", "enrol"):
-            self.keys.setdefault(statement.nonce, str(fields.get("key")))
-            self.joined[name] = max(starts_s, self.joined.get(name, 0))
-            if not self.revoked.has(name, starts_s):
-                self.removed.discard(name)
-        elif statement.kind in ("revoke", "remove"):
-            self._revoke(name, starts_s)
-        if statement.kind == "remove":
-            self._revoke(f"{name}/", starts_s)
-            if starts_s >= self.joined.get(name, 0):
-                self.removed.add(name)
-
-    def _revoke(self, name: str, until_s: int) -> None:
-        self.revoked.add({name: until_s})
-        if (site := name.rpartition("/")[0]) or name not in self.joined:
-            self._for_edges.setdefault(site, {})[name] = self.revoked.until_s[name]
+    def _take(self, record: SiteRecord) -> None:
+        if self.listed.add(record):
+            until_s, name = self.listed.revoked.until_s, record.statement.name
+            self._revoked.add({one: until_s[one] for one in (name, f"{name}/") if one in until_s})
+            self._on_record(record)

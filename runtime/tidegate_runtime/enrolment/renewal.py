@@ -28,6 +28,8 @@ RETRY_S_MAX: Final = 60.0
 REFUSED_RETRY_S: Final = 3_600.0
 """Also after a disk that failed: each try costs a handshake, and a metered link should not pay for that all day."""
 
+_VERSION_BYTES_MAX: Final = 512
+
 Ask: TypeAlias = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
 
 _log = structlog.get_logger()
@@ -50,16 +52,27 @@ def successors_in(file: Path) -> list[bytes]:
         raise ConfigError(f"tls_certificate: {file} can't be read: {error}", hint="copy it again") from error
 
 
-async def keep_renewed(identity: TlsIdentity, ask: Ask, *, revoked_in: Path | None = None) -> None:
-    """Until cancelled. With `revoked_in`, a data directory, revocations are waited for and noted there."""
+async def keep_renewed(
+    identity: TlsIdentity, ask: Ask, *, revoked_in: Path | None = None, version_file: Path | None = None
+) -> None:
+    """Run until cancelled. With `revoked_in`, a data directory, wait for revocations and save them there.
+
+    `version_file` keeps the newest signed version of the site list. The bridge is shown it at each check, and so
+    detects a restored cluster even if it has no copy of the list itself.
+    """
     loop, wait = asyncio.get_running_loop(), revoked_in is not None
     seen, retry_s, said = 0 if wait else None, 0.5, ""
     while True:
         began_s = loop.time()
         try:
-            answer = await _check(identity, ask, {"ask": "check", "seen": seen, "wait": wait})
+            question: dict[str, Any] = {"ask": "check", "seen": seen, "wait": wait}
+            if version_file is not None:
+                question["version"] = _read_version(version_file)
+            answer = await _check(identity, ask, question)
             if revoked_in is not None and "revoked" in answer:
                 await asyncio.to_thread(REVOKED.save, revoked_in)
+            if version_file is not None and "version" in answer:
+                await asyncio.to_thread(replace_file, version_file, str(answer["version"]).encode(), mode=0o644)
             seen, retry_s, said = answer.get("seen", seen), 0.5, ""
             pause_s = max(answer.get("again_s", REFUSED_RETRY_S), 1.0)
         except (TidegateError, OSError) as error:
@@ -70,6 +83,13 @@ async def keep_renewed(identity: TlsIdentity, ask: Ask, *, revoked_in: Path | No
             retry_s = 1.0 if loop.time() - began_s > RETRY_S_MAX else min(2 * retry_s, RETRY_S_MAX)
             pause_s = retry_s if isinstance(error, UnreachableError | ConfigError) else REFUSED_RETRY_S
         await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+
+
+def _read_version(file: Path) -> str:
+    try:
+        return file.read_bytes()[:_VERSION_BYTES_MAX].decode("ascii")
+    except (OSError, ValueError):
+        return ""
 
 
 async def _check(identity: TlsIdentity, ask: Ask, question: dict[str, Any]) -> Mapping[str, Any]:

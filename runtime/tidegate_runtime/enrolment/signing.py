@@ -11,6 +11,7 @@ import hashlib
 import ipaddress
 import json
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -35,18 +36,22 @@ _PURPOSE: Final = b"tidegate statement 1\0"
 """Signed in front of a body, so that no signature of a certificate passes for one of a statement, or the other way."""
 _ECDSA: Final = ec.ECDSA(hashes.SHA256())
 _NONCE_BYTES: Final = 12
+_TIME_S_MAX: Final = 2**37
+"""In the year 6325, which `datetime` can represent."""
+_DNS_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Statement:
     """All times are Unix time by the authority's clock."""
 
-    kind: Literal["join", "enrol", "revoke", "remove", "list"]
+    kind: Literal["join", "enrol", "revoke", "remove", "list", "sync", "version"]
     expires_s: int
     """Until when a bridge acts on it. A revocation that was acted on holds for ever."""
     name: str = ""
     starts_s: int = 0
-    """join: when the site's certificates begin, renewed ones too. revoke: those that began until then are void."""
+    """join: when the site's certificates begin, renewed ones too. revoke: those that began until then are void.
+    version: the cluster had all records of the CA's folder then."""
     hosts: Sequence[str] = ()
     join: str = ""
     uplink: str = ""
@@ -62,9 +67,19 @@ class Statement:
             RefusedError: it is no statement.
         """
         try:
-            return cls(**json.loads(_split(text)[0]))
+            return cls(**json.loads(_split(text)[0]))._checked()
         except (ValueError, TypeError, RecursionError) as error:
             raise RefusedError("this is no token of `tidegate site add`", hint="copy the whole line") from error
+
+    def _checked(self) -> Self:
+        texts = (self.kind, self.name, self.join, self.uplink, self.authority, self.nonce, *self.hosts)
+        if not all(isinstance(text, str) and text.isprintable() for text in texts):
+            raise TypeError("a field is no text")
+        if not all(
+            isinstance(time_s, int) and 0 <= time_s <= _TIME_S_MAX for time_s in (self.expires_s, self.starts_s)
+        ):
+            raise TypeError("a field is no time")
+        return self
 
     @classmethod
     def verified(cls, text: str, authorities: Sequence[x509.Certificate]) -> Self:
@@ -135,7 +150,10 @@ class Signer:
         unit = DEVICE_OF + device_of if device_of else role and ROLE + role
         builder = _builder(_subject(name, unit), key, starts, ends, is_authority=False)
         if hosts:
-            builder = builder.add_extension(x509.SubjectAlternativeName(map(host_name, hosts)), critical=False)
+            names = [host_name(host) for host in hosts]
+            # mbedTLS 2, as on an ESP32, compares the host only with DNS names, even if the host is an address.
+            names += [x509.DNSName(str(name.value)) for name in names if isinstance(name, x509.IPAddress)]
+            builder = builder.add_extension(x509.SubjectAlternativeName(dict.fromkeys(names)), critical=False)
         uses = [*([] if device_of else [ExtendedKeyUsageOID.SERVER_AUTH]), ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         return _signed(builder, self.certificate.subject, self.key)
@@ -232,7 +250,7 @@ def read_key(file: Path) -> ec.EllipticCurvePrivateKey:
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
     """The DNS names and addresses that it may listen on."""
     lists = (one.value for one in certificate.extensions if isinstance(one.value, x509.SubjectAlternativeName))
-    return tuple(str(name.value) for names in lists for name in names)
+    return tuple(dict.fromkeys(str(name.value) for names in lists for name in names))
 
 
 def host_name(text: str) -> x509.GeneralName:
@@ -243,10 +261,9 @@ def host_name(text: str) -> x509.GeneralName:
     """
     with suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(text))
-    try:
-        return x509.DNSName(text)
-    except ValueError as error:
-        raise ConfigError(f"{text!r} is no host: give a DNS name or an address") from error
+    if _DNS_NAME.fullmatch(text) is None:
+        raise ConfigError(f"{text!r} is no host: give a DNS name or an address, without a port")
+    return x509.DNSName(text)
 
 
 def _subject(name: str, unit: str | None) -> x509.Name:

@@ -1,0 +1,240 @@
+"""Follows the cluster's site list, and admits no edge while that list is missing or older than it was.
+
+A bridge can know this in three ways:
+
+- Its own copy of the list, in memory and on disk, has a record that the cluster lacks.
+- An operator's command or an edge shows a signed version that is newer than the cluster's.
+- An edge shows a certificate from a join that the cluster does not list, and that no version covers.
+
+The bridge can't know what else the cluster has lost, so it waits for `tidegate site sync`. That command writes the
+records of the CA's folder and then a new version. When a bridge reads that version, it adds the records that only its
+own copy has, and admits edges again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.internal_streams import TOPIC as COMPACTED
+from tidegate_bridge.uplink.admission import UplinkGate
+from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, SITES_STREAM, SYNC_HINT
+from tidegate_runtime.enrolment.register import Register
+from tidegate_runtime.enrolment.signing import read_pem
+from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord, StoredSiteList
+from tidegate_runtime.tls.certificates import REVOKED, Certificate
+from tidegate_wire.errors import RefusedError, TidegateError
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.uplink.event import EDGES_STREAM, partition_for
+from tidegate_wire.uplink.topics import is_edge_id
+
+REMINDER_S: Final = 60.0
+"""How often the bridge logs that the list is out of date."""
+
+_BATCH_RECORDS_MAX: Final = 50
+"""Every reader fetches the last batch once a second, so batches stay small."""
+_TOPIC: Final = TopicSpec(
+    partitions=1, configs={"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+)
+
+_log = structlog.get_logger()
+
+
+def default_copy_file(certificate: Path) -> Path:
+    """Where a bridge keeps its copy unless `site_list_file` is set: in a folder that it can write anyway."""
+    if state := os.environ.get("STATE_DIRECTORY"):  # set by systemd
+        return Path(state.split(":")[0], "site-list.jsonl")
+    return certificate.with_name(f"{certificate.stem}-site-list.jsonl")
+
+
+class SiteListFollower:
+    """Owns the bridge's copy of the list, and opens and closes the gate."""
+
+    def __init__(
+        self, client: KafkaClient, gate: UplinkGate, *, authorities: Path, file: Path, forget: Callable[[str], None]
+    ) -> None:
+        """`forget(site)` is called for each removed site.
+
+        Raises:
+            ConfigError: `file` exists and can't be read.
+        """
+        self.known = StoredSiteList(file)
+        """Every record that this bridge has ever read."""
+        self.has_read = False
+        self.news = asyncio.Event()
+        """Set, and then replaced, when a revocation arrives."""
+        self._client, self._gate, self._authorities, self._forget = client, gate, authorities, forget
+        self._register = Register(authorities, REVOKED, self._take)
+        self._reading = asyncio.Lock()
+        self._handled_version_s = self.known.version_s
+        self._unlisted: Certificate | None = None
+        self._reminded_s: float | None = None
+        self._save_failed = False
+        REVOKED.add(self.known.revoked.until_s)
+        gate.close("the core has not said yet who is revoked")
+
+    @property
+    def listed(self) -> SiteList:
+        """The records that the cluster has."""
+        return self._register.listed
+
+    @property
+    def unreadable(self) -> int:
+        """How many records of the stream can't be read."""
+        return self._register.unreadable
+
+    async def run(self) -> None:
+        """Follow the stream until cancelled."""
+        has_failed = False
+        while True:
+            try:
+                await self.read()
+                has_failed = False
+            except TidegateError as error:
+                if not has_failed:
+                    _log.warning("sites_not_read", reason=str(error), lets_edges_in=not self._gate.closed_because)
+                has_failed = True
+            await asyncio.sleep(FOLLOW_INTERVAL_S)
+
+    async def read(self) -> None:
+        """Read the stream to its end, and open or close the gate.
+
+        Raises:
+            TidegateError: the core does not answer, or refuses.
+        """
+        async with self._reading:
+            await self._read_to_end()
+            if self.listed.version_s > self._handled_version_s:
+                if missing := self.known.missing_from(self.listed):
+                    await self.write(missing)
+                    await self._read_to_end()
+                self._handled_version_s = self.listed.version_s
+            self.has_read = True
+            self._judge()
+            await self._save()
+
+    async def write(self, records: Sequence[SiteRecord]) -> None:
+        """Append records to the stream.
+
+        Raises:
+            TidegateError: the core did not take them all.
+        """
+        for start in range(0, len(records), _BATCH_RECORDS_MAX):
+            builder, now_ms = RecordBatchBuilder(), time.time_ns() // 1_000_000
+            for record in records[start : start + _BATCH_RECORDS_MAX]:
+                builder.append(now_ms, record.statement.name.encode(), record.encode().encode())
+            await self._client.produce(SITES_STREAM, 0, builder.build())
+
+    async def delete_status(self, site: str) -> None:
+        """Delete a removed site's status report, so that the monitor and the alerts forget the site."""
+        builder = RecordBatchBuilder()
+        builder.append(time.time_ns() // 1_000_000, site.encode(), None)
+        partition = partition_for(site, await self._partitions(EDGES_STREAM, COMPACTED))
+        await self._client.produce(EDGES_STREAM, partition, builder.build())
+
+    async def note_version(self, signed: object) -> None:
+        """Take the version that a client shows. One that the CA has not signed is ignored."""
+        try:
+            record = SiteRecord.decode(json.dumps({"statement": signed}), read_pem(self._authorities))
+        except (RefusedError, RecursionError):
+            return
+        if record.statement.kind != "version" or not self.known.lacks(record):
+            return
+        await self.read()  # it may have been written a moment ago
+        if self.known.add(record):
+            self._handled_version_s = self.known.version_s
+            self._judge()
+
+    async def note_joined(self, certificate: Certificate) -> None:
+        """Take a certificate that a bridge has issued. Its join has to be in the list, or older than the version."""
+        if not self._covers(certificate):
+            await self.read()  # it may have joined a moment ago, at another bridge
+        if not self._covers(certificate):
+            self._unlisted = certificate
+            self._judge()
+
+    def _covers(self, certificate: Certificate) -> bool:
+        joined_s = self.listed.joined.get(certificate.full_name or "", 0)
+        return max(joined_s, self.listed.version_s) >= certificate.starts.timestamp()
+
+    async def _read_to_end(self) -> None:
+        await self._partitions(SITES_STREAM, _TOPIC)
+        while True:
+            fetched = await self._client.fetch(SITES_STREAM, 0, self._register.fetch_offset)
+            if fetched.error_code is ErrorCode.offset_out_of_range:
+                self._register.restart(await self._client.earliest_offset(SITES_STREAM, 0))
+            elif self._register.read(fetched.records, fetched.high_watermark):
+                return
+
+    async def _partitions(self, stream: str, spec: TopicSpec) -> int:
+        found = self._client.partition_count(stream) or (await self._client.ensure_topics({stream: spec}))[stream]
+        if isinstance(found, CoreRefused):
+            raise found
+        return found
+
+    def _take(self, record: SiteRecord) -> None:
+        revocations, name = self.known.revoked.version, record.statement.name
+        self.known.add(record)
+        if record.statement.kind == "remove" and name in self.known.removed and is_edge_id(name):
+            self._forget(name)
+        if self.known.revoked.version != revocations:
+            self.news.set()
+            self.news = asyncio.Event()
+
+    def _judge(self) -> None:
+        reason, now_s = self._evidence_of_loss(), time.monotonic()
+        if reason is None:
+            if self._reminded_s is not None:
+                _log.info("site_list_in_sync", records=len(self.listed.records))
+            self._reminded_s = None
+            self._gate.open()
+            return
+        self._gate.close(f"the cluster's site list is out of date, so the bridge admits no edge; {SYNC_HINT}")
+        if self._reminded_s is None or now_s - self._reminded_s >= REMINDER_S:
+            self._reminded_s = now_s
+            _log.error("site_list_out_of_date", reason=f"{reason}; no edge is admitted", hint=SYNC_HINT)
+
+    def _evidence_of_loss(self) -> str | None:
+        known, listed = self.known.records, self.listed.records
+        if len(known) > len(listed):
+            authorities = read_pem(self._authorities)
+            for identity in known.keys() - listed.keys():
+                try:
+                    SiteRecord.decode(known[identity], authorities)
+                except RefusedError:  # it is from a CA that is no longer trusted
+                    del known[identity]
+                else:
+                    return f"{SITES_STREAM} lacks {len(known) - len(listed)} of the joins and revocations that it had"
+        if (version := self.known.version) is not None and self.listed.lacks(version):
+            try:
+                SiteRecord.decode(version.encode(), read_pem(self._authorities))
+            except RefusedError:
+                self.known.version = self.listed.version
+            else:
+                return f"the CA has signed a newer version of the site list than {SITES_STREAM} has"
+        if self._unlisted is not None and not self._covers(self._unlisted):
+            return f"{SITES_STREAM} does not list the join of {self._unlisted.full_name}"
+        return None
+
+    async def _save(self) -> None:
+        if self.known.is_saved:
+            return
+        try:
+            await asyncio.to_thread(self.known.save)
+            self._save_failed = False
+        except OSError as error:
+            if not self._save_failed:
+                hint = "set site_list_file to a writable path, or the bridge forgets its copy when it restarts"
+                _log.warning("site_list_not_saved", file=str(self.known.path), reason=error.strerror, hint=hint)
+            self._save_failed = True
