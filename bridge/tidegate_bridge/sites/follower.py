@@ -82,7 +82,7 @@ class SiteListFollower:
         self._reminded_s: float | None = None
         self._save_failed = False
         REVOKED.add(self.known.revoked.until_s)
-        gate.close("the core has not said yet who is revoked")
+        gate.close("the bridge has not read the site list from the core yet")
 
     @property
     def listed(self) -> SiteList:

@@ -35,6 +35,7 @@ from tidegate_cli.doctor.machine import (
 from tidegate_cli.doctor.mqtt import TIMEOUT_S, MqttAnswer, check_mqtt, measure_mqtt
 from tidegate_cli.doctor.ports import judge_port, measure_port
 from tidegate_cli.doctor.running import judge_card, judge_running, measure_running
+from tidegate_cli.doctor.site_list import check_against_folder, check_at_bridge
 from tidegate_cli.doctor.start import judge_accounts, judge_name, judge_owner, judge_service
 from tidegate_cli.doctor.tls import judge_exposure, judge_identity, tls_remedy
 from tidegate_runtime.address import Address, AddressError, MqttUrl
@@ -231,6 +232,10 @@ def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
     answers = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in found)
     if answers and plan.tls is not None and plan.settings.get("join"):
         found.append(_join(str(plan.settings["join"]), plan.tls))
+    if answers and plan.part is None:
+        found += check_against_folder(Path("pki"))
+    if asks_running and plan.tls is not None and "join_listen" in plan.listens:
+        found += check_at_bridge(plan.listens["join_listen"], plan.tls)
     return found + _running(plan, uplink_answers=answers) if asks_running else found
 
 

@@ -35,6 +35,7 @@ from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
 from tidegate_core.log.snapshots import RESET_NAME, load_app_state
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
 from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, RESTORED_NAME, prepare_directory, read_meta
+from tidegate_runtime.enrolment import SITES_STREAM, SYNC_HINT
 from tidegate_runtime.files import allow_open_files
 from tidegate_wire.errors import ConfigError, IntegrityError
 from tidegate_wire.identifiers import NodeId
@@ -304,6 +305,8 @@ def describe(copies: Sequence[NodeCopy]) -> tuple[list[str], bool]:
         which = "all partitions" if len(names) == len(newest.placement) else _some(names)
         lines.append(f"lacks: what was stored after {moment} in {which}")
     lines.append(f"lacks: changes to streams, users and rights after {newest.moment}")
+    if f"{SITES_STREAM}-0" in newest.placement:
+        lines.append(f"lacks: joins and revocations after the backup; when a bridge runs again, {SYNC_HINT}")
     if missing:
         lines.append(f"lacks: all of {_some(missing)}, which no copy here has")
     return lines, not missing

@@ -72,12 +72,11 @@ class Statement:
             raise RefusedError("this is no token of `tidegate site add`", hint="copy the whole line") from error
 
     def _checked(self) -> Self:
-        texts = (self.kind, self.name, self.join, self.uplink, self.authority, self.nonce, *self.hosts)
+        texts: list[object] = [self.kind, self.name, self.join, self.uplink, self.authority, self.nonce, *self.hosts]
+        times_s: list[object] = [self.expires_s, self.starts_s]
         if not all(isinstance(text, str) and text.isprintable() for text in texts):
             raise TypeError("a field is no text")
-        if not all(
-            isinstance(time_s, int) and 0 <= time_s <= _TIME_S_MAX for time_s in (self.expires_s, self.starts_s)
-        ):
+        if not all(isinstance(time_s, int) and 0 <= time_s <= _TIME_S_MAX for time_s in times_s):
             raise TypeError("a field is no time")
         return self
 

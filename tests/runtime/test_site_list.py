@@ -1,0 +1,111 @@
+"""The site list, its file and its stream; and the certificates that the CA issues."""
+
+import ipaddress
+import random
+import shlex
+import ssl
+import stat
+from contextlib import suppress
+
+import pytest
+from cryptography import x509
+
+from tests.support.certificates import Authority
+from tidegate_cli.pki import read_authority
+from tidegate_cli.sites import SiteOffice
+from tidegate_runtime.enrolment.register import Register
+from tidegate_runtime.enrolment.signing import Signer, Statement, new_key, pem, read_pem
+from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
+from tidegate_runtime.tls.certificates import Revocations
+from tidegate_wire.errors import ConfigError
+from tidegate_wire.records import RecordBatchBuilder
+
+
+@pytest.fixture
+def authority(tmp_path):
+    return Authority(tmp_path / "pki")
+
+
+def revocation(authority, name):
+    statement = Statement(kind="revoke", name=name, starts_s=100, expires_s=1)
+    return SiteRecord(statement, read_authority(authority.directory).state(statement))
+
+
+def batch(offset, value):
+    builder = RecordBatchBuilder()
+    builder.append(0, b"", value)
+    return offset.to_bytes(8) + bytes(builder.build())[8:]
+
+
+def test_the_file_is_private_and_a_torn_line_costs_only_itself(authority, tmp_path):
+    file = tmp_path / "list.jsonl"
+    for name in ("first", "torn", "last"):
+        stored = StoredSiteList(file)
+        stored.add(revocation(authority, name))
+        stored.save()
+        if name == "torn":
+            file.write_bytes(file.read_bytes()[:-9])
+    stored = StoredSiteList(file)
+    assert (set(stored.revoked.until_s), stored.damaged_lines) == ({"first", "last"}, 1)
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_reader_skips_what_it_cannot_read_and_takes_the_next_revocation(authority, tmp_path, seed):
+    chance, revoked = random.Random(seed), Revocations()
+    good, foreign = (revocation(one, name) for one, name in ((authority, "a"), (Authority(tmp_path / "other"), "b")))
+    values = [None, b"[" * 9_000, b"x" * 99_999, b"[]", b'{"statement": 7}', foreign.encode().encode()]
+    values += [chance.randbytes(chance.randrange(200)) for _ in range(20)]
+    chance.shuffle(values)
+    log = [batch(offset, value) for offset, value in enumerate([*values, b"damaged", good.encode().encode()])]
+    log[-2] = log[-2].replace(b"damaged", b"DAMAGED")
+    register = Register(authority.certificate, revoked)
+    while not register.read(b"".join(log[register.fetch_offset :]), len(log)):
+        pass
+    assert (set(revoked.until_s), register.unreadable) == ({"a"}, 1)
+
+
+def test_the_reader_notices_a_stream_that_was_replaced_and_has_grown(authority):
+    revoked = Revocations()
+    register = Register(authority.certificate, revoked)
+    for names in ("ab", "acd"):
+        log = [batch(at, revocation(authority, name).encode().encode()) for at, name in enumerate(names)]
+        while not register.read(b"".join(log[register.fetch_offset :]), len(log)):
+            pass
+    assert (set(register.listed.revoked.until_s), set(revoked.until_s)) == (set("acd"), set("abcd"))
+
+
+def test_a_certificate_for_an_address_has_it_as_a_dns_name_too(authority):
+    (certificate,) = read_pem(authority.identity("edge", hosts=("10.0.0.7",)).certificate)
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert list(names) == [x509.IPAddress(ipaddress.ip_address("10.0.0.7")), x509.DNSName("10.0.0.7")]
+
+
+def test_certificates_pass_the_strict_checks_that_python_3_13_turns_on(authority, tmp_path):
+    site_file = SiteOffice(authority.directory).open(join="bridge:8884", uplink="mqtts://bridge:8883")
+    sites = Signer.read(site_file, site_file)
+    for signer in (read_authority(authority.directory), sites, sites.named("Tidegate devices")):
+        key, file, own = new_key(), tmp_path / "own.pem", signer.certificate
+        times = {"starts": own.not_valid_before_utc, "ends": own.not_valid_after_utc}
+        file.write_bytes(pem(signer.certify("a", key.public_key(), hosts=["127.0.0.1"], **times)) + pem(key))
+        there, back, ends = ssl.MemoryBIO(), ssl.MemoryBIO(), []
+        for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
+            context, is_server = ssl.SSLContext(protocol), protocol == ssl.PROTOCOL_TLS_SERVER
+            context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_X509_STRICT
+            context.load_verify_locations(cadata=pem(own).decode())
+            context.load_cert_chain(file)
+            ends.append(context.wrap_bio(there, back, is_server, None if is_server else "127.0.0.1"))
+            there, back = back, there
+        for end in ends * 3:
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        assert all(end.getpeercert() for end in ends)
+
+
+def test_an_address_cannot_add_a_command_to_the_line_for_a_device(authority):
+    office = SiteOffice(authority.directory)
+    with pytest.raises(ConfigError):
+        office.open(join="bridge;date:8884", uplink="mqtts://bridge:8883")
+    office.open(join="[::1]:8884", uplink="mqtts://bridge:8883")
+    office.token("a", hosts=[], hours=1)
+    assert shlex.quote("https://[::1]:8884/.well-known/est/simpleenroll") in office.device_line("a/b", hours=1)
