@@ -38,6 +38,7 @@ class JoinListener:
 
     @asynccontextmanager
     async def open(self, address: Address, context: ListenerContext) -> AsyncIterator[str]:
+        """Listen, and yield the bound address. Raises `ConfigError` if the address cannot be bound."""
         acceptor = TlsAcceptor(
             context, lambda: _Connection(self), handshakes_max=STRANGERS_MAX, on_refused=self.refused
         )
@@ -54,17 +55,20 @@ class JoinListener:
                 connection.transport.abort()
 
     def enter(self, connection: _Connection) -> None:
+        """Count a new connection, and close the oldest ones of the same certificate beyond its limit."""
         connections = self._connections.setdefault(connection.shown, [])
         connections.append(connection)
         for oldest in connections[: -(2 if connection.shown else STRANGERS_MAX)]:
             oldest.transport.abort()
 
     def leave(self, connection: _Connection) -> None:
+        """Forget a closed connection."""
         self._connections[connection.shown].remove(connection)
         if not self._connections[connection.shown]:
             del self._connections[connection.shown]
 
     def refused(self, peer: str, reason: str) -> None:
+        """Log a refusal, at a limited rate."""
         minute = time.monotonic() // 60
         self._minute, self._refusals = minute, self._refusals + 1 if minute == self._minute else 1
         if self._refusals <= REFUSALS_LOGGED_MAX:
