@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -113,7 +114,7 @@ def join(
         installation.install(text)
         say(f"{own['id']} has joined; its settings are in {installation.config}")
         if exit_code := examine(PartName.EDGE, installation.config, {}, asks_running=False):
-            say("hint: mend what failed, and type the same line again")
+            say("hint: fix what failed, then run the same command again")
             raise typer.Exit(exit_code)
         if _start(installation):
             say(send_first_event(dict(installation.settings())))
@@ -175,7 +176,8 @@ def _start(installation: Installation) -> bool:
         installation.start()
         say(f"{installation.unit.stem} runs, and starts at every boot")
     else:
-        say(f"no systemd runs here; start it with: tidegate {installation.part} --config {installation.config}")
+        command = shlex.join(["tidegate", installation.part, "--config", str(installation.config)])
+        say(f"no systemd runs here; start it with: {command}")
     return installation.has_systemd
 
 

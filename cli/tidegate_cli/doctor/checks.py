@@ -36,7 +36,7 @@ from tidegate_cli.doctor.mqtt import TIMEOUT_S, MqttAnswer, check_mqtt, measure_
 from tidegate_cli.doctor.ports import judge_port, measure_port
 from tidegate_cli.doctor.running import judge_card, judge_running, measure_running
 from tidegate_cli.doctor.site_list import check_against_folder, check_at_bridge
-from tidegate_cli.doctor.start import judge_accounts, judge_name, judge_owner, judge_service
+from tidegate_cli.doctor.start import judge_accounts, judge_config_mode, judge_name, judge_owner, judge_service
 from tidegate_cli.doctor.tls import judge_exposure, judge_identity, tls_remedy
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import ask
@@ -153,6 +153,7 @@ def checks(plan: Plan, *, asks_running: bool = True) -> Iterator[Check]:
     yield Check(doing="asking the kernel", run=lambda: _kernel(plan))
     yield from _data_dir_checks(plan)
     if plan.part is not None and plan.config is not None:
+        yield Check(doing="reading the settings file", run=partial(judge_config_mode, plan.part, plan.config))
         yield Check(doing="reading the unit", run=partial(judge_service, plan.part, plan.config, plan.settings))
     if plan.tls is not None:
         yield Check(doing="reading the certificate", run=partial(_certificate, plan, plan.tls))

@@ -7,6 +7,7 @@ import grp
 import json
 import pwd
 import re
+import shlex
 import sqlite3
 import stat
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
+from tidegate_runtime.files import read_text
 from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
 from tidegate_wire.errors import ConfigError, TidegateError
 
@@ -30,7 +32,9 @@ def judge_owner(part: str | None, data_dir: Path, settings: Mapping[str, Any]) -
     try:
         if part == "edge" and (owner := _edge_of(data_dir)) and settings.get("id") not in (None, owner):
             found = f"{data_dir} belongs to the edge {owner!r}, not to {settings['id']!r}"
-            return failed("data directory", found, f"--id {owner}, or a --data-dir of its own", EXIT_SETTINGS)
+            return failed(
+                "data directory", found, f"--id {shlex.quote(owner)}, or a --data-dir of its own", EXIT_SETTINGS
+            )
         if part == "core" and isinstance(settings.get("node_id"), int):
             _check_core(data_dir, settings["node_id"])
     except TidegateError as error:
@@ -64,7 +68,8 @@ def judge_name(part: str | None, identity: TlsIdentity, settings: Mapping[str, A
     name, check = identity.name(), "certificate's name"
     if part == "edge" and str(settings.get("uplink")).startswith("mqtts:") and settings.get("id") not in (None, name):
         found = f"it is {name!r}, and id is {settings['id']!r}: a bridge lets an edge speak under that name alone"
-        remedy = f"id = {json.dumps(name)}, or `tidegate site add {settings['id']}`; a broker in between may not mind"
+        add = shlex.join(["tidegate", "site", "add", str(settings["id"])])
+        remedy = f"id = {json.dumps(name)}, or `{add}`; a broker in between may not mind"
         return failed(check, found, remedy, EXIT_SETTINGS)
     return _judge_node(identity, settings.get("superusers") or ()) if part == "core" else None
 
@@ -92,16 +97,16 @@ def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[
     for units in {config.parent.parent / "systemd/system", Path("/etc/systemd/system")}:
         for file in (units / name, *sorted(units.glob(f"{name}.d/*.conf"))):
             with suppress(OSError):
-                text += file.read_text(encoding="utf-8", errors="replace") + "\n"
+                text += file.read_text(encoding="utf-8", errors="replace").replace("%%", "%") + "\n"
 
     def values(key: str) -> list[str]:
         return " ".join(re.findall(rf"^(?:{key})=(.*)$", text, re.MULTILINE)).split()
 
-    if str(config) not in text or not values("User|DynamicUser"):
+    if str(config) not in re.sub(r'\\(["\\])|\$(\$)', r"\1\2", text) or not values("User|DynamicUser"):
         return []
     root = config.parent.parent.parent
     user, groups = _account(values("User")[-1:], values("Group|SupplementaryGroups"))
-    given = [Path(one.partition(":")[2]) for one in values("LoadCredential")]
+    given = [Path(one) for one in re.findall(r"^LoadCredential=[^:\n]*:(.*)$", text, re.MULTILINE)]
     given += [root / "var/lib" / one for one in values("StateDirectory")]
     files = [config, *(Path(settings[one]) for one in _FILES if isinstance(settings.get(one), str))]
     files = [file for file in files if user != 0 and not any(map(file.is_relative_to, given))]
@@ -113,6 +118,17 @@ def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[
     if data_dir and values("DynamicUser") and not any(map(Path(data_dir).is_relative_to, writable)):
         found.append(failed("service", f"{name} may not write {data_dir}", f"systemctl edit {name}: ReadWritePaths="))
     return found or [ok("service", f"{name} may read its files")]
+
+
+def judge_config_mode(part: str, config: Path) -> list[Finding]:
+    """A warning if every user of the machine may read a password in the settings file."""
+    from tidegate_cli.installation import holds_password
+
+    with suppress(OSError, ConfigError):  # the check of the settings reports these
+        if config.stat().st_mode & stat.S_IROTH and holds_password(read_text(config)):
+            remedy = f"chmod 600 {shlex.quote(str(config))}; for a service, `sudo tidegate {part} install` does it"
+            return [warning("settings file", f"every user of this machine may read the password in {config}", remedy)]
+    return []
 
 
 def _account(users: list[str], groups: list[str]) -> tuple[int | None, set[int]]:
@@ -151,6 +167,6 @@ def judge_accounts(password_file: Path | None, acl_file: Path | None) -> Finding
         return warning(
             check,
             f"everybody on this machine may read {password_file}, and try passwords on its hashes",
-            f"chmod o= {password_file}, and see that the edge may still read it",
+            f"chmod o= {shlex.quote(str(password_file))}, and see that the edge may still read it",
         )
     return ok(check, " and ".join(str(file) for file in (password_file, acl_file) if file is not None))
