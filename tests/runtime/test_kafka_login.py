@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 from base64 import b64decode
 from dataclasses import replace
@@ -20,6 +21,7 @@ from tidegate_runtime.kafka_client import oauth
 from tidegate_runtime.kafka_client.client_files import KeyStore, parse_properties
 from tidegate_runtime.kafka_client.conversation import Conversation, CoreUnreachable, LoginRefused
 from tidegate_runtime.kafka_client.login import PASSWORD_VARIABLE, Login
+from tidegate_runtime.tls.identity import TlsCertificate
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.scram import Credential, Scram, ScramClient, ScramError, ScramServer
 
@@ -132,6 +134,40 @@ def test_javas_key_stores_hold_what_the_pem_files_hold(tmp_path):
             read(tmp_path, text + "wrong")
     on_one_line = identity.authorities.read_text().replace("\n", " ")
     assert KeyStore((on_one_line,)).certificates() == identity.authorities.read_text()
+
+
+@pytest.mark.parametrize("password", [r"wet\cold", "ends in\\", r"a\\b\u0041\n"])
+def test_a_backslash_in_a_file_of_librdkafka_is_literal(tmp_path, password):
+    login = read(tmp_path, f"{HEAD}sasl.password={password}\nsasl.username=DOMAIN\\anna\nsasl.mechanism=PLAIN")
+    assert (login.username, login.password) == ("DOMAIN\\anna", password)
+
+
+@pytest.mark.parametrize("expected", ["my+id:q7%2BLw%2F9k%3D", "my id:q7+Lw/9k="])
+async def test_a_secret_reaches_token_servers_that_decode_it_and_those_that_do_not(expected):
+    with TokenServer(*expected.split(":")) as server:
+        login = Login(username="my id", password="q7+Lw/9k=", token_url=server.url)
+        assert await oauth.Tokens(login).current()
+        assert ":".join(oauth.accepted_credentials(login)) == expected
+        with pytest.raises(LoginRefused, match="HTTP 401"):
+            await oauth.Tokens(replace(login, encodes_credentials="%" not in expected)).current()
+
+
+async def test_a_token_server_may_have_a_ca_that_strict_checks_reject(tmp_path, monkeypatch):
+    new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj"
+    signed = "-CA ca.crt -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false"
+    for words in ("/CN=ca -keyout ca.key -out ca.crt", f"/CN=tokens -keyout own.key -out own.crt {signed}"):
+        command = [require_peer("openssl"), *f"{new} {words}".split()]
+        await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True, capture_output=True)
+    server = TokenServer("id", "secret")
+    context = TlsCertificate(tmp_path / "own.crt", tmp_path / "own.key").server_context()
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    with server:
+        tokens = oauth.Tokens(Login(username="id", password="secret", token_url=server.url.replace("http", "https")))
+        with pytest.raises(CoreUnreachable, match="certificate of the token server") as caught:
+            await tokens.current()
+        assert "SSL_CERT_FILE" in caught.value.hint
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+        assert await tokens.current()
 
 
 def exchange(password, scram=Scram.SHA_256, name="user"):

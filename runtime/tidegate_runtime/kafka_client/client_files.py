@@ -9,8 +9,10 @@ from __future__ import annotations
 import base64
 import hashlib
 import io
+import os
 import re
 import warnings
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -25,6 +27,22 @@ _ENTRY: Final = re.compile(r"((?:\\.|[^\\=:\s])*)\s*[=:]?\s*(.*)", re.DOTALL)
 _ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
 _ESCAPED: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
 _JAAS_OPTION: Final = re.compile(r"""([\w.$-]+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;"']+))""")
+_PROVIDED: Final = re.compile(r"\$\{(env|file):(?:([^}]*):)?([^}:]+)\}")
+_LIBRDKAFKA_ENTRY: Final = re.compile(r"^[ \t]*([\w.]+)[ \t]*=(.*)$", re.MULTILINE)
+_LIBRDKAFKA_KEY: Final = re.compile(
+    r"metadata\.broker\.list|sasl\.(mechanisms|username|password)|ssl\.(ca|certificate|key)\.(location|pem)"
+    r"|sasl\.oauthbearer\.(method|client\.id|client\.secret|extensions)"
+)
+"""Keys that the Java client does not have."""
+_JAVA_KEY: Final = re.compile(
+    r"sasl\.(jaas|login|oauthbearer\.client\.credentials)\..*|ssl\.truststore\..*|config\.providers"
+    r"|ssl\.keystore\.(type|key|certificate\.chain)"
+)
+"""Keys that librdkafka does not have."""
+_WITHOUT_BACKSLASHES: Final = (".pem", ".url", ".servers")
+"""No valid value of these keys has a backslash, so one that is there is Java's escape in any file."""
+TRUST_FILE_KEYS: Final = ("ssl.truststore.location", "ssl.ca.location")
+IDENTITY_FILE_KEYS: Final = ("ssl.keystore.location", "ssl.certificate.location", "ssl.key.location")
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _JKS_MAGIC: Final = bytes.fromhex("feedfeed")
 _JKS_KEY_ENTRY: Final = 1
@@ -71,6 +89,73 @@ def parse_properties(text: str) -> dict[str, str]:
             properties[_unescape(match[1])] = _unescape(match[2]).strip()
             entry = ""
     return properties
+
+
+@dataclass(frozen=True, slots=True)
+class ClientProperties:
+    """A client.properties of the Java client or of librdkafka, and the files that it refers to."""
+
+    path: Path
+    values: Mapping[str, str] = field(repr=False)
+
+    @classmethod
+    def read(cls, path: Path) -> ClientProperties:
+        """Read a file. Its keys show whose it is: a backslash is an escape in Java, and is literal in librdkafka.
+
+        Raises:
+            ConfigError: the file can't be read.
+        """
+        text = read_text(path)
+        values = parse_properties(text)
+        literal = {key: value.strip() for key, value in _LIBRDKAFKA_ENTRY.findall(text.replace("\r", "\n"))}
+        if any(map(_LIBRDKAFKA_KEY.fullmatch, literal)) and not any(map(_JAVA_KEY.fullmatch, literal)):
+            values |= {key: value for key, value in literal.items() if not key.endswith(_WITHOUT_BACKSLASHES)}
+        return cls(path, values)
+
+    def get(self, *keys: str) -> str:
+        """The value of the first key that has one, with `${env:NAME}` and `${file:PATH:KEY}` filled in (KIP-297).
+
+        Raises:
+            ConfigError: a variable or a file that the value refers to is missing.
+        """
+        return _PROVIDED.sub(self._provide, next((self.values[key] for key in keys if self.values.get(key)), ""))
+
+    def files(self, name: str) -> list[Path]:
+        """The files to read for a path in the properties: a service's copies of them, or else the originals."""
+        if copies := sorted(self.path.parent.glob(self.credential_name(name, "*"))):
+            return copies
+        return _files_in(Path(name)) if Path(name).exists() else self.original_files(name)
+
+    def original_files(self, name: str) -> list[Path]:
+        """The files that a path stands for; a relative path starts at the folder of the properties."""
+        return _files_in(self.path.parent / name)
+
+    def file_names(self) -> list[str]:
+        """All paths in the properties, as they are written, except those that come from a variable or another file."""
+        stores = [self.values.get(key, "") for key in (*TRUST_FILE_KEYS, *IDENTITY_FILE_KEYS)]
+        provided = [
+            path for text in self.values.values() for kind, path, _ in _PROVIDED.findall(text) if kind == "file"
+        ]
+        return [name for name in (*stores, *provided) if name not in ("", "probe") and not _PROVIDED.search(name)]
+
+    @staticmethod
+    def credential_name(name: str, number: int | str) -> str:
+        """The name under which systemd copies a file of this path next to a service's copy of the properties."""
+        return f"client_file_{hashlib.sha256(name.encode()).hexdigest()[:12]}_{number}"
+
+    def _provide(self, match: re.Match[str]) -> str:
+        provider, path, key = match.groups()
+        if provider == "file" and (not path or len(files := self.files(path)) != 1):
+            raise ConfigError(f"{match[0]} does not refer to one file")
+        values = os.environ if provider == "env" else parse_properties(read_text(files[0]))
+        if key not in values:
+            raise ConfigError(f"{match[0]} is not set")
+        return values[key]
+
+
+def _files_in(path: Path) -> list[Path]:
+    """librdkafka also accepts a folder of CA certificates."""
+    return sorted(one for one in path.iterdir() if one.is_file()) if path.is_dir() else [path]
 
 
 def jaas_options(line: str) -> dict[str, str]:
@@ -121,7 +206,7 @@ class KeyStore:
             if content.startswith(b"\x30") and b"-----BEGIN" not in content:
                 return _from_pkcs12(content, self.password)
         except ModuleNotFoundError as error:
-            raise ConfigError(f"{path} is PKCS #12, which needs cryptography: install tidegate[pki]") from error
+            raise ConfigError(f"{path} is PKCS #12, which needs cryptography: pip install 'tidegate[pki]'") from error
         except (ValueError, IndexError) as error:
             raise ConfigError(f"{path} can't be opened: its password is another one, or it is damaged") from error
         return content.decode("ascii", "replace")

@@ -14,8 +14,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Final
+from urllib.parse import quote_plus
 
-from tidegate_runtime.kafka_client.client_files import KeyStore, jaas_options, parse_properties, read_text
+from tidegate_runtime.kafka_client.client_files import (
+    IDENTITY_FILE_KEYS,
+    TRUST_FILE_KEYS,
+    ClientProperties,
+    KeyStore,
+    jaas_options,
+    read_text,
+)
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import ConfigError
 
@@ -35,8 +43,6 @@ _SETTINGS: Final = {
     "core_authorities": "authorities",
 }
 """The settings of parts and commands, and the field that each sets."""
-
-_PROVIDED: Final = re.compile(r"\$\{(env|file):(?:([^}]*):)?([^}:]+)\}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +66,8 @@ class Login:
     token_url: str = ""
     """Where tokens are given for client credentials (RFC 6749, 4.4)."""
     scope: str = ""
+    encodes_credentials: bool | None = None
+    """Whether the token server gets client id and secret form-encoded (RFC 6749, 2.3.1). None: both ways are tried."""
     extensions: tuple[tuple[str, str], ...] = ()
     """Names and values that are sent with a token (KIP-342)."""
     authorities: Path | KeyStore | None = None
@@ -156,6 +164,17 @@ class Login:
             raise ConfigError(f"{self.username} has no password: set sasl_password_file, or {PASSWORD_VARIABLE}")
         return secret
 
+    def client_credentials(self) -> list[tuple[str, str]]:
+        """Client id and secret in each form that the token server may expect, the standard's form first.
+
+        Raises:
+            ConfigError: there is no secret.
+        """
+        literal = self.username, self.secret()
+        encoded = quote_plus(literal[0]), quote_plus(literal[1])
+        forms = {True: [encoded], False: [literal], None: [encoded, literal]}[self.encodes_credentials]
+        return list(dict.fromkeys(forms))
+
     @property
     def believed(self) -> KeyStore | None:
         """The authorities; None: the system's."""
@@ -211,24 +230,21 @@ def bootstrap_servers(client_properties: Path) -> list[str]:
     Raises:
         ConfigError: it can't be read.
     """
-    properties = parse_properties(read_text(client_properties))
-    servers = _PROVIDED.sub(_provide, properties.get("bootstrap.servers") or properties.get("metadata.broker.list", ""))
+    servers = ClientProperties.read(client_properties).get("bootstrap.servers", "metadata.broker.list")
     return [server.rpartition("://")[2] for server in servers.replace(",", " ").split()]
 
 
 def _fields_of(path: Path) -> dict[str, Any]:
     """Fields of `Login` by Java's names, or else by librdkafka's."""
-    properties = parse_properties(read_text(path))
+    file = ClientProperties.read(path)
+    properties = dict(file.values)
+    get = replace(file, values=properties).get  # it also sees the JAAS options that are added below
     if not any(key.startswith(("bootstrap.", "security.", "sasl.", "ssl.")) for key in properties):
         raise ConfigError("it has neither bootstrap.servers nor security.protocol: is it a Kafka client's file?")
 
-    def get(*keys: str) -> str:
-        return _PROVIDED.sub(_provide, next((properties[key] for key in keys if properties.get(key)), ""))
-
     def store(files: tuple[str, ...], texts: tuple[str, ...], password: str, key_password: str = "") -> KeyStore | None:
-        named = [Path(get(key)) for key in files if get(key) not in ("", "probe")]
-        found = [one if one.exists() else path.parent / one for one in named]
-        sources: list[Path | str] = [each for one in found for each in _files_in(one)]
+        named = [get(key) for key in files if get(key) not in ("", "probe")]
+        sources: list[Path | str] = [each for name in named for each in file.files(name)]
         sources += [get(key) for key in texts if get(key)]
         return KeyStore(tuple(sources), password, key_password) if sources else None
 
@@ -237,12 +253,12 @@ def _fields_of(path: Path) -> dict[str, Any]:
         "protocol": get("security.protocol").upper(),
         "checks_hostname": properties.get("ssl.endpoint.identification.algorithm") not in ("", "none"),
         "authorities": store(
-            ("ssl.truststore.location", "ssl.ca.location"),
+            TRUST_FILE_KEYS,
             ("ssl.truststore.certificates", "ssl.ca.pem"),
             get("ssl.truststore.password"),
         ),
         "identity": store(
-            ("ssl.keystore.location", "ssl.certificate.location", "ssl.key.location"),
+            IDENTITY_FILE_KEYS,
             ("ssl.keystore.certificate.chain", "ssl.keystore.key", "ssl.certificate.pem", "ssl.key.pem"),
             get("ssl.keystore.password"),
             get("ssl.key.password"),
@@ -263,20 +279,7 @@ def _fields_of(path: Path) -> dict[str, Any]:
         "username": get(f"{oauth}.client.credentials.client.id", f"{oauth}.client.id", "jaas.clientId"),
         "password": get(f"{oauth}.client.credentials.client.secret", f"{oauth}.client.secret", "jaas.clientSecret"),
         "token_url": get(f"{oauth}.token.endpoint.url"),
+        "encodes_credentials": {"true": True, "false": False}.get(get(f"{oauth}.header.urlencode").lower()),
         "scope": get(f"{oauth}.scope", "jaas.scope"),
         "extensions": (*extensions, *re.findall(r"(\w+)=([^,]*)", get(f"{oauth}.extensions"))),
     }
-
-
-def _files_in(path: Path) -> list[Path]:
-    """librdkafka takes a folder of authorities too."""
-    return sorted(one for one in path.iterdir() if one.is_file()) if path.is_dir() else [path]
-
-
-def _provide(match: re.Match[str]) -> str:
-    """What `${env:NAME}` or `${file:PATH:KEY}` stands for (KIP-297, KIP-887)."""
-    provider, path, key = match.groups()
-    values = os.environ if provider == "env" else parse_properties(read_text(Path(path or "")))
-    if key not in values:
-        raise ConfigError(f"{match[0]} is not set")
-    return values[key]

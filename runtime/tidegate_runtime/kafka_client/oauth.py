@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import ssl
 from base64 import b64encode
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -13,6 +15,7 @@ import structlog
 
 from tidegate_runtime.kafka_client.conversation import CoreUnreachable, LoginRefused
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.identity import TlsTrust
 from tidegate_wire.errors import TidegateError
 
 TIMEOUT_S: Final = 10.0
@@ -20,6 +23,8 @@ ANSWER_BYTES_MAX: Final = 256 * 1024
 
 FRESH_SHARE: Final = 0.5
 """Of its life, a token is used for new sessions so long; the rest is for a token server that is away."""
+
+_CREDENTIALS_REJECTED: Final = (400, 401, 403)
 
 _log = structlog.get_logger()
 
@@ -62,7 +67,7 @@ class Tokens:
 
 def _fetch(login: Login) -> tuple[str, float]:
     """A token, and its seconds; 0 where the server does not say, so that each session gets a new one."""
-    status, answer = _post(login)
+    _, status, answer = _request_token(login)
     token, life_s = answer.get("access_token"), str(answer.get("expires_in"))
     if status == 200 and isinstance(token, str) and re.fullmatch(r"[!-~]+", token):
         return token, float(life_s) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", life_s) else 0.0
@@ -75,21 +80,56 @@ def _fetch(login: Login) -> tuple[str, float]:
     )
 
 
-def _post(login: Login) -> tuple[int, dict[str, Any]]:
+def accepted_credentials(login: Login) -> tuple[str, str]:
+    """Client id and secret in the form that the token server accepts, for a client that fetches its own tokens.
+
+    The server is asked only if the forms differ. If it does not answer, the result is the standard's form.
+
+    Raises:
+        ConfigError: the secret can't be read.
+    """
+    forms = login.client_credentials()
+    if len(forms) > 1:
+        with suppress(CoreUnreachable):
+            return _request_token(login)[0]
+    return forms[0]
+
+
+def _request_token(login: Login) -> tuple[tuple[str, str], int, dict[str, Any]]:
+    """The credentials that were sent last, and the status and body of the answer to them.
+
+    RFC 6749 has servers decode client id and secret, but many compare them as they arrive.
+    """
+    for credentials in login.client_credentials():
+        status, answer = _post(login, *credentials)
+        if status not in _CREDENTIALS_REJECTED:
+            break
+    return credentials, status, answer
+
+
+def _post(login: Login, client_id: str, secret: str) -> tuple[int, dict[str, Any]]:
     from http.client import HTTPException  # noqa: PLC0415 # slow to load, and few clients need it
     from urllib import request as http  # noqa: PLC0415 # as above
+    from urllib.error import URLError  # noqa: PLC0415 # as above
 
     form = {"grant_type": "client_credentials"} | ({"scope": login.scope} if login.scope else {})
-    basic = b64encode(f"{login.username}:{login.secret()}".encode()).decode()
+    basic = b64encode(f"{client_id}:{secret}".encode()).decode()
     headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
+    # Not urllib's default context: from Python 3.13 on it rejects many private CAs that curl and Java accept.
+    context = TlsTrust().client_context() if login.token_url.startswith("https:") else None
     opener = http.OpenerDirector()  # follows no redirect: the secret goes where it was told to, and nowhere else
-    for handler in (http.ProxyHandler(), http.HTTPHandler(), http.HTTPSHandler()):
+    for handler in (http.ProxyHandler(), http.HTTPHandler(), http.HTTPSHandler(context=context)):
         opener.add_handler(handler)
     try:
         with opener.open(http.Request(login.token_url, urlencode(form).encode(), headers), timeout=TIMEOUT_S) as answer:
             status, body = answer.status, answer.read(ANSWER_BYTES_MAX)
     except (OSError, HTTPException, ValueError) as error:
-        reason = getattr(error, "reason", error)
+        reason = error.reason if isinstance(error, URLError) else error
+        if isinstance(reason, ssl.SSLCertVerificationError):
+            raise CoreUnreachable(
+                f"the certificate of the token server {login.token_url} is not accepted: {reason.verify_message}",
+                hint="if a private CA signed it, set SSL_CERT_FILE to a file with that CA's certificate",
+            ) from error
         raise CoreUnreachable(f"the token server {login.token_url} can't be reached: {reason}") from error
     try:
         fields = json.loads(body)
