@@ -24,12 +24,17 @@ from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.requests import check, read_settings
 from tidegate_runtime.enrolment.erasure import ERASED, ERASES, Erasure, site_of
+from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.kafka.acls import Operation
+from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Record, TornBatch, check_batch, iter_batches, read_records
 
 _FETCH_BYTES_MAX: Final = 1024 * 1024
 _TOPIC, _APPEND, _SUBTRACT = 2, 2, 3
 _LOOK_INTERVAL_S: Final = 0.5
+_DELETING: Final = frozenset({Operation.ALTER_CONFIGS, Operation.DELETE})
+"""The first is for the built-in core, and the second for other Kafka clusters."""
 _STANDSTILL_S_MAX: Final = 1_800
 """For a node to write one segment anew, after those of other partitions."""
 
@@ -48,10 +53,15 @@ async def places_of(admin: KafkaAdmin, stream: str) -> list[Place]:
 
     Raises:
         ConfigError: there is no such stream.
+        RequestRefused: the client lacks a right that deleting its events takes.
     """
+    allowed = (await admin.allowed([stream])).topics.get(stream)
+    if allowed is not None and not (Operation.READ in allowed and allowed & _DELETING):
+        needs = Right("read,delete,describe-configs,alter-configs", (stream,))
+        check(ErrorCode.topic_authorization_failed, "--delete-events", needs=needs)
     found = (await admin.describe_cluster()).topics.get(stream)
     if found is None:
-        raise ConfigError(f"--delete-events: there is no stream {stream!r}, or you may not see it")
+        raise ConfigError(f"--delete-events: there is no stream {stream!r}")
     return [Place(stream, one.partition) for one in found.partitions]
 
 
@@ -127,7 +137,12 @@ async def _order(admin: KafkaAdmin, places: Sequence[Place], erasure: Erasure) -
     resource = changing.AlterConfigsResource(**topic, configs=changes)
     request = changing.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=False)
     (answer,) = (await admin.call_node(await admin.controller(), request)).responses
-    check(answer.error_code, f"erasing events of {places[0].topic}", answer.error_message)
+    check(
+        answer.error_code,
+        f"erasing events of {places[0].topic}",
+        answer.error_message,
+        needs=Right("alter-configs", (places[0].topic,)),
+    )
 
 
 async def _until_erased(admin: KafkaAdmin, place: Place, site: str, offsets: range) -> None:
@@ -182,4 +197,8 @@ async def _cut(admin: KafkaAdmin, place: Place, offset: int) -> None:
     topic = schema.DeleteRecordsTopic(name=place.topic, partitions=(partition,))
     request = schema.DeleteRecordsRequest(topics=(topic,), timeout=timedelta(seconds=20))
     answer = await admin.call_node(await _leader(admin, place), request)
-    check(answer.topics[0].partitions[0].error_code, f"deleting events of {place.topic}")
+    check(
+        answer.topics[0].partitions[0].error_code,
+        f"deleting events of {place.topic}",
+        needs=Right("delete", (place.topic,)),
+    )

@@ -125,7 +125,7 @@ class CommandLedger:
         if command.time_ms < self.restored_ms:
             reason = "the core was put back from a backup, in which no edge had fetched it"
             return command.outcome(Status.EXPIRED, now_ms, reason=reason, in_doubt=True)
-        reason = "the edge did not fetch it: it is away, unknown, or of version 0.1"
+        reason = "the edge did not fetch it from the core before it expired"
         return command.outcome(Status.EXPIRED, now_ms, reason=reason)
 
     def prepare(self, edge: str, poll: Poll, now_ms: int) -> tuple[list[Outcome], list[Command]]:

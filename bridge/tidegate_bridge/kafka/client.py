@@ -18,7 +18,7 @@ from tidegate_bridge.kafka.api import ClusterView
 from tidegate_bridge.kafka.limits import ClusterLimits, node_setting
 from tidegate_bridge.kafka.produce import ProduceResult, decode_produce_response, encode_produce
 from tidegate_runtime.address import Address
-from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection
+from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection, diagnosed
 from tidegate_runtime.kafka_client.conversation import ApiMissing, LoginRefused
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import TidegateError
@@ -115,6 +115,7 @@ class KafkaClient:
         login: Login | None = None,
         batch_bytes_max: int = 1_000_000,
     ) -> None:
+        self._diagnosed: set[Address] = set()
         self._bootstrap = tuple(bootstrap)
         self._options = ClientOptions(
             client_id=CLIENT_ID,
@@ -406,9 +407,21 @@ class KafkaClient:
             except ApiMissing:
                 raise
             except TidegateError as error:
-                last_error = error
+                last_error = await self._explained(error, address)
         assert last_error is not None, "at least one bootstrap address"
         raise last_error
+
+    async def _explained(self, error: TidegateError, address: Address) -> TidegateError:
+        """A listener that requires a login lets a client without one connect, and closes at its first request."""
+        if not isinstance(error, CoreUnreachable) or not error.is_down:
+            return error
+        if address in self._pool.failures or self._view.addresses():  # it did not connect, or the login has worked
+            return error
+        explained = await diagnosed(error, address, self._options.login)
+        if explained.is_diagnosed and address not in self._diagnosed:
+            self._diagnosed.add(address)
+            _log.warning("core_unreachable", address=str(address), reason=str(explained), hint=explained.hint)
+        return explained
 
     async def _call(self, address: Address, request: Any) -> Any:
         return await (await self._pool.get(address)).call(request)
@@ -430,7 +443,7 @@ class KafkaClient:
         except TidegateError as error:
             if before is None or str(before.error) != str(error):
                 event = "core_login_refused" if isinstance(error, LoginRefused) else "core_unreachable"
-                _log.warning(event, address=str(address), reason=str(error))
+                _log.warning(event, address=str(address), reason=str(error), hint=error.hint)
             raise
         _log.info("core_connected", address=str(address), after_failures=0 if before is None else before.in_a_row)
         self._watch = self._watch or asyncio.create_task(self._watch_leaders())

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
-from tidegate_cli.commands.tls_options import LoginOptions, with_login
+from tidegate_cli.commands.tls_options import LoginOptions, ask_core, with_login
 from tidegate_runtime.address import Address, AddressError
 from tidegate_wire.errors import ConfigError
 
@@ -32,6 +32,7 @@ Examples:
 Watch events on their way: devices, edges, bridges, core, groups; where they wait, and that none is lost. Works with
 any Kafka cluster. Press ? for the keys of a screen. It only looks, unless --write is given.
 """
+_CHECK_TIMEOUT_S: Final = 3.0
 _LOOPBACK: Final = "127.0.0.1"
 _SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster, commands"
 
@@ -87,6 +88,9 @@ def tui(
             login=login,
         )
         app = _make_app(wanted)  # what is wrong with the options is said before anything is served
+        if web is None and screenshot is None:
+            _check_screen()
+        _check_access(core, login)
         if web is not None:
             run_until_stopped(_serve(_web_address(web), wanted.command()))
             return
@@ -94,11 +98,6 @@ def tui(
             _check_picture(screenshot)
             run_until_stopped(_picture(app, screenshot, seconds))
             return
-        if not _has_screen():
-            raise ConfigError(
-                "the monitor draws on a terminal, and this is none",
-                hint="serve it to a browser with --web 8000, or write a picture with --screenshot monitor.svg",
-            )
         run_until_stopped(_run(app))
 
 
@@ -163,9 +162,31 @@ def _silence_logs() -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
 
 
-def _has_screen() -> bool:
-    """A terminal, or textual-serve, which tells its driver through the environment."""
-    return "TEXTUAL_DRIVER" in os.environ or (sys.stdin.isatty() and sys.stderr.isatty())
+def _check_screen() -> None:
+    """The monitor needs a terminal, or textual-serve, which names its driver in the environment."""
+    if "TEXTUAL_DRIVER" not in os.environ and not (sys.stdin.isatty() and sys.stderr.isatty()):
+        raise ConfigError(
+            "the monitor draws on a terminal, and this is none",
+            hint="serve it to a browser with --web 8000, or write a picture with --screenshot monitor.svg",
+        )
+
+
+def _check_access(core: str, login: LoginOptions) -> None:
+    """Report a wrong login or a missing right before the screen opens. A core that is down is shown on the screen."""
+    from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable  # noqa: PLC0415 # as above
+    from tidegate_runtime.kafka_client.rights import grant_hint, principal  # noqa: PLC0415 # as above
+    from tidegate_wire.kafka.acls import Operation  # noqa: PLC0415 # as above
+
+    try:
+        allowed = ask_core(core, login, lambda admin: admin.allowed(()), _CHECK_TIMEOUT_S)
+    except (CoreUnreachable, ApiMissing) as error:
+        if isinstance(error, CoreUnreachable) and error.is_diagnosed:
+            raise
+        return
+    if Operation.DESCRIBE not in allowed.cluster:
+        who = login.resolve()
+        say(f"warning: {principal(who)} needs the right to describe the cluster; the monitor shows only a part of it")
+        say(f"hint: {grant_hint(who, core, ['--role', 'monitor'])}")
 
 
 async def _run(app: MonitorApp) -> None:

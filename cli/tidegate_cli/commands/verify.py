@@ -119,7 +119,10 @@ async def _read_streams(
 
 
 async def _damage_of(streams: tuple[str, ...], core: str, login: Login) -> tuple[Damage, ...]:
-    from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as the consumer
+    try:
+        from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as the consumer
+    except ModuleNotFoundError:  # the extra `sdk` is enough for the comparison
+        return ()
 
     async with KafkaAdmin(core, login=login) as admin:
         try:

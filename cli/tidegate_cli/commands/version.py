@@ -27,8 +27,8 @@ Examples:
   tidegate version
   tidegate version --all --core 127.0.0.1:9092
 
-Print this command's version or, with --all, the one that each node, bridge and edge runs. Of one that is away it is the
-last that it told. The first release's nodes, and Apache Kafka's, tell none.
+Print this command's version or, with --all, the one that each node, bridge and edge runs. For one that is offline it is
+the last version that it reported. Nodes of version 0.1 and of Apache Kafka report none.
 """
 
 NODE_SETTING: Final = "tidegate.version"
@@ -56,7 +56,7 @@ def version(
     debug: Debug = False,
 ) -> None:
     """Who runs what."""
-    with failures_reported(debug=debug, prints_data=True), extra_required("version --all", "admin"):
+    with failures_reported(debug=debug, prints_data=True), extra_required("version --all", "sdk,admin"):
         if not everywhere:
             from importlib import metadata
 
@@ -77,10 +77,10 @@ async def _ask(admin: KafkaAdmin, core: str, login: LoginOptions) -> list[Runnin
     nodes = await asyncio.gather(*(_ask_node(admin, node) for node in sorted({*cluster.nodes, *cluster.missing_nodes})))
     parts = {BRIDGES_STREAM: "bridge", EDGES_STREAM: "edge"}
     reported: dict[tuple[str, str], Running] = {}
-    if streams := parts.keys() & cluster.topics.keys():
-        async with Consumer(*streams, core=core, until_end=True, login=login.resolve()) as consumer:
-            async for event in consumer:
-                _note(reported, parts[event.stream], event)
+    # The streams are asked for even if the cluster lists neither: it hides those that the client may not read.
+    async with Consumer(*parts, core=core, until_end=True, wait_for_streams=True, login=login.resolve()) as consumer:
+        async for event in consumer:
+            _note(reported, parts[event.stream], event)
     return [*nodes, *sorted(reported.values())]
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -20,7 +19,7 @@ from tidegate_cli.doctor.data_dir import (
     measure_data_dir,
     measure_sync,
 )
-from tidegate_cli.doctor.findings import EXIT_UNREACHABLE, Finding, Verdict, failed, ok, skipped, warning
+from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, Verdict, failed, ok, skipped, warning
 from tidegate_cli.doctor.machine import (
     MEMORY_BYTES_PART,
     OPEN_FILES_PART,
@@ -32,16 +31,16 @@ from tidegate_cli.doctor.machine import (
     measure_limits,
     measure_versions,
 )
-from tidegate_cli.doctor.mqtt import TIMEOUT_S, MqttAnswer, check_mqtt, measure_mqtt
+from tidegate_cli.doctor.mqtt import MqttAnswer, check_mqtt, measure_mqtt
 from tidegate_cli.doctor.ports import judge_port, measure_port
 from tidegate_cli.doctor.running import judge_card, judge_running, measure_running
 from tidegate_cli.doctor.site_list import check_against_folder, check_at_bridge
 from tidegate_cli.doctor.start import judge_accounts, judge_config_mode, judge_name, judge_owner, judge_service
-from tidegate_cli.doctor.tls import judge_exposure, judge_identity, tls_remedy
+from tidegate_cli.doctor.tls import judge_exposure, judge_identity
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import ask
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust, speaks_tls
+from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.uplink.topics import client_id
 
@@ -229,7 +228,7 @@ def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
     ]
     if plan.core is not None:
         about_core = [skipped(f"core {plan.core}", _UNUSABLE)] if is_unusable else _core(plan.core, plan)
-        found += [_with_cause(one, plan) if one.exit_code else one for one in about_core]
+        found += about_core
     answers = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in found)
     if answers and plan.tls is not None and plan.settings.get("join"):
         found.append(_join(str(plan.settings["join"]), plan.tls))
@@ -246,19 +245,6 @@ def _mqtt(plan: Plan, setting: str, url: MqttUrl) -> Finding:
         return check_mqtt(url, plan.tls or TlsTrust(Path(str(authorities)) if authorities else None), name=setting)
     except ConfigError as error:
         return failed(f"{setting} {url.address}", str(error), "see tls_authorities", error.exit_code)
-
-
-def _with_cause(failure: Finding, plan: Plan) -> Finding:
-    """A failure at the core, with the remedy for TLS where that is why."""
-    if remedy := tls_remedy(failure.found):
-        return replace(failure, remedy=remedy)
-    is_plain = not any(map(plan.settings.get, ("tls_certificate", "sasl_username", "client_properties")))
-    if is_plain and failure.check == f"core {plan.core}" and failure.exit_code == EXIT_UNREACHABLE:
-        with suppress(AddressError):
-            if asyncio.run(speaks_tls(Address.parse(str(plan.core).split(",")[0]), TIMEOUT_S)):
-                remedy = "give tls_certificate, tls_key and tls_authorities, or a login"
-                return replace(failure, found="it speaks TLS", remedy=remedy)
-    return failure
 
 
 def _join(address: str, identity: TlsIdentity) -> Finding:
@@ -292,7 +278,8 @@ def _core(core: str, plan: Plan) -> list[Finding]:
         package = (error.name or "").partition(".")[0]
         if package.startswith("tidegate"):
             raise
-        return [skipped(f"core {core}", f"the package {package} is not installed", "pip install 'tidegate[admin]'")]
+        found = f"it can't be checked, because the package {package} is not installed"
+        return [failed(f"core {core}", found, "pip install 'tidegate[admin]'", EXIT_SETTINGS)]
     try:
         return judge_core(asyncio.run(measure_core(core, plan.login(), part=plan.part)))
     except (ConfigError, RefusedError) as error:

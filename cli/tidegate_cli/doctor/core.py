@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from tidegate.damage import Damage, read_damage
@@ -14,6 +16,7 @@ from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.values import EARLIEST, LATEST, Place
 from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_SETTINGS, EXIT_UNREACHABLE, Finding, failed, ok, warning
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
 from tidegate_wire.errors import IntegrityError, TidegateError
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 
@@ -46,6 +49,8 @@ class CoreReach:
     core: str
     problem: str = ""
     """Why it does not answer; empty: it does."""
+    remedy: str = ""
+    """What to do about the problem, if its cause is known."""
     took_ms: float = 0.0
     cluster: ClusterInfo | None = None
     silent_nodes: Mapping[int, str] | None = None
@@ -53,8 +58,7 @@ class CoreReach:
     allowed: Allowed | None = None
     """What ACLs let us do."""
     part: str | None = None
-    user: str = "NAME"
-    """As ACLs name us."""
+    login: Login = field(default_factory=Login)
     producer_expiration_ms: int | None = None
     """After how long without a batch a producer is forgotten; None: the cluster has no such setting."""
     damage: tuple[Damage, ...] = ()
@@ -69,7 +73,7 @@ async def measure_core(core: str, login: Login | None = None, *, part: str | Non
         try:
             cluster = await admin.describe_cluster()
         except CoreUnreachable as error:
-            return CoreReach(core=core, problem=str(error))
+            return CoreReach(core=core, problem=str(error), remedy=error.hint if error.is_diagnosed else "")
         took_ms = (time.monotonic() - began_s) * 1000
         nodes = list(cluster.nodes)
         answers = await asyncio.gather(*(admin.probe(node) for node in nodes), return_exceptions=True)
@@ -92,7 +96,7 @@ async def measure_core(core: str, login: Login | None = None, *, part: str | Non
         silent_nodes=silent,
         allowed=allowed,
         part=part,
-        user=(login.name() if login else None) or "ANONYMOUS",
+        login=login or Login(),
         producer_expiration_ms=expiration_ms,
         damage=tuple(damage),
         losses=losses,
@@ -135,14 +139,16 @@ def judge_core(reach: CoreReach) -> list[Finding]:
     cluster = reach.cluster
     if cluster is None and reach.problem.endswith(_HUNG_UP):
         words = "it takes the connection and ends it, as a node does that hears no majority of its cluster"
-        remedy = "if its log says node_cut_off, start the other nodes or mend their network; else check port and login"
+        remedy = (
+            "if its log says node_cut_off, start the other nodes or repair their network; else check port and login"
+        )
         return [failed(check, words, remedy, EXIT_UNREACHABLE)]
     if cluster is None:
         return [
             failed(
                 check,
                 reach.problem,
-                "is it running, and is the port right? tidegate core --listen HOST:PORT --data-dir DIR",
+                reach.remedy or "is it running, and is the port right? tidegate core --listen HOST:PORT --data-dir DIR",
                 EXIT_UNREACHABLE,
             )
         ]
@@ -192,7 +198,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             warning(
                 "partitions",
                 f"{len(partitions)}, all led; {len(behind)} with replicas that are not in step: {_some(behind)}",
-                f"tidegate tui --core {reach.core} --screen cluster",
+                f"tidegate tui --core {shlex.quote(reach.core)} --screen cluster",
             )
         )
     elif not away:
@@ -203,8 +209,8 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             warning(
                 "producers",
                 f"forgotten after {hours:.0f} hours: an edge cut off for longer may store its last batches twice",
-                f"kafka-configs --bootstrap-server {reach.core} --alter --entity-type brokers --entity-default "
-                f"--add-config {PRODUCER_EXPIRATION}={PRODUCER_EXPIRATION_MS_MAX}",
+                f"kafka-configs --bootstrap-server {shlex.quote(reach.core)} --alter --entity-type brokers "
+                f"--entity-default --add-config {PRODUCER_EXPIRATION}={PRODUCER_EXPIRATION_MS_MAX}",
             )
         )
     return found
@@ -218,7 +224,7 @@ def _judge_losses(reach: CoreReach) -> list[Finding]:
         return [ok("losses", f"{LOSS_STREAM} is read by {groups}")]
     who = f"{LOSS_STREAM} is read by {groups}, but" if groups else f"no consumer group reads {LOSS_STREAM}:"
     what = f"{unread:,} loss records are unread" if unread else "no program would learn that an edge dropped events"
-    look = f"tidegate tail {LOSS_STREAM} --core {reach.core} --from earliest"
+    look = f"tidegate tail {LOSS_STREAM} --core {shlex.quote(reach.core)} --from earliest"
     return [warning("losses", f"{who} {what}", f"{look}; have a program read it with a group (docs/how-to/sdk.md)")]
 
 
@@ -238,23 +244,23 @@ def _judge_damage(reach: CoreReach) -> list[Finding]:
 
 def _judge_access(reach: CoreReach) -> list[Finding]:
     """What a bridge needs, or else whoever looks at a cluster, and no ACL allows."""
-    allowed, user = reach.allowed, f"User:{reach.user}"
+    allowed, user = reach.allowed, f"User:{principal(reach.login)}"
     if allowed is None:
         return []
-    add = f"tidegate acl add --core {reach.core} {user}"
+    grant = partial(grant_hint, reach.login, reach.core)
     if reach.part != "bridge":
         if _DESCRIBE in allowed.cluster:
             return []
         words = f"{user} may not describe the cluster: only streams that it may read count here"
-        return [warning("access", words, f"{add} --allow describe --cluster")]
+        return [warning("access", words, grant(DESCRIBE_CLUSTER.options()))]
     found = []
     unwritable = [stream for stream, operations in allowed.topics.items() if _WRITE not in operations]
     if unwritable:
         words = f"{user} may not write {_some(unwritable)}"
-        found.append(failed("access", words, f"{add} --role bridge", EXIT_REFUSED))
+        found.append(failed("access", words, grant(["--role", "bridge"]), EXIT_REFUSED))
     elif _READ not in allowed.topics.get(PRODUCERS_STREAM, {_READ}):
         words = f"{user} may not read {PRODUCERS_STREAM}"
-        found.append(failed("access", words, f"{add} --allow read --stream {PRODUCERS_STREAM}", EXIT_REFUSED))
+        found.append(failed("access", words, grant(Right("read", (PRODUCERS_STREAM,)).options()), EXIT_REFUSED))
     return found
 
 

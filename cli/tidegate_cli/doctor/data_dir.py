@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -96,12 +97,16 @@ def _mounts(mountinfo: str) -> Iterator[Mount]:
             yield Mount(mount_point=mount_point, kind=after.split()[0], device=fields[2])
 
 
+def _quoted(found: DataDir) -> str:
+    return shlex.quote(str(found.path))
+
+
 def judge_data_dir(found: DataDir) -> Finding:
     """Whether it can be written."""
     if found.problem:
-        remedy = f"sudo install -d -o $USER {found.path}, or name another with --data-dir"
+        remedy = f"sudo install -d -o $USER {_quoted(found)}, or name another with --data-dir"
         if "No space left" in found.problem:
-            remedy = f"make room (du -xh {found.path} | sort -h | tail), or name another with --data-dir"
+            remedy = f"make room (du -xh {_quoted(found)} | sort -h | tail), or name another with --data-dir"
         elif "Read-only" in found.problem:
             remedy = "see dmesg for errors of the disk, fsck it and mount it writable, or name another with --data-dir"
         return failed("data directory", found.problem, remedy)
@@ -116,7 +121,7 @@ def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | 
         return failed(
             "disk space",
             f"{words}; it needs {size(needed)}",
-            f"make room (du -xh {found.path} | sort -h | tail), or name another with --data-dir",
+            f"make room (du -xh {_quoted(found)} | sort -h | tail), or name another with --data-dir",
         )
     if backlog_bytes_max is not None and found.free_bytes - free_bytes_min < backlog_bytes_max:
         return warning(
@@ -125,7 +130,7 @@ def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | 
             f"--backlog-bytes-max {max(found.free_bytes - free_bytes_min, 0) // 1_048_576 * 1_048_576}, or make room",
         )
     if found.free_bytes < FREE_BYTES_FEW:
-        return warning("disk space", words, f"make room: du -xh {found.path} | sort -h | tail")
+        return warning("disk space", words, f"make room: du -xh {_quoted(found)} | sort -h | tail")
     return ok("disk space", words)
 
 
@@ -143,7 +148,7 @@ def judge_file_system(found: DataDir) -> Finding | None:
         return warning(
             "file system",
             f"{words} is a container's own: what is written there ends with the container",
-            f"mount a volume: docker run -v tidegate:{found.path} ...",
+            f"mount a volume: docker run -v tidegate:{_quoted(found)} ...",
         )
     return ok("file system", words)
 

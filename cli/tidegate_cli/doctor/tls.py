@@ -14,7 +14,7 @@ from tidegate_wire.errors import ConfigError
 ENDS_SOON_DAYS: Final = 30
 """Time enough to renew a certificate by hand."""
 
-_RENEW: Final = "`tidegate pki issue NAME --dir DIR --renew` where the authority is, and copy the files here"
+_RENEW: Final = "`tidegate pki issue NAME --dir DIR --renew` where the CA is, and copy the files here"
 _RENEWS_ITSELF: Final = "an edge that runs renews it as soon as it reaches the address of its setting join"
 _REMEDIES: Final = {
     "not of an authority": "put the authority.crt that signed its certificate into tls_authorities",
@@ -48,9 +48,9 @@ def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Fin
     days = (ends - now).total_seconds() / 86_400
     renew = _RENEWS_ITSELF if renews_itself else _RENEW
     if days < 0:
-        return failed(check, f"it ended on {ends:%Y-%m-%d}: nobody believes it", renew, EXIT_SETTINGS)
+        return failed(check, f"it expired on {ends:%Y-%m-%d}", renew, EXIT_SETTINGS)
     if days < ENDS_SOON_DAYS:
-        return warning(check, f"it ends in {days:.0f} days", renew)
+        return warning(check, f"it expires in {days:.0f} days", renew)
     return ok(check, f"valid for {days:.0f} days")
 
 

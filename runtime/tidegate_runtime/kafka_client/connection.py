@@ -26,13 +26,14 @@ from tidegate_runtime.kafka_client.conversation import (
     LoginRefused,
     VersionRange,
 )
+from tidegate_runtime.kafka_client.diagnosis import diagnose
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.oauth import Tokens
 from tidegate_runtime.tls.identity import tls_failure
 from tidegate_wire.errors import ConfigError, TidegateError
 from tidegate_wire.kafka.messages import MessageError, decode_response, encode_request, response_type
 
-__all__ = ["ClientOptions", "ConnectionPool", "CoreUnreachable", "KafkaConnection"]
+__all__ = ["ClientOptions", "ConnectionPool", "CoreUnreachable", "KafkaConnection", "diagnosed"]
 
 WRITE_BUFFER_BYTES_MAX: Final = 4 * 1024 * 1024
 """Above this, `writable` is false until the node has taken some: several batches, and a second of a slow link."""
@@ -113,6 +114,15 @@ class KafkaConnection(asyncio.BufferedProtocol):
             LoginRefused: this client is not let in.
         """
         try:
+            return await cls._open(address, options)
+        except CoreUnreachable as error:
+            if options.is_node:
+                raise
+            raise await diagnosed(error, address, options.login) from error.__cause__
+
+    @classmethod
+    async def _open(cls, address: Address, options: ClientOptions) -> Self:
+        try:
             with contextlib.ExitStack() as on_failure:
                 async with asyncio.timeout(options.connect_timeout_ms / 1000):
                     connection = await cls._connect(address, options)
@@ -126,7 +136,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
                     connection._session = asyncio.create_task(connection._keep_session(await connection._log_in()))
                 on_failure.pop_all()
         except (OSError, ConfigError) as error:
-            raise _unreachable(f"the core at {address} can't be reached", error, options.login) from error
+            raise _unreachable(f"the core at {address} can't be reached", error) from error
         return connection
 
     @classmethod
@@ -144,8 +154,6 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 raise
             except OSError as error:
                 failure = error
-                if isinstance(error, ConnectionResetError) and options.login.protocol == "SASL_SSL":
-                    failure = OSError("it ends the handshake; if it has no TLS, security_protocol is SASL_PLAINTEXT")
             else:
                 return connection
         raise failure
@@ -161,7 +169,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         except LoginRefused as error:
             tokens.forget()
             who = f"{login.username} with {login.mechanism}"
-            raise LoginRefused(f"the core at {self.address} refuses the login of {who}: {error}") from None
+            message = f"the core at {self.address} refuses the login of {who}: {error}"
+            raise LoginRefused(message, hint=error.hint or login.refusal_hint()) from None
         except StopIteration as end:
             self._held = None
             for buffers, correlation_id, request in held:
@@ -286,9 +295,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         login = self.options.login
         if self._answers == 1 and self.conversation.versions and self.conversation.waiting and not login.mechanism:
             what += " at its first request, as with a node that wants a login (sasl_username) or is cut off"
-        elif self._answers == 0 and self.conversation.waiting and not (login.is_tls or self.options.is_node):
-            what += " before any answer, as with a node that speaks TLS, which this client does not"
-        self.close(_unreachable(what, exc or ConnectionError("closed by the core"), login))
+        self.close(_unreachable(what, exc or ConnectionError("closed by the core")))
 
     def pause_writing(self) -> None:
         """The socket takes less than is written."""
@@ -316,12 +323,20 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self.close(CoreUnreachable(f"the core at {self.address} does not answer as Kafka does: {error}"))
 
 
-def _unreachable(what: str, error: Exception, login: Login) -> CoreUnreachable:
+async def diagnosed(error: CoreUnreachable, address: Address, login: Login) -> CoreUnreachable:
+    """An error that names the client's mistake, if a node broke off the connection because of one; else `error`."""
+    if error.is_diagnosed or isinstance(error.__cause__, ConnectionRefusedError | TimeoutError | socket.gaierror):
+        return error
+    diagnosis = await asyncio.to_thread(diagnose, [address], login)
+    if diagnosis is None:
+        return error
+    return CoreUnreachable(diagnosis.message, hint=diagnosis.hint, tls_failure=error.tls_failure, is_diagnosed=True)
+
+
+def _unreachable(what: str, error: Exception) -> CoreUnreachable:
     """With what the system says, without the numbers and tuples that asyncio puts around it."""
     if isinstance(error, ssl.SSLError):
         reason = tls_failure(error)
-        if isinstance(error, ssl.SSLCertVerificationError) and login.believed is None:
-            reason = reason.replace("tls_authorities", "the system: set tls_authorities (a bridge: core_authorities)")
         return CoreUnreachable(f"{what}: {reason}", tls_failure=reason)
     if isinstance(error, socket.gaierror):
         reason = error.strerror or str(error)

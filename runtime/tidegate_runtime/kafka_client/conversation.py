@@ -33,6 +33,7 @@ LANDING_BYTES: Final = 64 * 1024
 _INT32: Final = struct.Struct(">i")
 _CORRELATION_ID_MAX: Final = 2**31 - 1
 _TLS_ALERT: Final = 0x1503
+_OTHER_LISTENER: Final = "see the cluster's listeners (docs/how-to/login.md)"
 _NO_LOGIN: Final = "it has no login at this address: leave out sasl_username, or take the port of a SASL listener"
 
 T = TypeVar("T")
@@ -42,12 +43,16 @@ class CoreUnreachable(UnreachableError):  # noqa: N818  # says what happened
     """No node of the core can be connected to, or one did not answer in time.
 
     `is_down`: its kernel refused or ended the connection, so no process is there. `tls_failure`: why TLS failed, if so.
+    `is_diagnosed`: the node runs, and the message names a mistake in the client's address or login.
     """
 
-    def __init__(self, message: str, *, hint: str = "", is_down: bool = False, tls_failure: str = "") -> None:
+    def __init__(
+        self, message: str, *, hint: str = "", is_down: bool = False, tls_failure: str = "", is_diagnosed: bool = False
+    ) -> None:
         super().__init__(message, hint=hint)
         self.is_down = is_down
         self.tls_failure = tls_failure
+        self.is_diagnosed = is_diagnosed
 
 
 class LoginRefused(RefusedError):  # noqa: N818  # says what happened
@@ -151,11 +156,12 @@ class Conversation(Generic[T]):
             LoginRefused: with what "it", the node, holds against the client.
         """
         if not self.speaks(SaslHandshakeRequest.__api_key__, SaslHandshakeRequest.__version__):
-            raise LoginRefused(_NO_LOGIN)
+            raise LoginRefused(_NO_LOGIN, hint=_OTHER_LISTENER)
         offer = yield SaslHandshakeRequest(mechanism=login.mechanism)
         if offer.error_code is not ErrorCode.none:
             offered = " or ".join(sorted(offer.mechanisms))
-            raise LoginRefused(f"set sasl_mechanism to {offered}, as it offers" if offered else _NO_LOGIN)
+            reason = f"set sasl_mechanism to {offered}, as it offers" if offered else _NO_LOGIN
+            raise LoginRefused(reason, hint=_OTHER_LISTENER)
         if login.mechanism == "PLAIN":  # RFC 4616
             answer = yield from self._say(f"\0{login.username}\0{secret}".encode())
         elif login.mechanism == "OAUTHBEARER":  # RFC 7628

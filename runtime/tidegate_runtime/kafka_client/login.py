@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -24,6 +26,7 @@ from tidegate_runtime.kafka_client.client_files import (
     jaas_options,
     read_text,
 )
+from tidegate_runtime.tls.certificates import Certificate, pem_blocks
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import ConfigError
 
@@ -146,7 +149,27 @@ class Login:
 
     def name(self) -> str | None:
         """What ACLs call this client, where that can be told here."""
-        return self.username or (self.identity.name() if isinstance(self.identity, TlsIdentity) else None)
+        return self.username or self.certificate_name() or None
+
+    def certificate(self) -> Certificate | None:
+        """The client certificate; None if there is none, or if it can't be read."""
+        with suppress(ConfigError, ValueError):
+            if self.shown is not None:
+                return Certificate.decode(pem_blocks(self.shown.certificates().encode())[0])
+        return None
+
+    def certificate_name(self) -> str:
+        """The common name in the client certificate; empty if there is none."""
+        certificate = self.certificate()
+        return (certificate and certificate.name) or ""
+
+    def refusal_hint(self) -> str:
+        """What to check when the cluster rejects the password or the token."""
+        if self.token_url:
+            return "check oauth_token_url, oauth_scope, the client id and its secret"
+        source = self.password_file or ("the login's settings" if self.password else PASSWORD_VARIABLE)
+        reset = shlex.join(["tidegate", "user", "add", self.username])
+        return f"check the user name, and the password in {source}; an administrator can set a new one with `{reset}`"
 
     def secret(self) -> str:
         """The password or client secret as it is now.

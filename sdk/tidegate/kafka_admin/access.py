@@ -26,6 +26,7 @@ from kio.static.primitive import i8, i32
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.requests import check
+from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER
 from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, PatternType, Permission, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.scram import ITERATIONS_MIN, SALT_BYTES, Scram
@@ -105,13 +106,13 @@ async def remove_acls(admin: KafkaAdmin, filters: Iterable[AclFilter]) -> list[A
     results = (await admin.call_any(request)).filter_results
     matches = [match for result in results for match in result.matching_acls]
     for result in (*results, *matches):
-        check(result.error_code, "the ACLs", result.error_message)
+        check(result.error_code, "the ACLs", result.error_message, needs=ALTER_CLUSTER)
     return _read_acls((match, match) for match in matches)
 
 
 async def _change(admin: KafkaAdmin, request: Any, what: str) -> None:
     for result in (await admin.call_any(request)).results:
-        check(result.error_code, what, result.error_message)
+        check(result.error_code, what, result.error_message, needs=ALTER_CLUSTER)
 
 
 def _filter_fields(wanted: AclFilter) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of, try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.values import LATEST, ClusterInfo, PartitionInfo, Place
+from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.kafka.messages import ErrorCode
 
 MOVE_TIMEOUT_S: Final = 10.0
@@ -81,7 +82,8 @@ async def _commit(admin: KafkaAdmin, group: str, offsets: Mapping[Place, int]) -
     response = await admin.call_coordinator(group, requests.commit_request(group, offsets))
     code = requests.read_commit(response)
     hint = "stop the consumers of the group, then try again" if code in _NOT_EMPTY else ""
-    requests.check(code, f"the offsets of group {group}", hint=hint)
+    needs = Right("read", tuple(sorted({place.topic for place in offsets})), group)
+    requests.check(code, f"the offsets of group {group}", hint=hint, needs=needs)
 
 
 async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:

@@ -21,8 +21,9 @@ from tidegate.kafka_admin.values import (
     QuorumInfo,
 )
 from tidegate_runtime.address import Address
-from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection
+from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection, diagnosed
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.rights import grant_hint
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -55,14 +56,6 @@ _MOVED: Final = frozenset(
 )
 """Another node has it by now, or soon: looking it up again may help."""
 
-_REMEDIES: Final = {
-    "not of an authority": "give the authority.crt that signed the nodes' certificates as --tls-authorities",
-    "not valid for": "call the node by a name that its certificate has",
-    "certificate": "`tidegate doctor` with the same options says what to do about the certificate",
-    "closed by the core": "does it want TLS or a login, or has it no majority? `tidegate doctor --core` tells",
-}
-"""By words of the failure; the first that fits."""
-
 TRIES: Final = 3
 _TRY_AGAIN_S: Final = 0.2
 
@@ -91,9 +84,11 @@ class KafkaAdmin:
         tls: TlsIdentity | None = None,
     ) -> None:
         self._bootstrap = Address.parse_list(core)
+        self._core = core
+        self._login = login or Login(identity=tls)
         options = ClientOptions(
             client_id=CLIENT_ID,
-            login=login or Login(identity=tls),
+            login=self._login,
             connect_timeout_ms=CONNECT_TIMEOUT_MS,
             request_timeout_ms=request_timeout_ms,
         )
@@ -110,6 +105,8 @@ class KafkaAdmin:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if isinstance(error, RequestRefused) and error.missing is not None:  # only the client knows its principal
+            error.hint = grant_hint(self._login, self._core, error.missing.options())
         await self._pool.close()
 
     # --- the cluster
@@ -331,14 +328,21 @@ class KafkaAdmin:
         """
         known = () if self.cluster is None else tuple(self.cluster.nodes.values())
         addresses = sorted(dict.fromkeys((*known, *self._bootstrap)), key=lambda a: self._pool.ready(a) is None)
-        failures: list[str] = []
+        failures: dict[Address, CoreUnreachable] = {}
         for address in addresses:
             try:
                 return await self._call(address, request)
             except CoreUnreachable as error:
-                failures.append(str(error))
-        remedy = next((remedy for words, remedy in _REMEDIES.items() if words in failures[0]), "is the core running?")
-        raise CoreUnreachable(failures[0], hint=f"none of {len(addresses)} addresses answers: {remedy}")
+                failures[address] = error
+        address, failure = max(failures.items(), key=lambda item: item[1].is_diagnosed)
+        if address not in self._pool.failures and failure.is_down:  # the connection opened, and the node closed it
+            failure = await diagnosed(failure, address, self._login)
+        if failure.hint:
+            raise failure.with_traceback(None)
+        remedy = "does the cluster have a majority? Run `tidegate doctor --core`"
+        if address in self._pool.failures:
+            remedy = "is the core running?"
+        raise CoreUnreachable(str(failure), hint=f"none of {len(addresses)} addresses answers: {remedy}")
 
     async def controller(self) -> int:
         """The controller's node id, asked for anew.

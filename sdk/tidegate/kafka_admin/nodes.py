@@ -22,6 +22,7 @@ from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.values import Place
 from tidegate.kafka_admin.voters import PROBE_S, add_voter, describe_voters, probe_replicas, remove_voter
+from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -233,7 +234,8 @@ async def _ask_controller(admin: KafkaAdmin, request: Any) -> Any:
     async def ask() -> Any:
         response = await admin.call_node(await admin.controller(), request)
         code = getattr(response, "error_code", ErrorCode.none)
-        requests.check(code, "the controller", getattr(response, "error_message", None))
+        needs = DESCRIBE_CLUSTER if isinstance(request, ListPartitionReassignmentsRequest) else ALTER_CLUSTER
+        requests.check(code, "the controller", getattr(response, "error_message", None), needs=needs)
         return response
 
     return await _patiently(ask)

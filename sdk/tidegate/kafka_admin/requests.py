@@ -64,6 +64,7 @@ from tidegate.kafka_admin.values import (
     TopicInfo,
 )
 from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER, Right
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message
 
 _VERSION: Final = struct.Struct(">h")
@@ -88,23 +89,23 @@ _OPERATIONS_MAX: Final = 31
 _BROKER: Final = 4
 _NO_NODE: Final = -1
 
-_MISSING_ACLS: Final = {
-    ErrorCode.topic_authorization_failed: "an ACL has to allow Read on the topic",
-    ErrorCode.group_authorization_failed: "an ACL has to allow Describe on the group",
-    ErrorCode.cluster_authorization_failed: "an ACL has to allow Describe on the cluster",
-}
-"""Where the cluster does not say it itself."""
+_NOT_AUTHORIZED: Final = frozenset(
+    {ErrorCode.topic_authorization_failed, ErrorCode.group_authorization_failed, ErrorCode.cluster_authorization_failed}
+)
 
 
-def check(code: ErrorCode, what: str, message: str | None = None, *, hint: str = "") -> None:
-    """Go on if there is no error.
+def check(
+    code: ErrorCode, what: str, message: str | None = None, *, hint: str = "", needs: Right = DESCRIBE_CLUSTER
+) -> None:
+    """Return if there is no error. `needs` is the right that the request takes.
 
     Raises:
-        RequestRefused: there is one.
+        RequestRefused: there is an error.
     """
+    if code in _NOT_AUTHORIZED:
+        raise RequestRefused(f"{what}: {message or f'no ACL allows this client to {needs}'}", code, missing=needs)
     if code is not ErrorCode.none:
-        reason = message or _MISSING_ACLS.get(code) or code.name.replace("_", " ")
-        raise RequestRefused(f"{what}: {reason}", code, hint=hint)
+        raise RequestRefused(f"{what}: {message or code.name.replace('_', ' ')}", code, hint=hint)
 
 
 # --- the cluster
@@ -215,7 +216,7 @@ def read_settings(response: DescribeConfigsResponse) -> dict[str, str]:
     """
     found: dict[str, str] = {}
     for result in response.results:
-        check(result.error_code, "the settings", result.error_message)
+        check(result.error_code, "the settings", result.error_message, needs=Right("describe-configs"))
         found |= {config.name: config.value for config in result.configs if config.value is not None}
     return found
 
@@ -295,7 +296,7 @@ def read_fetched(response: FetchResponse) -> bytes | memoryview:
     check(response.error_code, "Fetch")
     for topic in response.responses:
         for part in topic.partitions:
-            check(part.error_code, f"{topic.topic}[{part.partition_index}]")
+            check(part.error_code, f"{topic.topic}[{part.partition_index}]", needs=Right("read", (topic.topic,)))
             return part.records or b""
     return b""
 
@@ -365,7 +366,12 @@ def read_coordinator(response: FindCoordinatorResponse, group: str) -> int:
     Raises:
         RequestRefused: there is none just now.
     """
-    check(response.error_code, f"the coordinator of group {group}", response.error_message)
+    check(
+        response.error_code,
+        f"the coordinator of group {group}",
+        response.error_message,
+        needs=Right("describe", group=group),
+    )
     return int(response.node_id)
 
 
@@ -380,7 +386,7 @@ def read_committed(response: OffsetFetchResponse, group: str) -> dict[Place, int
     Raises:
         RequestRefused: the node does not coordinate the group.
     """
-    check(response.error_code, f"the offsets of group {group}")
+    check(response.error_code, f"the offsets of group {group}", needs=Right("describe", group=group))
     return {
         Place(topic.name, part.partition_index): part.committed_offset
         for topic in response.topics or ()  # some send null for none
@@ -446,10 +452,10 @@ def read_reassign(response: AlterPartitionReassignmentsResponse, place: Place) -
         RequestRefused: it did not.
     """
     what = f"the replicas of {place.topic}[{place.partition}]"
-    check(response.error_code, what, response.error_message)
+    check(response.error_code, what, response.error_message, needs=ALTER_CLUSTER)
     for topic in response.responses:
         for part in topic.partitions:
-            check(part.error_code, what, part.error_message)
+            check(part.error_code, what, part.error_message, needs=ALTER_CLUSTER)
 
 
 def reassigning_request(place: Place, timeout_ms: int) -> list_reassignments.ListPartitionReassignmentsRequest:
@@ -485,11 +491,11 @@ def read_elect(response: ElectLeadersResponse, place: Place) -> None:
         RequestRefused: it does not.
     """
     what = f"the leader of {place.topic}[{place.partition}]"
-    check(response.error_code, what)
+    check(response.error_code, what, needs=ALTER_CLUSTER)
     for topic in response.replica_election_results:
         for part in topic.partition_result:
             if part.error_code is not ErrorCode.election_not_needed:
-                check(part.error_code, what, part.error_message)
+                check(part.error_code, what, part.error_message, needs=ALTER_CLUSTER)
 
 
 def _by_topic(places: Iterable[Place]) -> dict[str, list[int]]:

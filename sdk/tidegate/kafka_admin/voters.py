@@ -17,6 +17,7 @@ from kio.static.primitive import i32, i32Timedelta
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.requests import METADATA_TOPIC, check
+from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER
 from tidegate_wire.kafka.messages import ErrorCode
 
 ANSWER_MS: Final = 2_000
@@ -147,4 +148,4 @@ async def remove_voter(admin: KafkaAdmin, node: int) -> None:
 
 async def _change(admin: KafkaAdmin, request: Any, what: str) -> None:
     answer = await admin.call_node(await try_again(admin.controller), request)
-    check(answer.error_code, what, answer.error_message, hint=_HINTS.get(answer.error_code, ""))
+    check(answer.error_code, what, answer.error_message, hint=_HINTS.get(answer.error_code, ""), needs=ALTER_CLUSTER)

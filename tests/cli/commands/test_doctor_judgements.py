@@ -37,6 +37,7 @@ from tidegate_cli.doctor.machine import (
 from tidegate_cli.doctor.mqtt import MqttAnswer, MqttReach, judge_mqtt
 from tidegate_cli.doctor.ports import PortState, judge_port, listening_sockets
 from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.kafka_client.login import Login
 
 GIB = 1024**3
 EXT4 = Mount(mount_point="/", kind="ext4", device="8:1")
@@ -344,9 +345,9 @@ ALL = frozenset(range(3, 13))
     ],
 )
 def test_what_no_acl_allows_is_told_with_the_one_to_add(allowed: Allowed, part: str | None, options: list[str]) -> None:
-    reach = replace(cluster(leader=1, in_step=(1, 2)), allowed=allowed, part=part, user="x")
+    reach = replace(cluster(leader=1, in_step=(1, 2)), allowed=allowed, part=part, login=Login(username="x"))
     _, *about_access, _ = judge_core(reach)
-    assert [finding.remedy.partition("User:x ")[2] for finding in about_access] == options
+    assert [finding.remedy.partition("acl add x ")[2].partition(" --core")[0] for finding in about_access] == options
     for finding in about_access:
         assert finding.verdict is (Verdict.FAILED if part == "bridge" else Verdict.WARNING)
         assert_helps(finding)
