@@ -76,6 +76,7 @@ def test_a_relative_path_is_refused(tmp_path):
         install(Installation("edge", EdgeSettings, tmp_path), id="a", uplink="mqtt://b", acl_file="acl")
 
 
+@pytest.mark.peer("systemd-analyze")
 def test_a_path_stays_one_literal_argument_in_the_unit(tmp_path):
     edge = Installation("edge", EdgeSettings, tmp_path / '50%h "$HOME" \\n')
     install(edge, id="a", uplink="mqtt://b")

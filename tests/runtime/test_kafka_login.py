@@ -113,6 +113,7 @@ def test_a_parts_certificate_is_not_shown_to_a_cluster_that_wants_a_password(tmp
     assert Login.from_settings({"security_protocol": "plaintext"}, identity) == Login()
 
 
+@pytest.mark.peer("keytool")
 def test_javas_key_stores_hold_what_the_pem_files_hold(tmp_path):
     identity = Authority(tmp_path).identity("anna")
     key = serialization.load_pem_private_key(identity.key.read_bytes(), None)
@@ -152,6 +153,7 @@ async def test_a_secret_reaches_token_servers_that_decode_it_and_those_that_do_n
             await oauth.Tokens(replace(login, encodes_credentials="%" not in expected)).current()
 
 
+@pytest.mark.peer("openssl")
 async def test_a_token_server_may_have_a_ca_that_strict_checks_reject(tmp_path, monkeypatch):
     new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj"
     signed = "-CA ca.crt -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false"
