@@ -9,19 +9,20 @@ import secrets
 import socket
 import threading
 import weakref
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Self
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from tidegate.consumer import Consumer
-from tidegate.errors import ConfigError, RefusedError, UnknownStreamError, UnreachableError
+from tidegate.errors import ConfigError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
-from tidegate.kafka_errors import translated
+from tidegate.kafka_errors import NOT_AUTHORIZED, Client, MissingRightError, translated
 from tidegate.kafka_settings import login_settings
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.rights import Right, grant_hint, principal
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.uplink.commands import (
     ALL,
@@ -30,11 +31,13 @@ from tidegate_wire.uplink.commands import (
     OUTCOMES_STREAM,
     Command,
     Outcome,
+    Status,
     commands_stream,
     payload_bytes,
 )
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError
+from tidegate_wire.uplink.status_report import StatusReport
 
 LOOK_BACK_AFTER_S: Final = 1.0
 """When nothing is heard for so long of a command whose id the caller chose, it may have ended before."""
@@ -79,10 +82,20 @@ class Sent:
                 async with asyncio.timeout_at(deadline_s):
                     await self._change()
             except TimeoutError:
-                edge = min(self._open)
-                where = f"is {self.last[edge].status}" if edge in self.last else "waits in the core"
-                more = f", and is open at {len(self._open) - 1} more" if len(self._open) > 1 else ""
-                raise TimeoutError(f"after {timeout_s:g} s command {self.id} for {edge} {where}{more}") from None
+                raise TimeoutError(f"timed out after {timeout_s:g} s. {self._whereabouts()}") from None
+
+    def _whereabouts(self) -> str:
+        edge = min(self._open)
+        if edge not in self.last:
+            where = f"waits in the core, and {edge} has not fetched it yet"
+        elif self.last[edge].status is Status.SENT:
+            where = f"has left the bridge, and {edge} has not confirmed it yet"
+        elif self.last[edge].status is Status.DELIVERED:
+            where = f"has reached the device at {edge}, which has not answered yet"
+        else:
+            where = f"is queued at {edge} and has not {'reached the device' if self._device else 'been run'} yet"
+        more = f" It is also still open at {len(self._open) - 1} more edges." if len(self._open) > 1 else ""
+        return f"Command {self.id} {where}.{more}"
 
     async def _change(self) -> None:
         self._gateway._check_open()
@@ -162,7 +175,8 @@ class Gateway:
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             outcomes = self._consumer(OUTCOMES_STREAM, start="latest", wait_for_streams=True)
-            await stack.enter_async_context(outcomes)
+            with self._role_hinted():
+                await stack.enter_async_context(outcomes)
             settings = {
                 "bootstrap.servers": self._core,
                 "client.id": "tidegate",
@@ -173,7 +187,7 @@ class Gateway:
                 "topic.metadata.propagation.max.ms": round(1000 * self._timeout_s / 3),
                 "logger": _log,
             }
-            with translated(self._core):
+            with translated(Client(self._core, self._login)):
                 self._producer = Producer(settings | login_settings(self._login))
             closing = threading.Event()
             serving = threading.Thread(target=self._serve, args=(closing,), name="tidegate-gateway", daemon=True)
@@ -254,6 +268,15 @@ class Gateway:
         is_removed = {event.device: event.deleted async for event in self._read(EDGES_STREAM)}
         return sorted(edge for edge in is_removed if not is_removed[edge])
 
+    async def is_online(self, edge: str) -> bool | None:
+        """What the edge's last status report says; None if no such edge has reported, or if it was removed."""
+        is_online = None
+        async for event in self._read(EDGES_STREAM):
+            if event.device == edge:
+                with suppress(UplinkMessageError):
+                    is_online = None if event.deleted else StatusReport.decode(event.payload, with_devices=False).online
+        return is_online
+
     async def history(self, edge: str | None = None, *, count: int = 100_000) -> list[tuple[Command, list[Outcome]]]:
         """The last `count` commands of the channel, the oldest first, each with all its outcomes so far."""
         found: dict[tuple[str, str], tuple[Command, list[Outcome]]] = {}
@@ -272,9 +295,23 @@ class Gateway:
         return list(found.values())
 
     async def _read(self, stream: str) -> AsyncIterator[Event]:
-        async with self._consumer(stream, until_end=True, wait_for_streams=True) as consumer:
-            async for event in consumer:
-                yield event
+        with self._role_hinted():
+            async with self._consumer(stream, until_end=True, wait_for_streams=True) as consumer:
+                async for event in consumer:
+                    yield event
+
+    @contextmanager
+    def _role_hinted(self) -> Iterator[None]:
+        """Whichever right is missing, the hint grants all rights that a sender of commands needs."""
+        try:
+            yield
+        except MissingRightError as error:
+            options = ["--role", "commander"]
+            if self._stream != commands_stream(""):  # the role would also open the default channel
+                options = Right("read", (OUTCOMES_STREAM, EDGES_STREAM)).options()
+                options = Right("read,write", (self._stream,)).options() if self._stream in str(error) else options
+            error.hint = grant_hint(self._login, self._core, options)
+            raise
 
     async def _produce(self, command: Command) -> None:
         loop = asyncio.get_running_loop()
@@ -297,8 +334,12 @@ class Gateway:
                 f"the core at {self._core} has no stream {self._stream}",
                 hint="bridges newer than 0.1 create it, and that of each channel in their command_channels",
             )
-        if error.code() in (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.CLUSTER_AUTHORIZATION_FAILED):
-            raise RefusedError(f"the core at {self._core} does not allow it", hint=f"you need Write on {self._stream}")
+        if error.code() in NOT_AUTHORIZED:
+            with self._role_hinted():
+                raise MissingRightError(
+                    f"the core at {self._core} does not allow it: {principal(self._login)} needs the right to "
+                    f"write the stream {self._stream}"
+                )
         raise UnreachableError(
             f"the core at {self._core} has not confirmed the command for {command.edge}: {error.str()}",
             hint=f"it may have it: send it again with the id {command.id}",

@@ -1,11 +1,11 @@
-"""What Kafka's error codes mean to someone who reads a stream."""
+"""Classifies librdkafka's errors, and translates them into the SDK's errors."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from typing import Final, TypeVar
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
@@ -19,6 +19,10 @@ from tidegate.errors import (
     UnreachableError,
 )
 from tidegate.event import StreamPartition
+from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.kafka_client.diagnosis import diagnose
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
 
 T = TypeVar("T")
 
@@ -44,26 +48,21 @@ _UNREACHABLE: Final = frozenset(
         KafkaError.BROKER_NOT_AVAILABLE,
     }
 )
-_REFUSED: Final = frozenset(
+NOT_AUTHORIZED: Final = frozenset(
     {
-        KafkaError._AUTHENTICATION,
-        KafkaError._SSL,
-        KafkaError.SASL_AUTHENTICATION_FAILED,
         KafkaError.TOPIC_AUTHORIZATION_FAILED,
         KafkaError.GROUP_AUTHORIZATION_FAILED,
         KafkaError.CLUSTER_AUTHORIZATION_FAILED,
-        KafkaError.UNSUPPORTED_VERSION,
     }
 )
+_REFUSED: Final = NOT_AUTHORIZED | {
+    KafkaError._AUTHENTICATION,
+    KafkaError._SSL,
+    KafkaError.SASL_AUTHENTICATION_FAILED,
+    KafkaError.UNSUPPORTED_VERSION,
+}
 _LOGIN_CUT_SHORT: Final = ("Local: Broker transport failure", "Local: Timed out")
 """Only its words tell a link that broke during a login from a login that was refused."""
-
-_MISSING_ACLS: Final = {
-    KafkaError.TOPIC_AUTHORIZATION_FAILED: "--allow read --stream STREAM",
-    KafkaError.GROUP_AUTHORIZATION_FAILED: "--allow read --group GROUP",
-    KafkaError.CLUSTER_AUTHORIZATION_FAILED: "--allow describe --cluster",
-}
-"""What `tidegate acl add` has to be told."""
 
 _NO_LONGER_OURS: Final = frozenset(
     {
@@ -82,6 +81,19 @@ _UNKNOWN_STREAM: Final = frozenset(
     }
 )
 _DAMAGED: Final = frozenset({KafkaError._BAD_MSG, KafkaError._BAD_COMPRESSION, KafkaError.INVALID_MSG})
+
+
+class Client(NamedTuple):
+    """What an error message has to know about the client."""
+
+    core: str
+    login: Login
+    streams: tuple[str, ...] = ()
+    group: str | None = None
+
+
+class MissingRightError(RefusedError):
+    """No ACL allows what the client tried."""
 
 
 def is_refusal(error: KafkaError) -> bool:
@@ -153,8 +165,25 @@ def offsets_of(answers: Iterable[TopicPartition]) -> dict[StreamPartition, int]:
     return offsets
 
 
+def raise_if_misconfigured(client: Client, failure: KafkaError | None, *, is_last_try: bool) -> None:
+    """After a failed attempt to connect, look for the cause, which librdkafka does not report. The call blocks.
+
+    Args:
+        client: The client that can't connect.
+        failure: The refusal that librdkafka has reported, if any.
+        is_last_try: The client is about to give up, so a mistake is reported even if some nodes are down.
+
+    Raises:
+        UnreachableError, RefusedError: the address or the login is wrong; RefusedError if there is a `failure`.
+    """
+    with suppress(AddressError):  # librdkafka accepts more forms of address, and they get its own error
+        addresses = Address.parse_list(client.core)
+        if found := diagnose(addresses, client.login, at_all_nodes=failure is None and not is_last_try):
+            raise (UnreachableError if failure is None else RefusedError)(found.message, hint=found.hint)
+
+
 @contextmanager
-def translated(core: str) -> Iterator[None]:
+def translated(client: Client) -> Iterator[None]:
     """Raise the SDK's errors for those of the Kafka client.
 
     Raises:
@@ -163,11 +192,26 @@ def translated(core: str) -> Iterator[None]:
     try:
         yield
     except KafkaException as exception:
-        raise _translate(exception.args[0], core) from exception
+        raise _translate(exception.args[0], client) from exception
 
 
-def _translate(error: KafkaError, core: str) -> TidegateError:
-    code, words = error.code(), error.str()
+def _missing_right(error: KafkaError, client: Client) -> MissingRightError:
+    """The message names what was refused. The hint grants all that the client needs, so that one command is enough."""
+    needed = Right("read", client.streams, client.group)
+    if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+        refused = Right("read", client.streams)
+    elif error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+        refused = Right("read", group=client.group)
+    else:
+        refused = needed = DESCRIBE_CLUSTER
+    return MissingRightError(
+        f"the core at {client.core} does not allow it: {principal(client.login)} needs the right to {refused}",
+        hint=grant_hint(client.login, client.core, needed.options()),
+    )
+
+
+def _translate(error: KafkaError, client: Client) -> TidegateError:
+    code, words, core, login = error.code(), error.str(), client.core, client.login
     if code in _UNREACHABLE:
         return UnreachableError(
             f"the core at {core} does not answer: {words}",
@@ -186,10 +230,12 @@ def _translate(error: KafkaError, core: str) -> TidegateError:
         return IntegrityError(
             f"a record batch from {core} is damaged: {words}", hint="check the disk and the log of the core node"
         )
-    if code in _MISSING_ACLS:
+    if code in NOT_AUTHORIZED:
+        return _missing_right(error, client)
+    if code in (KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED):
         return RefusedError(
-            f"the core at {core} does not allow it: {words}",
-            hint=f"an administrator can: tidegate acl add NAME {_MISSING_ACLS[code]} --core {core}",
+            f"the core at {core} refused the login of {login.username} with {login.mechanism}: {words}",
+            hint=login.refusal_hint(),
         )
     if code in _REFUSED:
         return RefusedError(f"the core at {core} refused: {words}", hint="check the credentials and the rights")

@@ -86,7 +86,10 @@ class KafkaReader:
         self._configuration = (
             kafka_settings.defaults() | dict(options.client_options) | kafka_settings.required(options)
         )
-        with kafka_errors.translated(options.core):
+        self._identity = kafka_errors.Client(
+            options.core, kafka_settings.login_of(options), options.streams, options.group
+        )
+        with kafka_errors.translated(self._identity):
             self._client = KafkaConsumer(self._configuration | {"error_cb": self._on_error}, logger=_LibrdkafkaLog())
 
     # --- opening and closing
@@ -108,7 +111,7 @@ class KafkaReader:
                 ", ".join(sorted(self._awaited_streams)),
                 self._options.core,
             )
-        with kafka_errors.translated(self._options.core):
+        with kafka_errors.translated(self._identity):
             if self._options.group is not None:
                 if self._options.start == "latest":  # which means now, not when the group has let us in
                     with kafka_errors.unless_it_may_pass():
@@ -128,15 +131,18 @@ class KafkaReader:
         """Return when the core answers. That a login was refused librdkafka tells to a poll only, and tries on."""
         end_s = time.monotonic() + self._options.timeout_s
         wait_s = _FIRST_ANSWER_S
-        with kafka_errors.translated(self._options.core):
+        with kafka_errors.translated(self._identity):
             while True:
                 try:
                     self._client.list_topics(timeout=max(min(wait_s, end_s - time.monotonic()), 0.0))
                 except KafkaException as error:
                     self._client.poll(0)
+                    is_last_try = time.monotonic() >= end_s
+                    if not self.stop.is_set() and not _sets_security(self._options.client_options):
+                        kafka_errors.raise_if_misconfigured(self._identity, self._failure, is_last_try=is_last_try)
                     if self._failure is not None:
                         raise KafkaException(self._failure) from error
-                    if time.monotonic() >= end_s or self.stop.is_set():
+                    if is_last_try or self.stop.is_set():
                         raise
                     wait_s *= 2  # a slow link needs its time in one piece
                 else:
@@ -144,7 +150,7 @@ class KafkaReader:
                     return
 
     def _find_partitions(self, timeout_s: float) -> list[StreamPartition]:
-        with kafka_errors.translated(self._options.core):
+        with kafka_errors.translated(self._identity):
             topics = kafka_errors.patiently(lambda: self._client.list_topics(timeout=timeout_s), timeout_s).topics
             for stream in self._options.streams:
                 if stream not in topics:
@@ -191,7 +197,7 @@ class KafkaReader:
             raise missed
         self._look_at_partitions()
         self._revoke_commits = revoke_commits
-        with kafka_errors.translated(self._options.core):
+        with kafka_errors.translated(self._identity):
             if self._ends is not None and not self._unfinished():
                 return Reading(finished=True)
             first = self._client.poll(timeout_s)
@@ -269,7 +275,7 @@ class KafkaReader:
         try:
             partitions = self._find_partitions(_PARTITIONS_CHECK_TIMEOUT_S)
             added = [partition for partition in partitions if partition not in self._positions]
-            with kafka_errors.translated(self._options.core):
+            with kafka_errors.translated(self._identity):
                 if self._options.group is not None:
                     if len(self._awaited_streams) < awaited:
                         self._subscribe()
@@ -433,7 +439,7 @@ class KafkaReader:
             UnreachableError: the core did not answer in time.
         """
         ours = self._still_ours(positions)
-        with kafka_errors.translated(self._options.core):
+        with kafka_errors.translated(self._identity):
             kafka_errors.patiently(lambda: self._store(ours), self._options.timeout_s, kafka_errors.is_rebalance)
         return ours
 
@@ -451,7 +457,7 @@ class KafkaReader:
         Raises:
             UnreachableError: the core did not answer in time.
         """
-        with kafka_errors.translated(self._options.core):
+        with kafka_errors.translated(self._identity):
             return {
                 partition: self._watermarks(partition)
                 if position == OFFSET_BEGINNING
@@ -514,6 +520,11 @@ class _LibrdkafkaLog:
 
 def _topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPartition]:
     return [TopicPartition(*partition, offset) for partition, offset in positions.items()]
+
+
+def _sets_security(client_options: Iterable[str]) -> bool:
+    """Whether librdkafka logs in differently than `login` says, so that a probe with `login` would mislead."""
+    return any(name.startswith(("security.", "ssl", "sasl", "enable.ssl.")) for name in client_options)
 
 
 def _streams_hint(wanted: str, streams: Iterable[str]) -> str:

@@ -84,7 +84,12 @@ def required(options: ReaderOptions) -> dict[str, Any]:
         "message.max.bytes": min(limits.fetch_bytes_max, 1_000_000),  # librdkafka wants it below fetch.max.bytes
         "socket.timeout.ms": max(int(options.timeout_s * 1000), 1000),
         "topic.metadata.refresh.interval.ms": _METADATA_MAX_AGE_MS,
-    } | login_settings(options.login.or_identity(options.tls) if options.login else Login(identity=options.tls))
+    } | login_settings(login_of(options))
+
+
+def login_of(options: ReaderOptions) -> Login:
+    """The login that the options `login` and `tls` describe together."""
+    return options.login.or_identity(options.tls) if options.login else Login(identity=options.tls)
 
 
 def login_settings(login: Login) -> dict[str, Any]:

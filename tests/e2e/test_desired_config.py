@@ -106,7 +106,7 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
         in tidegate("config", "explain", "edge", *own, timeout_s=TIMEOUT_S).stdout
     )
     code, lines = config(gateway, "apply", text + ".5", "--all")
-    assert (code, lines[0]) == (3, "edge-1 (version 1): on its way: version 2 waits: the edge is away")
+    assert (code, lines[0]) == (3, "edge-1 (version 1): on its way: version 2 waits: the edge is offline")
     gateway.start("edge")
     publish(gateway, "private/2", "public/2")
     logged(gateway, "settings.applied", 2)

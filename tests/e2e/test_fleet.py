@@ -220,7 +220,7 @@ def mistakes_are_named(operator):
                 "uplink": "mqtts://10.0.1.101:8883",
                 "tls_authorities": believed,
             },
-            "a certificate that has ended": {"tls_certificate": "pki/plant-9.crt", "tls_key": "pki/plant-9.key"},
+            "a certificate that has expired": {"tls_certificate": "pki/plant-9.crt", "tls_key": "pki/plant-9.key"},
             "an id that is not the certificate's": {"id": "plant-19"},
             "another edge's data": {"data_dir": home / "plant-8/var/lib/tidegate/edge"},
             "a disk that is nearly full": {"data_dir": small.path},

@@ -166,7 +166,7 @@ async def test_other_mistakes_are_named(hosted):
         await cluster_at(address)
     with pytest.raises(LoginRefused, match="no login at this address"):
         await cluster_at(hosted.kafka.address, replace(login, protocol="SASL_PLAINTEXT"))
-    with pytest.raises(CoreUnreachable, match="wants a login"):
+    with pytest.raises(CoreUnreachable, match=r"(wants|requires) a login"):
         await cluster_at(hosted.way("PLAIN", "SASL_PLAINTEXT")[0])
 
 

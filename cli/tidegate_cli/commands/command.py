@@ -12,7 +12,7 @@ import typer
 from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, with_login
-from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 from tidegate_wire.uplink.commands import EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def send(  # one for each option
             to = edges.split(",") if "," in edges else edges, None if device == "-" else device
             sent = await gateway.send(*to, data, expires_s=expires_s, once=once, answer=answer, topic=topic, id=name)
             if wait:
-                await _print_ends(sent, wait, as_json=as_json)
+                await _print_ends(gateway, sent, wait, as_json=as_json)
             else:
                 typer.echo(json.dumps({"id": sent.id, "edges": sent.edges}) if as_json else sent.id)
         return True
@@ -132,15 +132,35 @@ def _gateway(core: str, channel: str, timeout_s: float, login: LoginOptions) -> 
     return Gateway(core, channel=channel, timeout_s=timeout_s, login=login.resolve())
 
 
-async def _print_ends(sent: Sent, wait_s: float, *, as_json: bool) -> None:
+async def _print_ends(gateway: Gateway, sent: Sent, wait_s: float, *, as_json: bool) -> None:
     try:
         async for end in sent.outcomes(wait_s):
             whom = printable(f"{end.edge} {end.device or '-'}")
             typer.echo(json.dumps(end.to_fields()) if as_json else f"{whom} {_in_words(end)}")
     except TimeoutError as error:
-        raise UnreachableError(str(error), hint="it stays on its way: see `tidegate command list --open`") from error
+        hint = "the command stays queued until it expires; follow it with `tidegate command list --open`"
+        raise UnreachableError(f"{error}{await _why_not_fetched(gateway, sent)}", hint=hint) from error
     if failed := sum(not end.ok for end in sent.last.values()):
         raise RefusedError(f"command {sent.id} has expired or was refused at {failed} of {len(sent.edges)} edges")
+
+
+async def _why_not_fetched(gateway: Gateway, sent: Sent) -> str:
+    """A sentence about the edge that the timeout's message names, if the command is still in the core for it."""
+    edge = min((edge for edge in sent.edges if edge not in sent.last or not sent.last[edge].final), default=None)
+    if edge is None or edge in sent.last:
+        return ""
+    try:
+        is_online = await gateway.is_online(edge)
+    except TidegateError:  # sending does not need the right to read status reports
+        return ""
+    if is_online is None:
+        return f" No edge named {edge} has reported to this cluster: check the spelling."
+    if not is_online:
+        return f" The last status report of {edge} says that it is offline."
+    return (
+        f" The last status report of {edge} says that it is connected. Check that its bridge carries this channel"
+        " (command_channels; the log event commands_not_carried), and that bridge and edge are newer than version 0.1."
+    )
 
 
 def _line(command: Command, outcomes: list[Outcome]) -> str:

@@ -125,7 +125,8 @@ class FleetFile:
 class Site:
     """What the core knows of one site's wanted settings."""
 
-    online: bool = False
+    online: bool | None = None
+    """What its last status report says; None if the core has no report of it."""
     reported: int | None = None
     """The version in its last presence; None: there is none, or only a last will."""
     answered: Document | None = None

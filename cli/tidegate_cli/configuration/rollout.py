@@ -21,6 +21,13 @@ from tidegate_wire.uplink.status_report import StatusReport
 ASK_TIMEOUT_S: Final = 30.0
 """For an edge that is online to say what it runs with."""
 
+_WHY_ON_ITS_WAY: Final = {
+    True: "has no answer yet",
+    False: "waits: the edge is offline",
+    None: "waits: the core has no status report of this edge",
+}
+"""By `Site.online`. An edge without a report may be connected, for example if its bridge may not write reports."""
+
 T = TypeVar("T")
 
 
@@ -141,7 +148,7 @@ class Rollout:
             state, reason = State.UNKNOWN if applied is None else State.DIFFERS, site.failure
         elif site.will_have(wanted):
             state = State.ON_ITS_WAY
-            reason = f"version {coming.version} " + ("has no answer yet" if site.online else "waits: the edge is away")
+            reason = f"version {coming.version} {_WHY_ON_ITS_WAY[site.online]}"
         else:
             state, reason, applied = State.DIFFERS, f"from version {coming.version}, which is on its way", coming
         version = site.reported if site.applied is None else site.applied.version

@@ -106,7 +106,7 @@ async def test_clients_log_in_and_are_held_to_their_acls(core, office, mechanism
         await producer.send_and_wait("events", b"aiokafka")
     assert await stored(core) == [b"librdkafka", b"aiokafka"]
     async with admin_at(office, login) as admin:
-        with pytest.raises(RequestRefused, match="Read on the topic"):
+        with pytest.raises(RequestRefused, match="to read the stream events"):
             await admin.fetch_batches(Place("events", 0), 0, 1000)
     for wrong in (replace(login, password="other"), replace(login, username="nobody")):
         with pytest.raises(LoginRefused, match="wrong name or password"):
@@ -141,10 +141,11 @@ async def test_a_login_where_there_is_none_and_none_where_there_is_one_are_told(
         await cluster_at(core, ANNA)
     error = await asyncio.to_thread(first_word_of_librdkafka, core, ANNA)
     assert error.code() == confluent_kafka.KafkaError._AUTHENTICATION
-    with pytest.raises(CoreUnreachable, match="wants a login"):
+    with pytest.raises(CoreUnreachable, match="requires a login"):
         await cluster_at(office)
-    with pytest.raises(CoreUnreachable, match="SASL_PLAINTEXT"):
+    with pytest.raises(CoreUnreachable, match="does not speak TLS") as caught:
         await cluster_at(office, replace(ANNA, protocol="SASL_SSL"))
+    assert "SASL_PLAINTEXT" in caught.value.hint
 
 
 async def test_nothing_is_done_before_a_login_or_behind_one_that_fails(tmp_path):
@@ -207,8 +208,9 @@ async def test_a_login_in_tls_needs_no_certificate_and_outlives_a_restart(tmp_pa
     async with running_core(tmp_path, **settings):
         office, login = listener(tmp_path), replace(ANNA, protocol="SASL_SSL")
         assert (await cluster_at(office, replace(login, authorities=authority.certificate))).nodes == {1: office}
-        with pytest.raises(CoreUnreachable, match="core_authorities"):
+        with pytest.raises(CoreUnreachable, match="not signed by a CA that this system trusts") as caught:
             await cluster_at(office, login)
+        assert "core_authorities" in caught.value.hint
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.certificate))
         assert (await cluster_at(office, login)).nodes == {1: office}
 
