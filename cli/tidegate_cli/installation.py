@@ -130,7 +130,7 @@ class Installation:
         self._check_paths(settings)
         certificate = self._newest_certificate(settings)
         self._check_key_pairs(settings, certificate)
-        renews_itself = certificate not in (None, self.renewed) and bool(certificate and successors_in(certificate))
+        renews_itself = certificate is not None and certificate != self.renewed and bool(successors_in(certificate))
         in_use = self.renewed if renews_itself else certificate
         if in_use != dict(settings).get("tls_certificate"):
             settings_text = _with_values(settings_text, {"tls_certificate": str(in_use)})
