@@ -278,8 +278,10 @@ def _core(core: str, plan: Plan) -> list[Finding]:
         package = (error.name or "").partition(".")[0]
         if package.startswith("tidegate"):
             raise
-        found = f"it can't be checked, because the package {package} is not installed"
-        return [failed(f"core {core}", found, "pip install 'tidegate[admin]'", EXIT_SETTINGS)]
+        missing, remedy = f"the package {package} is not installed", "pip install 'tidegate[admin]'"
+        if plan.part == "edge":  # an edge does not talk to the core, so its installation is complete
+            return [skipped(f"core {core}", missing, remedy)]
+        return [failed(f"core {core}", f"it can't be checked, because {missing}", remedy, EXIT_SETTINGS)]
     try:
         return judge_core(asyncio.run(measure_core(core, plan.login(), part=plan.part)))
     except (ConfigError, RefusedError) as error:
