@@ -1,4 +1,4 @@
-"""Who may connect to an endpoint, and what each client may publish and hear there."""
+"""Defines the interface that decides who may connect, and what each client may publish and receive."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tidegate_runtime.tls.certificates import Certificate
 
 
 class Login(NamedTuple):
-    """What a client shows of itself when it connects."""
+    """The credentials that a client presents when it connects."""
 
     certificate_name: str | None
     """The common name in its certificate, empty where that has none; None: it came without TLS."""
@@ -20,7 +20,7 @@ class Login(NamedTuple):
 
 
 class Client(NamedTuple):
-    """Who a client is, once it was let in."""
+    """The identity of a client that has logged in."""
 
     client_id: str
     username: str | None
@@ -28,8 +28,9 @@ class Client(NamedTuple):
 
 
 class Access(Protocol):
-    """An endpoint asks it at CONNECT, and for each topic on which a client publishes or would be sent a message. A
-    SUBSCRIBE is granted in any case: a filter may match what a client may hear, and what not.
+    """Access rules. The broker checks them at CONNECT, and for each topic that a client publishes or would receive.
+
+    SUBSCRIBE is not checked, because one filter can match both permitted and forbidden topics.
     """
 
     async def admit(self, login: Login) -> Client:

@@ -1,4 +1,4 @@
-"""Every limit of the endpoint, with the reason for its value."""
+"""Defines every limit of the broker, with the reason for its default."""
 
 from __future__ import annotations
 

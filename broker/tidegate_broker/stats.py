@@ -1,4 +1,4 @@
-"""What an endpoint has counted since it was made, and what it warns of."""
+"""Holds the broker's counters, and logs its warnings at a limited rate."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class _Period:
 
 
 class Warnings:
-    """The log of what clients meet: a device that tries for ever, or a stranger who guesses, does not flood it."""
+    """Logs warnings about clients. The rate is limited, so a device that retries for ever can't flood the log."""
 
     def __init__(self) -> None:
         self._periods: dict[str, _Period] = {}

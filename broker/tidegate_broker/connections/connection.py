@@ -1,22 +1,25 @@
-"""One client's network connection on the server: sans-IO, from CONNECT to the last packet.
+"""Runs the MQTT protocol for one client connection, from CONNECT to the last packet. It does no I/O.
 
-Bytes go in through `receive`; `states` says which packets may come when. What the client publishes is its `Publisher`'s
-matter, what it is sent its `Session`'s, and both write to its `Output`. A client that breaks the protocol is closed,
-with the reason if it speaks MQTT 5; no other client notices.
+Bytes come in through `receive`. The connection's `Publisher` handles what the client publishes, and its `Session`
+handles what the client is sent. Both write to its `Output`. A client that breaks the protocol is disconnected, with the
+reason if it speaks MQTT 5. Other clients are not affected.
 """
 
 from __future__ import annotations
 
 from collections.abc import Set
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from tidegate_broker.access import Client, Login
+from tidegate_broker.connections.clients import Clients
+from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.negotiation import agree, check_will, choose_client_id, session_expiry_s
-from tidegate_broker.connections.output import Link, Output
+from tidegate_broker.connections.output import Link, Output, Outputs
 from tidegate_broker.connections.publisher import Publisher
+from tidegate_broker.context import Context
 from tidegate_broker.sessions.session import Session
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.mqtt.decode import Decoder
@@ -49,9 +52,6 @@ from tidegate_wire.mqtt.packets import (
 from tidegate_wire.mqtt.properties import PacketType, Properties
 from tidegate_wire.mqtt.states import SERVER, State, StateMachine
 
-if TYPE_CHECKING:
-    from tidegate_broker.connections.server import Server
-
 log = structlog.get_logger()
 
 _REASON_CHARS_MAX: Final = 256
@@ -66,7 +66,7 @@ _REPEATS_PAUSE_S: Final = 1.0
 
 
 class ServerConnection:
-    """Compared by identity. Time is given in, in seconds of any monotonic clock."""
+    """The broker's end of one connection. Callers pass the time, in seconds of a monotonic clock."""
 
     _connect: Connect
     """From AUTHENTICATING on."""
@@ -75,23 +75,36 @@ class ServerConnection:
     """Both from CONNECTED on."""
 
     def __init__(
-        self, server: Server, link: Link, *, peer: str, certificate: Certificate | None, rules: str, now_s: float
+        self,
+        context: Context,
+        clients: Clients[ServerConnection],
+        ingress: Ingress,
+        outputs: Outputs,
+        link: Link,
+        *,
+        peer: str,
+        certificate: Certificate | None,
+        rules: str,
+        now_s: float,
     ) -> None:
+        self._context = context
+        self._limits, self._stats = context.limits, context.stats
+        self._journal, self._warnings = context.journal, context.warnings
+        self._clients, self._ingress, self._broker = clients, ingress, ingress.broker
         self.client_id = ""
         self.peer = peer
         self.rules = rules
         """Which of the server's `rules` hold at its listener."""
-        self.output = Output(server, link, self._on_release)
+        self.output = Output(context, outputs, link, self._on_release)
         self._machine = StateMachine(SERVER)
-        self._deadline_s = now_s + server.limits.connect_timeout_ms / 1000
+        self._deadline_s = now_s + self._limits.connect_timeout_ms / 1000
         """When its state ends; CONNECTED ends by the keep-alive instead."""
-        self._server = server
         self._link = link
         self._certificate = certificate
         self._decoder = Decoder(
-            packet_bytes_max=server.limits.packet_bytes_max,
-            topics=server.topics,
-            skips_oversized=server.journal.is_durable,
+            packet_bytes_max=self._limits.packet_bytes_max,
+            topics=self._ingress.topics,
+            skips_oversized=self._journal.is_durable,
         )
         self._refusal = ""
         self._is_paused = False
@@ -117,7 +130,7 @@ class ServerConnection:
         state = self._machine.state
         self._last_received_s = now_s
         if state is not _CLOSED:
-            self._server.stats.bytes_received += len(data)
+            self._stats.bytes_received += len(data)
             may_come = state is _CONNECTED and not self._is_paused and self.output.writable
             if may_come and self._publisher.take_lone(data, now_s):
                 return
@@ -150,27 +163,27 @@ class ServerConnection:
         if state is State.CONNECTED:
             self._watch(now_s)
         elif state is State.CLOSED:
-            silent_at_s = self._last_received_s + self._server.limits.linger_timeout_ms / 1000
+            silent_at_s = self._last_received_s + self._limits.linger_timeout_ms / 1000
             if now_s > min(silent_at_s, self._deadline_s) and not self.output.is_held:
                 self._link.abort()
         elif now_s <= self._deadline_s:
             return
         elif state is not State.REFUSING:
-            self._server.stats.connect_timeouts += 1
+            self._stats.connect_timeouts += 1
             self._finish("no CONNECT", now_s)
         elif not self._publisher.groups:  # what came before is acknowledged
             self._finish(self._refusal, now_s, linger=True)
 
     def _watch(self, now_s: float) -> None:
-        stats = self._server.stats
+        stats = self._stats
         if self._socket_full_since_s is not None:
-            if now_s - self._socket_full_since_s > self._server.limits.write_stall_timeout_ms / 1000:
+            if now_s - self._socket_full_since_s > self._limits.write_stall_timeout_ms / 1000:
                 stats.write_stalls += 1
                 self._finish("the client does not read", now_s)
                 self._link.abort()
         elif self._waits_for_intake:
             # It may last for weeks, in which nobody would see the client die; one that lives gets no PINGRESP either.
-            if not self._server.host.has_room and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
+            if not self._ingress.host.has_room and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
                 stats.keep_alive_timeouts += 1
                 self.disconnect(ReasonCode.SERVER_BUSY, "no room for what it publishes", now_s)
         elif not self.output.is_held:
@@ -196,7 +209,7 @@ class ServerConnection:
     def turn_away(self, error: MqttError, now_s: float) -> None:
         """The client is not let in."""
         if self.state is State.AUTHENTICATING:
-            self._server.stats.logins_refused += 1
+            self._stats.logins_refused += 1
             self._fail(error, now_s)
 
     def judge_again(self, revoked: Set[str], now_s: float) -> None:
@@ -264,7 +277,7 @@ class ServerConnection:
         machine, output = self._machine, self.output
         try:
             while machine.may_come:
-                if output.gathered_bytes > self._server.limits.outbound_bytes_max:
+                if output.gathered_bytes > self._limits.outbound_bytes_max:
                     output.flush()
                 if not output.writable or self._waits_for_intake:
                     self._pause()
@@ -287,8 +300,8 @@ class ServerConnection:
         if first_byte >> 4 == 3:
             if not self._publisher.must_wait(first_byte >> 1 & 3):
                 return not first_byte & 0x0D and self._publisher.take_plain(now_s)
-            self._server.stats.read_pauses += 1
-            self._server.intake.pause(self._publisher)
+            self._stats.read_pauses += 1
+            self._ingress.intake.pause(self._publisher)
             self._waits_for_intake = True
             return True
         if first_byte == 0x40 and (packet_ids := self._decoder.take_pubacks()):
@@ -325,50 +338,51 @@ class ServerConnection:
                 self._on_disconnect(packet, self._session, now_s)
 
     def _on_connect(self, packet: Connect, now_s: float) -> None:
-        server = self._server
         self._machine.enter(State.AUTHENTICATING)
         self._connect = replace(packet, password=None)
         self.output.version = packet.version
         self.output.packet_bytes_max = packet.properties.maximum_packet_size or self.output.packet_bytes_max
-        self.client_id = choose_client_id(packet, server.limits, server.make_client_id)
+        self.client_id = choose_client_id(packet, self._limits, self._clients.make_client_id)
         if packet.properties.authentication_method is not None:
             raise ProtocolViolationError("enhanced authentication is not offered", ReasonCode.BAD_AUTHENTICATION_METHOD)
-        if server.rules[self.rules] is None:
+        if self._clients.rules[self.rules] is None:
             self._begin(Client(self.client_id, None), now_s)
         else:
             self._pause()
             name = None if self._certificate is None else self._certificate.name or ""
-            server.judge_login(self, Login(name, self.client_id, packet.username, packet.password, self._certificate))
+            self._clients.judge_login(
+                self, Login(name, self.client_id, packet.username, packet.password, self._certificate)
+            )
 
     def _begin(self, client: Client, now_s: float) -> None:
         """Answer CONNECT: the client has its session, and publishes and subscribes."""
-        server, packet, output = self._server, self._connect, self.output
+        packet, output = self._connect, self.output
         self.client_id = client_id = client.client_id
-        check_will(packet, client_id, server.limits, server.topics)
-        expiry_s = session_expiry_s(packet, server.limits)
-        agreement = agree(packet, client_id, expiry_s, server.limits)
-        writes = server.journal.writes
-        server.make_room(self, now_s)
-        session, present = server.broker.open_session(client, self.rules, now_s, clean_start=packet.clean_start)
+        check_will(packet, client_id, self._limits, self._ingress.topics)
+        expiry_s = session_expiry_s(packet, self._limits)
+        agreement = agree(packet, client_id, expiry_s, self._limits)
+        writes = self._journal.writes
+        self._clients.make_room(self, now_s)
+        session, present = self._broker.open_session(client, self.rules, now_s, clean_start=packet.clean_start)
         self._keep_alive_timeout_s = 1.5 * agreement.keep_alive_s
         output.send_window = agreement.send_window
-        server.broker.wills.make_way(session, packet.will, now_s)
+        self._broker.wills.make_way(session, packet.will, now_s)
         session.attach(output, expiry_s, packet.properties.topic_alias_maximum or 0)
-        server.broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
-        self._session, self._publisher = session, Publisher(server, self, session, self._decoder)
+        self._broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
+        self._session, self._publisher = session, Publisher(self._context, self._ingress, self, session, self._decoder)
         self._machine.enter(State.CONNECTED)
-        server.connections[client_id] = self
-        server.stats.clients_admitted += 1
-        if server.journal.writes != writes:
+        self._clients.connections[client_id] = self
+        self._stats.clients_admitted += 1
+        if self._journal.writes != writes:
             output.wait_for_journal()
         self._say(replace(agreement.connack, session_present=present and not packet.is_v31), self.version)
         session.send_queued(now_s)
         log.debug("mqtt_connected", client_id=client_id, peer=self.peer, session_present=present)
-        if server.on_connect is not None:
-            server.on_connect(client_id)
+        if self._clients.on_connect is not None:
+            self._clients.on_connect(client_id)
 
     def _on_subscribe(self, packet: Subscribe, now_s: float) -> None:
-        broker = self._server.broker
+        broker = self._broker
         if self._connect.is_bridge:  # what it brought must not go back to it, round and round
             wanted = (replace(one, no_local=True, retain_as_published=True) for one in packet.subscriptions)
             packet = replace(packet, subscriptions=tuple(wanted))
@@ -378,11 +392,11 @@ class ServerConnection:
         self._confirm(Suback(packet_id=packet.packet_id, reason_codes=tuple(answers)))
         for subscription in due:
             broker.deliver_retained(self._session, subscription, now_s)
-        if self._server.on_subscribe is not None:
-            self._server.on_subscribe(self.client_id)
+        if self._clients.on_subscribe is not None:
+            self._clients.on_subscribe(self.client_id)
 
     def _on_unsubscribe(self, packet: Unsubscribe) -> None:
-        answers = self._server.broker.unsubscribe(self._session, packet.topic_filters)
+        answers = self._broker.unsubscribe(self._session, packet.topic_filters)
         self._confirm(Unsuback(packet_id=packet.packet_id, reason_codes=tuple(answers) if self.version is _V5 else ()))
 
     def _confirm(self, answer: Suback | Unsuback) -> None:
@@ -400,7 +414,7 @@ class ServerConnection:
         if expiry_s is not None:
             if expiry_s and not session.expiry_interval_s:
                 raise ProtocolViolationError("DISCONNECT prolongs a session that CONNECT ended with the connection")
-            session.expiry_interval_s = min(expiry_s, self._server.limits.session_expiry_max_s)
+            session.expiry_interval_s = min(expiry_s, self._limits.session_expiry_max_s)
         self._publisher.on_disconnect(now_s)
         publish_will = packet.reason_code is not ReasonCode.SUCCESS
         self._finish("disconnect", now_s, publish_will=publish_will)
@@ -409,9 +423,9 @@ class ServerConnection:
 
     def _fail(self, error: MqttError, now_s: float) -> None:
         """The client broke the protocol, or is not let in."""
-        stats = self._server.stats
+        stats = self._stats
         if error.reason_code in _ACCESS_REFUSED:
-            self._server.warnings.add(
+            self._warnings.add(
                 "mqtt_not_authorized",
                 self.client_id,
                 now_s,
@@ -420,7 +434,7 @@ class ServerConnection:
                 reason=str(error),
             )
         elif error.reason_code is ReasonCode.SERVER_BUSY:
-            self._server.warnings.add("mqtt_server_busy", self.client_id, now_s, peer=self.peer, reason=str(error))
+            self._warnings.add("mqtt_server_busy", self.client_id, now_s, peer=self.peer, reason=str(error))
         else:
             log.info(
                 "mqtt_protocol_error",
@@ -452,24 +466,24 @@ class ServerConnection:
         """Close, once, and leave the session."""
         if self.state is State.CLOSED:
             return
-        server, had_session = self._server, self._has_session
+        had_session = self._has_session
         self._machine.enter(State.CLOSED)
         if had_session:
             self._publisher.close(now_s)
         self._close_link(now_s, linger=linger)
         if not had_session:
             return
-        del server.connections[self.client_id]
-        server.broker.leave(self._session, publish_will=publish_will, now_s=now_s)
+        del self._clients.connections[self.client_id]
+        self._broker.leave(self._session, publish_will=publish_will, now_s=now_s)
         log.debug("mqtt_disconnected", client_id=self.client_id, peer=self.peer, reason=text)
-        if server.on_disconnect is not None:
-            server.on_disconnect(self.client_id, text)
+        if self._clients.on_disconnect is not None:
+            self._clients.on_disconnect(self.client_id, text)
 
     def _close_link(self, now_s: float, *, linger: bool) -> None:
         """Once nothing waits for the journal. `linger` reads on, and drops what comes, until the client closes too: a
         socket closed with unread bytes is reset, and the client would lose our last packet.
         """
-        self._last_received_s, self._deadline_s = now_s, now_s + self._server.limits.linger_ms_max / 1000
+        self._last_received_s, self._deadline_s = now_s, now_s + self._limits.linger_ms_max / 1000
         self.output.flush()
         if self.output.is_held:
             return

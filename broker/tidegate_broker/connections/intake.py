@@ -1,22 +1,19 @@
-"""Received messages on their way to `append`, in groups, and the acknowledgements that wait for them.
+"""Collects received messages into groups for the host to store, and holds their acknowledgements until then.
 
-While one group is appended the next one fills: a slower log gets larger groups, and no timer is needed. A group is
-released whole: everything in it is acknowledged, or nothing.
+This is group commit. The next group fills while the host stores one, so a slower disk gets larger groups and no timer
+is needed. Either all messages of a group are acknowledged, or none.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence, Set
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.stats import EndpointStats
 from tidegate_broker.storage.journal import Row
 from tidegate_wire.mqtt.messages import Arrival, ReceivedMessage, count_messages, messages_of
-
-if TYPE_CHECKING:
-    from tidegate_broker.connections.publisher import Publisher
 
 MESSAGE_OVERHEAD_BYTES: Final = 250
 """What a held message takes in memory beside its packet's bytes (measured: 210 to 245)."""
@@ -25,7 +22,7 @@ ANSWER_OVERHEAD_BYTES: Final = 50
 
 
 class Acks:
-    """What one connection is owed when a group is safe."""
+    """The acknowledgements that one connection gets when a group is stored."""
 
     __slots__ = ("packets", "position", "pubacks", "pubrecs")
 
@@ -39,6 +36,21 @@ class Acks:
         """How far they reach in the client's window of repeats."""
 
 
+class Sender(Protocol):
+    """What the intake needs of a publishing client. Senders are compared by identity."""
+
+    client_id: str
+
+    def acknowledge(self, acks: Acks) -> None:
+        """Send the acknowledgements: their messages are stored."""
+
+    def abandon(self, acks: Acks, now_s: float) -> None:
+        """Close the connection: the messages were not stored."""
+
+    def resume(self, now_s: float) -> None:
+        """Read from the client again: the intake may have room."""
+
+
 class Group:
     """The messages of one call of `append`."""
 
@@ -48,7 +60,7 @@ class Group:
         self.arrivals: list[Arrival] = []
         self.count = 0
         """Of messages."""
-        self.acks: dict[Publisher, Acks] = {}
+        self.acks: dict[Sender, Acks] = {}
         """Every connection with a message in this group, also if it is owed nothing (QoS 0)."""
         self.packet_bytes = 0
         self.held_bytes = 0
@@ -63,7 +75,7 @@ class Group:
         """One by one."""
         return messages_of(self.arrivals)
 
-    def acks_for(self, publisher: Publisher) -> Acks:
+    def acks_for(self, publisher: Sender) -> Acks:
         """What `publisher` is owed for this group."""
         acks = self.acks.get(publisher)
         if acks is None:
@@ -81,7 +93,7 @@ class Group:
 
 
 class Intake:
-    """The groups that wait, the last of which fills; bounded by `held_bytes_max`, past which publishers pause."""
+    """The groups that wait to be stored. Publishers are paused when they reach `held_bytes_max` (backpressure)."""
 
     def __init__(self, limits: EndpointLimits, stats: EndpointStats) -> None:
         self._limits = limits
@@ -90,7 +102,7 @@ class Intake:
         self._filling = Group()
         self._appending: list[Group] = []
         """Taken, and neither appended nor failed yet."""
-        self._paused: dict[Publisher, None] = {}
+        self._paused: dict[Sender, None] = {}
 
     @property
     def is_full(self) -> bool:
@@ -141,11 +153,11 @@ class Intake:
         group.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
         self._stats.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
 
-    def pause(self, publisher: Publisher) -> None:
+    def pause(self, publisher: Sender) -> None:
         """`publisher` stops until something was appended and there is room."""
         self._paused[publisher] = None
 
-    def forget(self, publisher: Publisher) -> None:
+    def forget(self, publisher: Sender) -> None:
         """`publisher` is gone; what it sent before stays."""
         self._paused.pop(publisher, None)
 
@@ -190,7 +202,7 @@ class Intake:
         self._abandon(client_ids, (group, *self._full, self._filling), [], now_s)
 
     def _abandon(
-        self, client_ids: Set[str], groups: Sequence[Group], abandoned: list[tuple[Publisher, Acks]], now_s: float
+        self, client_ids: Set[str], groups: Sequence[Group], abandoned: list[tuple[Sender, Acks]], now_s: float
     ) -> None:
         """Drop what some clients sent in some groups, and close them and whoever was `abandoned` before."""
         stats = self._stats

@@ -1,4 +1,4 @@
-"""What a CONNECT asks for, and what CONNACK grants of it."""
+"""Checks what a CONNECT asks for, and builds the CONNACK that answers it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tidegate_wire.mqtt.topics import TopicNames
 
 
 class Negotiation(NamedTuple):
-    """What both sides of a connection keep to."""
+    """The parameters that the client and the broker have agreed on."""
 
     connack: Connack
     keep_alive_s: int

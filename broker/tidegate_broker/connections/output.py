@@ -1,20 +1,22 @@
-"""What goes out on one connection: gathered for a turn, written once, and held back where it promises the disk."""
+"""Buffers the packets for each connection and writes them once per turn.
+
+A packet that confirms a change of state, such as SUBACK, is held back until the change is on disk.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from tidegate_broker.context import Context
+from tidegate_broker.storage.host import Host
 from tidegate_wire.mqtt.packets import ProtocolVersion
 from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
 
-if TYPE_CHECKING:
-    from tidegate_broker.connections.server import Server
-
 
 class Link(Protocol):
-    """The socket of a connection. None of its methods raises: a broken socket is told with `connection_lost`."""
+    """The socket of a connection. No method raises: the listener reports a broken socket with `connection_lost`."""
 
     def write(self, data: bytes) -> None:
         """Send, as soon as the socket takes it."""
@@ -36,20 +38,22 @@ class Link(Protocol):
 
 
 class Output:
-    """Packets leave in the order in which they were sent, whether they had to wait or not. `on_release(now_s)` is
-    told when some have stopped waiting.
+    """The outgoing packets of one connection. They leave in order, whether or not they had to wait for the disk.
+
+    `on_release(now_s)` is called when packets have stopped waiting.
     """
 
-    def __init__(self, server: Server, link: Link, on_release: Callable[[float], None]) -> None:
+    def __init__(self, context: Context, outputs: Outputs, link: Link, on_release: Callable[[float], None]) -> None:
         self.version = ProtocolVersion.V311
-        self.send_window = server.limits.inflight_max
+        self.send_window = context.limits.inflight_max
         """QoS 1 and 2 messages that may be unacknowledged: the client's Receive Maximum, or our own limit."""
         self.packet_bytes_max = PACKET_BYTES_MAX
         """The client's Maximum Packet Size."""
         self.writable = True
         """Whether more may be sent: the socket takes it, and not too much waits for the journal."""
         self.gathered_bytes = 0
-        self._server = server
+        self._limits, self._stats, self._journal = context.limits, context.stats, context.journal
+        self._outputs = outputs
         self._link = link
         self._on_release = on_release
         self._is_socket_full = False
@@ -76,19 +80,18 @@ class Output:
             self._update()
             return
         if not self._gathered:
-            self._server.unflushed.append(self)
+            self._outputs.unflushed.append(self)
         self._gathered.append(data)
         self.gathered_bytes += len(data)
 
     def wait_for_journal(self, page: int | None = None) -> None:
         """What is sent from now on waits until a page is on disk; without one named, all that was written so far."""
-        server = self._server
-        journal = server.journal
+        journal = self._journal
         page = journal.last_written if page is None else page
-        if page > (self._held[-1][0] if self._held else journal.kept) and server.host.can_keep:
+        if page > (self._held[-1][0] if self._held else journal.kept) and self._outputs.host.can_keep:
             self._held.append((page, []))
             journal.is_awaited |= page == journal.page
-            server.waiting.add(self)
+            self._outputs.waiting.add(self)
 
     def release(self, page: int, now_s: float) -> None:
         """Let go what waited for this page or an earlier one."""
@@ -100,13 +103,13 @@ class Output:
         self._held = held
         self._update()
         if not held:
-            self._server.waiting.discard(self)
+            self._outputs.waiting.discard(self)
         self._on_release(now_s)
 
     def discard(self) -> None:
         """The socket is gone, and what waits goes nowhere."""
         self._held.clear()
-        self._server.waiting.discard(self)
+        self._outputs.waiting.discard(self)
 
     def set_socket_full(self, *, is_full: bool) -> None:
         """The socket holds more than it should, or has taken it."""
@@ -119,8 +122,28 @@ class Output:
             data = b"".join(self._gathered)
             self._gathered.clear()
             self.gathered_bytes = 0
-            self._server.stats.bytes_sent += len(data)
+            self._stats.bytes_sent += len(data)
             self._link.write(data)
 
     def _update(self) -> None:
-        self.writable = not self._is_socket_full and self._held_bytes <= self._server.limits.outbound_bytes_max
+        self.writable = not self._is_socket_full and self._held_bytes <= self._limits.outbound_bytes_max
+
+
+class Outputs:
+    """Tracks which connections have packets to write, and which wait for the disk."""
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self.unflushed: list[Output] = []
+        self.waiting: set[Output] = set()
+
+    def flush(self) -> None:
+        """Write the buffered packets of every connection."""
+        for output in self.unflushed:
+            output.flush()
+        self.unflushed.clear()
+
+    def release(self, page: int, now_s: float) -> None:
+        """Send the packets that waited for this page of the journal or an earlier one."""
+        for output in list(self.waiting):
+            output.release(page, now_s)

@@ -1,7 +1,7 @@
-"""What one connection publishes: let in or refused, delivered at once, appended, and acknowledged in its order.
+"""Handles the PUBLISH packets of one connection: checks, delivers, stores and acknowledges them in order.
 
-Subscribers do not wait for the disk, so the site works whatever its backlog does. Only the acknowledgement waits: for
-the group that appends the message, or, where the message stays local, for what it changed in the journal.
+Subscribers get a message at once, so the site keeps working whatever happens to the backlog. Only the acknowledgement
+waits for the disk: for the group that stores the message or, if the message stays local, for the journal.
 """
 
 from __future__ import annotations
@@ -11,11 +11,14 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 from zlib import crc32
 
+from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.intake import Acks, Group
+from tidegate_broker.connections.output import Output
 from tidegate_broker.connections.retransmissions import WITNESSES, Verdict
+from tidegate_broker.context import Context
 from tidegate_broker.sessions.session import Qos2, Session
 from tidegate_broker.storage.journal import Loss
 from tidegate_wire.columns import decode_words, encode_words
@@ -26,10 +29,6 @@ from tidegate_wire.mqtt.messages import Arrival, Burst, ReceivedMessage
 from tidegate_wire.mqtt.packets import Oversized, ProtocolVersion, Puback, Pubcomp, Publish, Pubrec
 from tidegate_wire.mqtt.topics import PermittedTopics, is_the_brokers
 
-if TYPE_CHECKING:
-    from tidegate_broker.connections.connection import ServerConnection
-    from tidegate_broker.connections.server import Server
-
 _PUBACK: Final = b"\x40\x02"
 _PUBREC: Final = b"\x50\x02"
 _TOPIC_SHOWN_MAX: Final = 200
@@ -38,69 +37,88 @@ _STALLED_MESSAGES_MAX: Final = 100
 """Unacknowledged messages up to which a client is read although others have filled the intake of a full host."""
 
 
-class Publisher:
-    """Compared by identity. It outlives its connection until all that it sent is appended."""
+class PublishingConnection(Protocol):
+    """What a publisher needs of its connection."""
 
-    def __init__(self, server: Server, connection: ServerConnection, session: Session, decoder: Decoder) -> None:
+    peer: str
+    output: Output
+
+    def refuse(self, text: str, *, until_s: float) -> None:
+        """Stop reading, and close once the earlier messages are acknowledged."""
+
+    def disconnect(self, reason: ReasonCode, text: str, now_s: float) -> None:
+        """Close the connection from the broker's side."""
+
+    def resume(self, now_s: float) -> None:
+        """Read from the client again."""
+
+
+class Publisher:
+    """The publishing side of one connection. It outlives the connection until all its messages are stored."""
+
+    def __init__(
+        self, context: Context, ingress: Ingress, connection: PublishingConnection, session: Session, decoder: Decoder
+    ) -> None:
         self.client_id = session.client_id
         self.groups = 0
         """Groups that owe it an acknowledgement."""
-        self._server = server
+        self._limits, self._stats = context.limits, context.stats
+        self._journal, self._warnings = context.journal, context.warnings
+        self._ingress, self._host = ingress, ingress.host
+        self._intake, self._broker = ingress.intake, ingress.broker
         self._connection = connection
         self._session = session
         self._decoder = decoder
-        self._is_v5 = connection.version is ProtocolVersion.V5
+        self._is_v5 = connection.output.version is ProtocolVersion.V5
         self._is_closed = False
         self._unacknowledged = 0
         """QoS 1 messages received and not acknowledged."""
         self._aliases: dict[int, str] = {}
         self._refused_aliases: dict[int | None, Oversized] = {}
         """Those that stand for a topic above a limit, with the packet that set them."""
-        self._window = server.repeats.open(self.client_id) if server.journal.is_durable else None
+        self._window = self._ingress.repeats.open(self.client_id) if self._journal.is_durable else None
         self._unjudged: deque[ReceivedMessage] = deque()
         """What the window holds back, and what came between and must not overtake it."""
-        self._overhead_bytes = server.host.event_bytes(ReceivedMessage(self.client_id, "", b""))
+        self._overhead_bytes = self._host.event_bytes(ReceivedMessage(self.client_id, "", b""))
         self._permitted: PermittedTopics | None = None
         if session.access is not None:
-            self._permitted = PermittedTopics(server.topics, partial(session.access.may_publish, session.client))
+            self._permitted = PermittedTopics(self._ingress.topics, partial(session.access.may_publish, session.client))
             decoder.plain_topics = self._permitted
 
     # What the connection tells
 
     def must_wait(self, qos: int) -> bool:
         """Whether the next PUBLISH is to stay unread until something was appended."""
-        server = self._server
-        if not server.intake.is_full:
+        if not self._intake.is_full:
             return False
-        if server.host.has_room:
+        if self._host.has_room:
             return True
         waiting = self._unacknowledged + self._session.qos2_count
-        return qos > 0 and (waiting >= _STALLED_MESSAGES_MAX or server.intake.is_overfull) and self._needs_intake()
+        return qos > 0 and (waiting >= _STALLED_MESSAGES_MAX or self._intake.is_overfull) and self._needs_intake()
 
     def _needs_intake(self) -> bool:
         """Whether the next PUBLISH may have to be held."""
         topic = self._decoder.peek_topic()
-        return not topic or self._server.host.is_event(topic)
+        return not topic or self._host.is_event(topic)
 
     def take_lone(self, data: bytes, now_s: float) -> bool:
         """Take what was read if it is one plain PUBLISH, which is not worth a `Burst`; returns whether it was."""
         message = self._decoder.decode_lone(data, self.client_id)
-        server = self._server
-        if message is None or self._unjudged or len(data) > server.limits.payload_bytes_max:
+        if message is None or self._unjudged or len(data) > self._limits.payload_bytes_max:
             return False
-        is_event = server.host.is_event(message.topic)
+        is_event = self._host.is_event(message.topic)
         if (is_event or self.groups) and (
-            server.intake.is_full or len(data) > server.host.event_bytes_max - self._overhead_bytes
+            self._intake.is_full or len(data) > self._host.event_bytes_max - self._overhead_bytes
         ):
             return False
         if self._is_v5 and self._allowance() <= 0:
             return False
-        server.stats.messages_received += 1
-        server.stats.payload_bytes_received += len(message.payload)
-        writes, group = server.journal.writes, None
-        server.broker.publish_lone(message, data, self._connection.output.version, now_s)
+        self._stats.messages_received += 1
+        self._stats.payload_bytes_received += len(message.payload)
+        writes, group = self._journal.writes, None
+        self._broker.publish_lone(message, data, self._connection.output.version, now_s)
         if is_event:
-            group = server.intake.open_group()
+            group = self._intake.open_group()
             self._append(group, message, len(data), now_s)
         elif self._is_own(message.topic):
             self._give_to_host(message)
@@ -110,29 +128,28 @@ class Publisher:
 
     def take_plain(self, now_s: float) -> bool:
         """Take the plain PUBLISH packets at the decoder's head, all in one go; returns whether there were any."""
-        server = self._server
-        intake, limits = server.intake, server.limits
+        intake, limits = self._intake, self._limits
         if self._unjudged or intake.is_full:
             return False
         group = intake.open_group()
         messages_max = limits.group_messages_max - group.count
-        if not server.host.has_room:
+        if not self._host.has_room:
             messages_max = 1  # each has an answer of its own, which may overtake
         burst = Burst(self.client_id, [], [], [])
         packet_bytes = self._decoder.take_publishes(
             burst,
             messages_max=min(messages_max, self._allowance()) if self._is_v5 else messages_max,
             bytes_max=limits.group_bytes_max - group.packet_bytes,
-            packet_bytes_max=min(limits.payload_bytes_max, server.host.event_bytes_max - self._overhead_bytes),
+            packet_bytes_max=min(limits.payload_bytes_max, self._host.event_bytes_max - self._overhead_bytes),
         )
         if not packet_bytes:
             return False
-        server.stats.messages_received += len(burst.payloads)
-        server.stats.payload_bytes_received += len(b"".join(burst.payloads))  # faster than a sum
-        writes = server.journal.writes
-        if server.stats.subscriptions_now:
-            server.broker.publish_plain([*burst], now_s)
-        events = burst.on_topics(server.host.is_event)
+        self._stats.messages_received += len(burst.payloads)
+        self._stats.payload_bytes_received += len(b"".join(burst.payloads))  # faster than a sum
+        writes = self._journal.writes
+        if self._stats.subscriptions_now:
+            self._broker.publish_plain([*burst], now_s)
+        events = burst.on_topics(self._host.is_event)
         if events is not None:
             self._append(group, events, packet_bytes, now_s)
         if events is not burst and (own := burst.on_topics(self._is_own)) is not None:
@@ -145,10 +162,10 @@ class Publisher:
 
     def on_publish(self, packet: Publish, now_s: float) -> None:
         """A PUBLISH that is not plain: sent again, retained, QoS 2, large, with properties, or perhaps forbidden."""
-        properties, server = packet.properties, self._server
+        properties = packet.properties
         if properties.subscription_identifiers:
             raise ProtocolViolationError("a client's PUBLISH has no subscription identifier")
-        if packet.retain and self._is_v5 and not server.limits.retain_available:
+        if packet.retain and self._is_v5 and not self._limits.retain_available:
             raise ProtocolViolationError("retain_available is off", ReasonCode.RETAIN_NOT_SUPPORTED)
         if not packet.topic and (refused := self._refused_aliases.get(properties.topic_alias)) is not None:
             self.on_oversized(replace(refused, head=packet, size_bytes=len(packet.payload)), now_s)
@@ -175,7 +192,7 @@ class Publisher:
                 self._refuse_forbidden(packet, message.topic, now_s)
                 return
             self._check_quotas(packet.qos)
-            if (excess := server.excess(message)) is not None:
+            if (excess := self._ingress.excess(message)) is not None:
                 self.on_oversized(Oversized(packet, len(packet.payload), excess, ReasonCode.QUOTA_EXCEEDED), now_s)
                 return
         self._unjudged.append(message)
@@ -187,7 +204,7 @@ class Publisher:
         """An MQTT 5 client is told. MQTT 3.1.1 can only close, and its client then sends the message again, first thing
         and for ever: so the second try is acknowledged, and written down as lost.
         """
-        packet, server = oversized.head, self._server
+        packet = oversized.head
         topic = self._resolve_alias(packet)
         if oversized.reason_code is ReasonCode.TOPIC_NAME_INVALID and packet.properties.topic_alias and packet.topic:
             self._refused_aliases[packet.properties.topic_alias] = oversized
@@ -196,8 +213,8 @@ class Publisher:
             return
         self.stop_waiting(now_s)
         topic = topic[:_TOPIC_SHOWN_MAX]
-        server.stats.oversized += 1
-        server.warnings.add(
+        self._stats.oversized += 1
+        self._warnings.add(
             "mqtt_message_too_large",
             self.client_id,
             now_s,
@@ -207,11 +224,11 @@ class Publisher:
         )
         if packet.qos and self._is_v5:
             self._refuse(packet, oversized.reason_code)
-        elif packet.qos and not server.is_second_try(topic, dup=packet.dup):
+        elif packet.qos and not self._ingress.is_second_try(topic, dup=packet.dup):
             self._connection.refuse("published more than is taken", until_s=now_s)
         else:
-            writes = server.journal.writes
-            server.journal.lose(Loss(self.client_id, topic, oversized.reason, 1, oversized.size_bytes))
+            writes = self._journal.writes
+            self._journal.lose(Loss(self.client_id, topic, oversized.reason, 1, oversized.size_bytes))
             if packet.qos:
                 self._answer(_ack(packet.qos, packet.packet_id), None, writes)
 
@@ -227,7 +244,7 @@ class Publisher:
         if session.is_kept:
             output.wait_for_journal()
         # An unknown id was released before a connection broke: an error code would say that the message failed.
-        output.send(encode(Pubcomp(packet_id=packet_id), self._connection.version))
+        output.send(encode(Pubcomp(packet_id=packet_id), self._connection.output.version))
 
     def on_pingreq(self) -> None:
         """The client is at ease: it has had its acknowledgements."""
@@ -240,7 +257,7 @@ class Publisher:
         if self._window is not None and self._window.entries:
             has_in_flight = self.groups and self._session.is_kept
             self._window.forget(self._window.acknowledged if has_in_flight else self._window.end)
-            self._server.journal.is_awaited = True
+            self._journal.is_awaited = True
 
     def stop_waiting(self, now_s: float) -> None:
         """Take as new what is held back for proof that it is a repeat."""
@@ -258,9 +275,9 @@ class Publisher:
             if not message.qos:
                 self._take(message, now_s, is_repeat=False)
         self._is_closed = True
-        self._server.intake.forget(self)
+        self._intake.forget(self)
         if self._window is not None:
-            self._server.repeats.close(self.client_id, self._window)
+            self._ingress.repeats.close(self.client_id, self._window)
 
     # What the intake tells
 
@@ -278,7 +295,7 @@ class Publisher:
         if window is not None:
             window.acknowledged = acks.position
         self._connection.output.send(b"".join(acks.packets))
-        self._server.stats.acks_sent += acks.pubacks + len(acks.pubrecs)
+        self._stats.acks_sent += acks.pubacks + len(acks.pubrecs)
 
     def abandon(self, acks: Acks, now_s: float) -> None:
         """Nothing in `acks` is safe: the client is to send it again, on a new connection."""
@@ -296,7 +313,7 @@ class Publisher:
     # Taking
 
     def _is_sifted(self, message: ReceivedMessage) -> bool:
-        return self._window is not None and message.qos > 0 and self._server.host.is_event(message.topic)
+        return self._window is not None and message.qos > 0 and self._host.is_event(message.topic)
 
     def _take_judged(self, verdicts: Sequence[Verdict], now_s: float) -> None:
         """Take what waits, up to the first message that the window still holds."""
@@ -307,23 +324,23 @@ class Publisher:
             self._take(message, now_s, is_repeat=id(message) in repeats)
 
     def _take(self, message: ReceivedMessage, now_s: float, *, is_repeat: bool) -> None:
-        server, session = self._server, self._session
+        session = self._session
         qos, packet_id = message.qos, message.packet_id
         state = session.qos2_state(packet_id) if qos == 2 else None
         if state is not None:  # the session knows for certain
             is_repeat = state is not Qos2.DELIVERED
-        writes = server.journal.writes
-        group = server.intake.open_group() if server.host.is_event(message.topic) else None
-        server.stats.messages_received += 1
-        server.stats.payload_bytes_received += len(message.payload)
+        writes = self._journal.writes
+        group = self._intake.open_group() if self._host.is_event(message.topic) else None
+        self._stats.messages_received += 1
+        self._stats.payload_bytes_received += len(message.payload)
         if is_repeat:  # answered through a group or the journal all the same: the first one may not be safe yet
-            server.stats.duplicates_answered += 1
+            self._stats.duplicates_answered += 1
             writes = -1
         else:
             if state is None:
-                server.broker.publish(message, now_s)
-            if group is not None and not qos and server.must_shed:
-                server.shed(message, now_s)
+                self._broker.publish(message, now_s)
+            if group is not None and not qos and self._ingress.must_shed:
+                self._ingress.shed(message, now_s)
             elif group is not None:
                 self._append(group, message, message.content_bytes, now_s)
             elif self._is_own(message.topic):
@@ -339,20 +356,19 @@ class Publisher:
             self._answer(_ack(qos, packet_id), group, writes, int(qos == 1))
 
     def _is_own(self, topic: str) -> bool:
-        return topic.startswith(self._server.host.own_topics)
+        return topic.startswith(self._host.own_topics)
 
     def _give_to_host(self, message: ReceivedMessage) -> None:
         """It counts as a change on the page that fills, so that its acknowledgement waits for that."""
-        server = self._server
-        server.host.take_own(message)
-        server.journal.writes += 1
-        server.journal.is_awaited = True
+        self._host.take_own(message)
+        self._journal.writes += 1
+        self._journal.is_awaited = True
 
     def _append(self, group: Group, events: Arrival, packet_bytes: int, now_s: float) -> None:
-        self._server.intake.add(group, events, packet_bytes)
+        self._intake.add(group, events, packet_bytes)
         group.acks_for(self)
         window = self._window
-        if window is not None and (row := window.add(events, now_s, self._server.repeats.length_max)) is not None:
+        if window is not None and (row := window.add(events, now_s, self._ingress.repeats.length_max)) is not None:
             group.receipts.append((window.key, row))
 
     def _answer(self, packets: bytes, group: Group | None, writes: int, pubacks: int = 0) -> None:
@@ -360,21 +376,20 @@ class Publisher:
 
         While the host has no room, what needs no group overtakes: one event would stop a client's commands for weeks.
         """
-        server = self._server
-        if group is None and not (self.groups and server.host.has_room):
-            if server.journal.writes != writes:
+        if group is None and not (self.groups and self._host.has_room):
+            if self._journal.writes != writes:
                 self._connection.output.wait_for_journal()
             self._connection.output.send(packets)
-            server.stats.acks_sent += pubacks
+            self._stats.acks_sent += pubacks
             return
         if group is None:
-            group = server.intake.open_group()
+            group = self._intake.open_group()
         acks = group.acks_for(self)
         self.groups += not acks.packets
         acks.packets.append(packets)
         acks.pubacks += pubacks
         self._unacknowledged += pubacks
-        server.intake.hold(group, len(packets))
+        self._intake.hold(group, len(packets))
         if self._window is not None:
             acks.position = self._window.reached
 
@@ -382,16 +397,16 @@ class Publisher:
 
     def _allowance(self) -> int:
         """QoS 1 and 2 messages that may still come before something is acknowledged (MQTT 5, section 4.9)."""
-        return self._server.limits.receive_maximum - self._unacknowledged - self._session.qos2_count
+        return self._limits.receive_maximum - self._unacknowledged - self._session.qos2_count
 
     def _check_quotas(self, qos: int) -> None:
-        limits = self._server.limits
+        limits = self._limits
         if qos and self._is_v5 and self._allowance() <= 0:
             raise ProtocolViolationError(
                 f"more than {limits.receive_maximum} messages without acknowledgement",
                 ReasonCode.RECEIVE_MAXIMUM_EXCEEDED,
             )
-        if qos == 2 and self._server.stats.qos2_now >= limits.qos2_total_max:
+        if qos == 2 and self._stats.qos2_now >= limits.qos2_total_max:
             raise ProtocolViolationError(
                 f"{limits.qos2_total_max} QoS 2 messages of all clients wait for PUBREL", ReasonCode.QUOTA_EXCEEDED
             )
@@ -408,10 +423,9 @@ class Publisher:
         """An MQTT 5 client is told. MQTT 3.1.1 has no word for it, and a PUBACK would say that the message is kept: so
         the connection ends (MQTT 3.1.1, section 3.3.5), but not for the broker's own topics, of which nothing is kept.
         """
-        server = self._server
         self.stop_waiting(now_s)
-        server.stats.publishes_refused += 1
-        server.warnings.add(
+        self._stats.publishes_refused += 1
+        self._warnings.add(
             "mqtt_not_authorized",
             self.client_id,
             now_s,
@@ -422,22 +436,22 @@ class Publisher:
         if packet.qos and self._is_v5:
             self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
         elif packet.qos and is_the_brokers(topic):
-            self._answer(_ack(packet.qos, packet.packet_id), None, server.journal.writes)
+            self._answer(_ack(packet.qos, packet.packet_id), None, self._journal.writes)
         elif packet.qos:
-            self._connection.refuse("published what it may not", until_s=now_s + server.limits.refusal_pause_ms / 1000)
+            self._connection.refuse("published what it may not", until_s=now_s + self._limits.refusal_pause_ms / 1000)
 
     def _refuse(self, packet: Publish, reason: ReasonCode) -> None:
         answer = (Puback if packet.qos == 1 else Pubrec)(packet_id=packet.packet_id, reason_code=reason)
-        self._answer(encode(answer, ProtocolVersion.V5), None, self._server.journal.writes)
+        self._answer(encode(answer, ProtocolVersion.V5), None, self._journal.writes)
 
     def _resolve_alias(self, packet: Publish) -> str:
         """The topic of a PUBLISH, by its name or its alias (MQTT 5, section 3.3.2.3.4)."""
         alias = packet.properties.topic_alias
         if alias is None:
             return packet.topic
-        if alias > self._server.limits.topic_alias_maximum:
+        if alias > self._limits.topic_alias_maximum:
             raise ProtocolViolationError(
-                f"topic alias {alias}; at most {self._server.limits.topic_alias_maximum} was granted",
+                f"topic alias {alias}; at most {self._limits.topic_alias_maximum} was granted",
                 ReasonCode.TOPIC_ALIAS_INVALID,
             )
         if packet.topic:

@@ -1,21 +1,20 @@
-"""Recognises a PUBLISH that a device sends again although it was stored: the acknowledgement did not reach it.
+"""Recognizes a retransmitted PUBLISH that is already stored, so that it is not stored twice.
 
-DUP alone proves nothing: the first try may never have arrived, packet ids begin anew at each wake, and a meter says
-"10 litres" every time. So a device has a window of the messages whose acknowledgement it may have missed, each as
+The DUP flag alone proves nothing. The first attempt may never have arrived, packet ids restart when a device wakes, and
+a meter may send the same reading every time. So each device has a window of the messages whose acknowledgement it may
+have missed. An entry is `packet id << 32 | CRC-32 of topic and payload`. A message with DUP is a duplicate only if it
+is in the window. In doubt, a message is stored twice. An entry leaves the window when the device
 
-    packet id << 32 | CRC-32 of topic and payload
+- sends DISCONNECT, or PUBREL for the entry, or PINGREQ after the acknowledgement;
+- still publishes on the same connection a minute later;
+- reconnects and sends a later or a new message, because retransmissions come first (MQTT 3.1.1, section 4.6);
+- restarted its packet ids with the entry and then connects without publishing, which may have been its next wake.
 
-and only a DUP that is in the window is a repeat. In doubt a message is stored twice. An entry leaves the window when
+A device that kept publishing after an acknowledgement may have received it, or may have several messages in flight. If
+it missed that acknowledgement, it missed the later ones too. So such a message is held back, and counts as a duplicate
+only if the later ones follow.
 
-- the device says DISCONNECT, PUBREL for it, or PINGREQ after its acknowledgement;
-- the device still publishes on the same connection a minute later;
-- the device comes back and sends something later or new: what is sent again comes first (MQTT 3.1.1, section 4.6);
-- the device began to count with it, and a connection passes without a PUBLISH: that may have been the next wake.
-
-A device that published on after an acknowledgement was sent may have had it, or may have several messages in flight.
-If it missed that one it missed the later ones too. So such a DUP is held back, and is a repeat only if they follow.
-
-Positions count a device's entries and only rise: what forgets entries may reach the disk before what adds them.
+Positions count a device's entries and only rise, because a removal may reach the disk before the entries it removes.
 """
 
 from __future__ import annotations
@@ -71,7 +70,7 @@ def _entries(arrival: Arrival) -> array[int]:
 
 
 class Window:
-    """Of one device. What `sift` lets through as new, and whatever has no DUP, is given to `add` in its order."""
+    """The window of one device. Pass to `add`, in order, every message that has no DUP or that `sift` finds new."""
 
     def __init__(self, device: str, journal: Journal, row: Row) -> None:
         start, went_on, began, _, _, entries = row

@@ -1,4 +1,4 @@
-"""The asyncio shell: sockets in, groups of messages and pages of the journal out to the host, answers back."""
+"""Runs the broker on asyncio: listens on sockets, and passes messages and state to the host to be stored."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ _CLOSE_TIMEOUT_S: Final = 5.0
 
 
 class MqttEndpoint:
-    """An MQTT 3.1, 3.1.1 and 5 server whose PUBACK waits for `append`, or that of a whole `Host`.
+    """An MQTT 3.1, 3.1.1 and 5 broker that acknowledges a message only after `append`, or a `Host`, has stored it.
 
-    `commit_interval_ms` is how long a group fills before it is appended, unless it is full before: it trades latency
-    for fewer commits. `on_connect(client_id)` and `on_disconnect(client_id, reason)` are told of clients as they come
-    and go. `access` says who may connect, publish and hear what; without it everybody may do everything. `rules`
-    has others, by name, for listeners with their own. `on_subscribe(client_id)` is told of each SUBSCRIBE.
+    `commit_interval_ms` is the longest time that a group of messages fills before it is stored. It trades latency for
+    fewer commits. `access` decides who may connect, publish and receive; without it, everything is allowed. `rules`
+    holds further access rules by name, for listeners that have their own. The callbacks `on_connect(client_id)`,
+    `on_disconnect(client_id, reason)` and `on_subscribe(client_id)` report what clients do.
     """
 
     def __init__(
@@ -211,9 +211,9 @@ class MqttEndpoint:
         for protocol in list(self._protocols):
             protocol.connection.shut_down(loop.time())
         if not self._host.has_room:
-            self._server.shed_waiting(loop.time())
+            self._server.ingress.shed_waiting(loop.time())
         await _finish(self._appending, deadline_s)  # only now: a client whose append fails has its will published
-        self._server.write_down_shed()
+        self._server.ingress.write_down_shed()
         self._start()
         await _finish(self._keeping, loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else 0.0))
         with contextlib.suppress(TimeoutError):
@@ -250,7 +250,7 @@ class MqttEndpoint:
         """
         if self._is_round_open:
             return
-        if self._server.unflushed:
+        if self._server.outputs.unflushed:
             self._server.flush()
             self._is_round_open = True
             loop.call_soon(self._end_round)

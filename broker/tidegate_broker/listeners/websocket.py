@@ -1,6 +1,6 @@
-"""MQTT over WebSocket (MQTT 5, section 6), for browsers: a layer between a socket and the protocol that speaks MQTT.
+"""Carries MQTT over WebSocket (MQTT 5, section 6), as a layer between a socket and the MQTT protocol.
 
-That protocol has the connection from its first byte on, so its limits of number and time hold for the handshake too.
+The MQTT protocol owns the connection from its first byte, so its limits and timeouts cover the HTTP handshake too.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ SUBPROTOCOLS: Final = ("mqtt", "mqttv3.1")
 
 
 class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
-    """One connection: to its socket a protocol, and to the protocol that `make` makes a transport. All connections of a
-    listener read into one `buffer`.
+    """One WebSocket connection. It is the protocol of its socket, and the transport of the protocol from `make`.
+
+    All connections of a listener read into one `buffer`.
     """
 
     def __init__(self, make: Callable[[], asyncio.BufferedProtocol], buffer: memoryview) -> None:

@@ -1,6 +1,6 @@
-"""The sessions of an endpoint and the messages between them: sans-IO, the time is given in.
+"""Owns all sessions and routes messages to their subscriptions. It does no I/O.
 
-All of it is in memory, and what is to outlive a restart is in the journal too; `restore` begins with that.
+The state is in memory. What must survive a restart is also written to the journal, and `restore` reads it back.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from itertools import groupby
 from operator import attrgetter
 
 from tidegate_broker.access import Access, Client
+from tidegate_broker.context import Context
 from tidegate_broker.sessions.retained import RetainedMessages
-from tidegate_broker.sessions.session import Delivery, Qos2, Session, Shared
+from tidegate_broker.sessions.session import Delivery, Qos2, Session
 from tidegate_broker.sessions.subscriptions import Grant, Subscriptions
 from tidegate_broker.sessions.wills import Wills
 from tidegate_broker.storage.journal import Kept, Row
@@ -26,9 +27,7 @@ _topic_and_qos = attrgetter("topic", "qos")
 
 
 class _Run:
-    """Messages that one client published in a row, alike in topic, QoS and expiry; made ready once for all subscribers
-    that get them alike.
-    """
+    """Consecutive messages of one client with the same topic, QoS and expiry, encoded once for all subscribers."""
 
     __slots__ = ("_deliveries", "_expires_at_s", "_messages", "_now_s", "_packets", "_payloads_bytes")
 
@@ -69,14 +68,18 @@ class _Run:
 
 
 class Broker:
-    """Owns all sessions; `rules` say who may hear what, `publish_will` takes a will whose time has come."""
+    """All sessions of one broker. `rules` decide who may receive what. `publish_will` is called when a will is due."""
 
     def __init__(
-        self, shared: Shared, rules: Mapping[str, Access | None], publish_will: Callable[[ReceivedMessage, float], None]
+        self,
+        context: Context,
+        rules: Mapping[str, Access | None],
+        publish_will: Callable[[ReceivedMessage, float], None],
     ) -> None:
-        self.wills = Wills(shared, rules, publish_will)
-        self._shared = shared
-        self._limits, self._stats, self._journal, self._warnings = shared
+        self.wills = Wills(context, rules, publish_will)
+        self._context = context
+        self._limits, self._stats = context.limits, context.stats
+        self._journal, self._warnings = context.journal, context.warnings
         self._rules = rules
         self._sessions: dict[str, Session] = {}
         self._last_number = 0
@@ -84,7 +87,7 @@ class Broker:
         """Sessions without a connection, the one left longest ago first, and when each ends."""
         self._next_end_s = math.inf
         self._subscriptions: Subscriptions[Session] = Subscriptions()
-        self._retained = RetainedMessages(shared)
+        self._retained = RetainedMessages(context)
 
     def restore(self, kept: Kept, now_s: float) -> None:
         """Begin with what was kept. A session whose listener is gone is held to the first listener's rules."""
@@ -308,7 +311,7 @@ class Broker:
 
     def _begin(self, number: int, client: Client, rules: str) -> Session:
         self._last_number = number
-        session = self._sessions[client.client_id] = Session(number, client, rules, self._rules[rules], self._shared)
+        session = self._sessions[client.client_id] = Session(number, client, rules, self._rules[rules], self._context)
         self._stats.sessions_now = len(self._sessions)
         return session
 

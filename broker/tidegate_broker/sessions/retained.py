@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from tidegate_broker.sessions.session import Shared
+from tidegate_broker.context import Context
 from tidegate_broker.storage.journal import Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.topics import TopicTree
@@ -24,8 +24,9 @@ class RetainedMessages:
     client id is empty) counts against nothing, and does not outlive it.
     """
 
-    def __init__(self, shared: Shared) -> None:
-        self._limits, self._stats, self._journal, self._warnings = shared
+    def __init__(self, context: Context) -> None:
+        self._limits, self._stats = context.limits, context.stats
+        self._journal, self._warnings = context.journal, context.warnings
         self._tree: TopicTree[Retained] = TopicTree()
         self._expiring: dict[str, float] = {}
         self._next_expiry_s = math.inf

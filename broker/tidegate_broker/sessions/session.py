@@ -1,10 +1,10 @@
-"""A client's session on the server: what is on its way to it, what waits, and what it has half sent (QoS 2).
+"""Holds one client's session: its queued and in-flight messages, and its unfinished QoS 2 exchanges.
 
-It may outlive its connection (MQTT 5, section 4.1). Messages for a subscriber wait here while its window is full, its
-socket does not take more, or it is away; the queue is bounded, and what does not fit is dropped and counted.
+A session can outlive its connection (MQTT 5, section 4.1). Messages wait in its queue while the client's window or
+socket is full, or the client is offline. The queue is bounded. What does not fit is dropped, logged and counted.
 
-A message gets its number, and with it its packet id, when it is queued. So sending it changes nothing on disk, and
-after a restart it goes out under the same id.
+A message gets its number, and with it its packet id, when it is queued. Sending it therefore changes nothing on disk,
+and after a restart it is sent with the same packet id.
 """
 
 from __future__ import annotations
@@ -13,14 +13,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from itertools import compress
-from typing import Final, NamedTuple
+from typing import Final, Protocol
 
 from tidegate_broker.access import Access, Client
-from tidegate_broker.connections.output import Output
-from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.context import Context
 from tidegate_broker.sessions.subscriptions import Grant
-from tidegate_broker.stats import EndpointStats, Warnings
-from tidegate_broker.storage.journal import Journal, Row
+from tidegate_broker.storage.journal import Row
 from tidegate_wire.mqtt.encode import TopicAliases, encode, publish_parts
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -41,13 +39,26 @@ Receipt = Callable[[ReasonCode | None], None]
 """Is told a PUBACK's code, or that the packet is too large; None: the connection ended, or the message expired."""
 
 
-class Shared(NamedTuple):
-    """What all parts of one broker keep to and report to."""
+class SessionOutput(Protocol):
+    """What a session needs of its client's connection. `connections.output.Output` documents the members."""
 
-    limits: EndpointLimits
-    stats: EndpointStats
-    journal: Journal
-    warnings: Warnings
+    version: ProtocolVersion
+    send_window: int
+    packet_bytes_max: int
+    writable: bool
+
+    @property
+    def waiting_bytes(self) -> int:
+        """Bytes that were sent and are not written to the socket yet."""
+
+    def send(self, data: bytes) -> None:
+        """Send encoded packets."""
+
+    def flush(self) -> None:
+        """Write to the socket now."""
+
+    def wait_for_journal(self, page: int | None = None) -> None:
+        """Hold back what is sent from now on until a page of the journal is on disk."""
 
 
 class Qos2(Enum):
@@ -62,7 +73,7 @@ class Qos2(Enum):
 
 
 class Delivery:
-    """A message on its way to subscribers; one for all that get it alike, so that it is encoded once."""
+    """A message on its way to subscribers. Those with the same subscription options share one, and its encoding."""
 
     __slots__ = ("_parts", "expires_at_s", "identifiers", "message", "page", "qos", "retain", "size_bytes")
 
@@ -106,9 +117,9 @@ class Delivery:
 
 
 class Session:
-    """Compared by identity. `output` is None while the client is away."""
+    """The broker's state for one client id. `output` is None while the client is offline."""
 
-    def __init__(self, number: int, client: Client, rules: str, access: Access | None, shared: Shared) -> None:
+    def __init__(self, number: int, client: Client, rules: str, access: Access | None, context: Context) -> None:
         self.number = number
         """Its key on disk; a client's next session has another."""
         self.client = client
@@ -120,8 +131,9 @@ class Session:
         self.is_kept = False
         """Whether it is in the journal."""
         self.will: Will | None = None
-        self.output: Output | None = None
-        self._limits, self._stats, self._journal, self._warnings = shared
+        self.output: SessionOutput | None = None
+        self._limits, self._stats = context.limits, context.stats
+        self._journal, self._warnings = context.journal, context.warnings
         self._aliases: TopicAliases | None = None
         """Of this connection, if its client takes any."""
         self._qos2: dict[int, Qos2] = {}
@@ -166,7 +178,7 @@ class Session:
 
     # Coming and going
 
-    def attach(self, output: Output, expiry_interval_s: int, aliases_max: int = 0) -> None:
+    def attach(self, output: SessionOutput, expiry_interval_s: int, aliases_max: int = 0) -> None:
         """A connection begins; `send_queued` first sends what was not acknowledged, in its order and with DUP."""
         self.output = output
         aliases_max = min(aliases_max, self._limits.topic_alias_maximum)
@@ -437,7 +449,7 @@ class Session:
             self._stats.messages_delivered += len(inflight) - before
             output.send(b"".join(parts))
 
-    def _resend(self, output: Output, now_s: float) -> list[bytes]:
+    def _resend(self, output: SessionOutput, now_s: float) -> list[bytes]:
         parts: list[bytes] = []
         for packet_id in list(self._to_resend):
             if len(self._inflight) - len(self._to_resend) >= output.send_window:

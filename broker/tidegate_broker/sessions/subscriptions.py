@@ -1,7 +1,7 @@
-"""Who receives what: the subscriptions of all sessions, and the route of a topic through them.
+"""Indexes the subscriptions of all sessions, and finds the sessions that receive a topic.
 
-A session gets one copy of a message, however many of its filters match: at their highest QoS, with all their
-identifiers (MQTT 5, section 3.3.4). Of each share group one session gets it (section 4.8.2).
+A session gets one copy of a message however many of its filters match, at their highest QoS and with all their
+identifiers (MQTT 5, section 3.3.4). In a shared subscription, one member gets the message (section 4.8.2).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Wills: what is published for a client that goes without a goodbye (MQTT 5, section 3.1.2.5).
+"""Publishes the will of a client whose connection ends without DISCONNECT (MQTT 5, section 3.1.2.5).
 
-A will is on disk from CONNECT on. After a restart its client has the time of its keep-alive to come back, so that a
-device that died meanwhile is said to be dead, and one that lives is not. Some programs take a new client id at each
-start, and never come back under the old one: see `make_way`.
+A will is on disk from CONNECT on. After a restart, its client has one keep-alive timeout to reconnect. So a device that
+died in the meantime is reported, and a live one is not. `make_way` handles programs that change their client id.
 """
 
 from __future__ import annotations
@@ -12,7 +11,8 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from tidegate_broker.access import Access, Client
-from tidegate_broker.sessions.session import Session, Shared
+from tidegate_broker.context import Context
+from tidegate_broker.sessions.session import Session
 from tidegate_broker.storage.journal import Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import Will
@@ -33,12 +33,12 @@ class _Pending(NamedTuple):
 
 
 class Wills:
-    """Those of connected clients are in their sessions, those that wait are here; `publish` takes one that is due."""
+    """The wills that wait for their delay or for their client. A connected client's will is in its session."""
 
     def __init__(
-        self, shared: Shared, rules: Mapping[str, Access | None], publish: Callable[[ReceivedMessage, float], None]
+        self, context: Context, rules: Mapping[str, Access | None], publish: Callable[[ReceivedMessage, float], None]
     ) -> None:
-        self._stats, self._journal = shared.stats, shared.journal
+        self._stats, self._journal = context.stats, context.journal
         self._rules = rules
         self._publish = publish
         self._pending: dict[str, _Pending] = {}

@@ -11,8 +11,9 @@ from tidegate_wire.mqtt.messages import Arrival, ReceivedMessage, messages_of
 
 
 class PublishRefused(Exception):  # noqa: N818  # says what it is
-    """Raised by `append` when it took a group but for everything that some clients sent in it: only these clients are
-    closed without acknowledgement.
+    """Raised by `append` when it stored a group except for the messages of some clients.
+
+    Only these clients are disconnected without an acknowledgement.
     """
 
     def __init__(self, client_ids: Set[str], reason: str) -> None:
@@ -29,9 +30,7 @@ acknowledgement; if it raises anything else, all clients of the group.
 
 
 class Host(Protocol):
-    """The program behind an endpoint. What it is given reaches its disk in the order of the calls, except that a page
-    may overtake a group.
-    """
+    """The program that runs the broker. It stores data in the order of the calls, but a page may overtake a group."""
 
     is_durable: bool
     """Whether it keeps pages and receipts. If not, nothing outlives a restart, no repeat is left out, and a client that

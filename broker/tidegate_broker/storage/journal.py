@@ -1,8 +1,8 @@
-"""What of a broker outlives a restart, as rows of tables, and the changes to them that are not on disk yet.
+"""Defines the tables in which the broker's state survives a restart, and collects the changes to them.
 
-The broker acts at once and writes here what it changed. The host takes the changes a page at a time and keeps each
-page whole or not at all. A packet that promises a change (CONNACK, SUBACK, the steps of QoS 2) waits for its page;
-changes that nobody waits for ride with the next events.
+The broker changes its state in memory at once and records the change here. The host takes the changes in batches,
+called pages, and stores each page atomically. A packet that confirms a change (CONNACK, SUBACK, the steps of QoS 2)
+waits for its page. Other changes are committed together with the next events.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Losses:
 
 
 class Page(NamedTuple):
-    """What the host is to keep in one transaction."""
+    """The changes that the host must store in one transaction."""
 
     number: int
     changes: Changes
@@ -80,7 +80,7 @@ class Page(NamedTuple):
 
 
 class Journal:
-    """The page that fills. One that is not `is_durable` stays empty, and nothing waits for it."""
+    """Collects the changes of the current page. If it is not durable, it stays empty and nothing waits for it."""
 
     def __init__(self, *, is_durable: bool) -> None:
         self.is_durable = is_durable

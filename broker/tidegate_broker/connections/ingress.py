@@ -1,0 +1,98 @@
+"""Holds what all publishing clients share: the routes to subscribers and to the host, and the rules for shedding."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from tidegate_broker.access import Access
+from tidegate_broker.connections.intake import Intake
+from tidegate_broker.connections.retransmissions import Retransmissions
+from tidegate_broker.context import Context
+from tidegate_broker.sessions.broker import Broker
+from tidegate_broker.storage.host import Host
+from tidegate_broker.storage.journal import NO_ROOM, Loss, Losses
+from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.topics import TopicNames, is_the_brokers
+
+_SHED_INTERVAL_S: Final = 600.0
+"""How often shed messages are recorded while the host has no room. Loss records take room too."""
+_REMEMBERED_MAX: Final = 4_096
+"""How many topics of refused messages are remembered."""
+
+
+class Ingress:
+    """Where a published message or a will goes: through `broker` to subscribers, and through `intake` to `host`."""
+
+    def __init__(self, context: Context, host: Host, rules: Mapping[str, Access | None]) -> None:
+        self._limits, self._stats = context.limits, context.stats
+        self._journal, self._warnings = context.journal, context.warnings
+        self.host = host
+        self.repeats = Retransmissions(context.journal)
+        self.intake = Intake(context.limits, context.stats)
+        self.broker = Broker(context, rules, self._take_will)
+        self.topics = TopicNames(
+            bytes_max=context.limits.topic_bytes_max,
+            levels_max=context.limits.topic_levels_max,
+            allow_control_characters=context.limits.allow_control_characters,
+        )
+        self._shed = Losses()
+        self._shed_due_s = 0.0
+        self._refused_topics: set[str] = set()
+
+    def tick(self, now_s: float) -> None:
+        """Record the shed messages when that is due."""
+        if self._shed and (self.host.has_room or now_s >= self._shed_due_s):
+            self._shed_due_s = now_s + _SHED_INTERVAL_S
+            self.write_down_shed()
+
+    def shed_waiting(self, now_s: float) -> None:
+        """The server ends before there was room: nobody will send wills and messages of QoS 0 again."""
+        for message in self.intake.messages:
+            if not message.packet_id:
+                self.shed(message, now_s)
+
+    def write_down_shed(self) -> None:
+        """Put into the journal what was shed since the last time."""
+        for loss in self._shed.take():
+            self._journal.lose(loss)
+
+    def excess(self, message: ReceivedMessage) -> str | None:
+        """Why a message is too large; None if it is not."""
+        host = self.host
+        if len(message.payload) > self._limits.payload_bytes_max:
+            return "larger than message_bytes_max"
+        if host.event_bytes(message) > host.event_bytes_max and host.is_event(message.topic):
+            return f"too large for the uplink, which takes {host.event_bytes_max} bytes (the bridge's batch_bytes_max)"
+        return None
+
+    def is_second_try(self, topic: str, *, dup: bool) -> bool:
+        """Whether a message on this topic was refused before. Not every client sets DUP, or keeps its client id."""
+        is_known = topic in self._refused_topics
+        if len(self._refused_topics) >= _REMEMBERED_MAX:
+            self._refused_topics.clear()
+        self._refused_topics.add(topic)
+        return dup or is_known
+
+    @property
+    def must_shed(self) -> bool:
+        """Whether there is no room anywhere for a message whose client can't be made to wait."""
+        return self.intake.is_full and not self.host.has_room
+
+    def shed(self, message: ReceivedMessage, now_s: float) -> None:
+        """Count as lost a message that subscribers have had."""
+        self._stats.messages_shed += 1
+        self._warnings.add("mqtt_message_not_stored", message.client_id, now_s, topic=message.topic, reason=NO_ROOM)
+        self._shed.add(Loss(message.client_id, message.topic, NO_ROOM, 1, len(message.payload)))
+
+    def _take_will(self, message: ReceivedMessage, now_s: float) -> None:
+        if is_the_brokers(message.topic):
+            return
+        self._stats.messages_received += 1
+        self.broker.publish(message, now_s)
+        if not self.host.is_event(message.topic):
+            return
+        if self.must_shed and self.intake.is_overfull:
+            self.shed(message, now_s)
+        else:
+            self.intake.add(self.intake.open_group(), message, message.content_bytes)

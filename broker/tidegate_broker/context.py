@@ -1,0 +1,19 @@
+"""Bundles the limits that every part of one broker obeys, and the places that it reports to."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.stats import EndpointStats, Warnings
+from tidegate_broker.storage.journal import Journal
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """One for each broker. It holds no sessions and no connections."""
+
+    limits: EndpointLimits
+    stats: EndpointStats
+    journal: Journal
+    warnings: Warnings
