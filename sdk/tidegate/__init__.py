@@ -8,25 +8,47 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from tidegate.blocking import BlockingConsumer
+    from tidegate.completeness import CompletenessTracker
     from tidegate.consumer import Consumer
-    from tidegate.event import Event, StreamPartition
+    from tidegate.event import DeviceId, Event, StreamPartition
+    from tidegate.frames import to_arrow, to_pandas
     from tidegate.gateway import Gateway
     from tidegate.kafka_settings import ConsumerLimits
     from tidegate.table import Table
     from tidegate_runtime.kafka_client.login import Login
     from tidegate_wire.uplink.commands import Outcome
 
-__all__ = ["Consumer", "ConsumerLimits", "Event", "Gateway", "Login", "Outcome", "StreamPartition", "Table"]
+__all__ = [
+    "BlockingConsumer",
+    "CompletenessTracker",
+    "Consumer",
+    "ConsumerLimits",
+    "DeviceId",
+    "Event",
+    "Gateway",
+    "Login",
+    "Outcome",
+    "StreamPartition",
+    "Table",
+    "to_arrow",
+    "to_pandas",
+]
 
 _MODULES = {
+    "BlockingConsumer": "tidegate.blocking",
+    "CompletenessTracker": "tidegate.completeness",
     "Consumer": "tidegate.consumer",
     "ConsumerLimits": "tidegate.kafka_settings",
+    "DeviceId": "tidegate.event",
     "Event": "tidegate.event",
     "Gateway": "tidegate.gateway",
     "Login": "tidegate_runtime.kafka_client.login",
     "Outcome": "tidegate_wire.uplink.commands",
     "StreamPartition": "tidegate.event",
     "Table": "tidegate.table",
+    "to_arrow": "tidegate.frames",
+    "to_pandas": "tidegate.frames",
 }
 
 

@@ -7,27 +7,32 @@ handed to the application, and when it counts as handled. `progress` keeps the b
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from datetime import datetime
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from tidegate import kafka_settings
+from tidegate import kafka_settings, sigterm
+from tidegate.batching import BatchIterator, BatchLimits
+from tidegate.cluster_identity import ClusterIdentity
 from tidegate.errors import CommitRefusedError, ConfigError, UnreachableError
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_reader import KafkaReader, Reading
-from tidegate.kafka_settings import ConsumerLimits, ReaderOptions, Start
+from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
 from tidegate.progress import Progress, lost_partition
-from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 
 T = TypeVar("T")
+
+Starts = Mapping[StreamPartition, Position] | None
+AssignHook = Callable[[list[StreamPartition]], Awaitable[Starts] | Starts]
+RevokeHook = Callable[[list[StreamPartition]], object]
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -50,7 +55,7 @@ class Consumer:
     ```python
     async with Consumer("telemetry", core="127.0.0.1:9092", group="dashboards", start="earliest") as consumer:
         async for event in consumer:
-            print(event.device, event.json())
+            print(event.edge, event.device, event.payload)
             await consumer.commit()
     ```
 
@@ -68,7 +73,12 @@ class Consumer:
             nothing later. Partitions and streams that appear later begin at their first event.
         auto_commit: Commit by itself, about every second and at the end. An event counts as handled once the loop
             asked for the next one.
-        until_end: Stop after the events that were there when the consumer started; only without a group.
+        until_end: Stop after the events that were there when the consumer started.
+        on_assign: Called with newly assigned partitions before any of their events is delivered. It may be async. It
+            may return where each starts, for example at the offsets that you keep in your own database.
+        on_revoke: Called with partitions that the group has taken away. It may be async.
+        skip_unreadable: Skip a record batch that can't be read, log it and count it in `skipped_events`. Tidegate's
+            own streams are always read this way.
         wait_for_streams: A stream that is not there yet counts as empty, and is read when its first event comes.
         handler_timeout_s: In a group: after so long over one event the consumer stops holding on to its partitions.
             None: it keeps them however long it takes, and names the event in the log every `max.poll.interval.ms`.
@@ -95,6 +105,9 @@ class Consumer:
         start: Start = "earliest",
         auto_commit: bool = False,
         until_end: bool = False,
+        on_assign: AssignHook | None = None,
+        on_revoke: RevokeHook | None = None,
+        skip_unreadable: bool = False,
         wait_for_streams: bool = False,
         handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
@@ -114,17 +127,27 @@ class Consumer:
             tls=tls,
             login=login,
             client_options=client_options or {},
+            skip_unreadable=skip_unreadable,
+            holds_assigned=on_assign is not None,
         )
-        _check(self._options, auto_commit=auto_commit)
+        kafka_settings.check(self._options, auto_commit=auto_commit)
         if handler_timeout_s is not None and not (group and handler_timeout_s > 0):
             raise ConfigError("handler_timeout_s: more than 0, and only with a group")
         self._auto_commit = auto_commit
         self._wait_for_streams = wait_for_streams
         self._handler_timeout_s = handler_timeout_s
+        self._on_assign = on_assign
+        self._on_revoke = on_revoke
+        self._identity = ClusterIdentity(self._options)
         self._progress = Progress()
+        self._read_up_to: dict[StreamPartition, int] = {}  # `Reading.positions`, which lie after `_batch`
+        self._unannounced_revoked: list[StreamPartition] = []
+        self._stopping = False
+        self._refill_at_s = 0.0
         self._reader: KafkaReader | None = None
         self._thread: ThreadPoolExecutor | None = None
         self._reading: asyncio.Future[Reading] | None = None
+        self._leaving: Future[None] | None = None
         self._awaited = False
         self._finished = False
         self._batch: list[Event] = []
@@ -148,6 +171,7 @@ class Consumer:
             raise
         self._polled_s = time.monotonic()
         if self._options.group is not None:
+            sigterm.register(self._leave_at_sigterm)
             arguments = self._reader, self._thread
             threading.Thread(
                 target=self._watch_handler, args=arguments, name="tidegate-consumer-watch", daemon=True
@@ -165,6 +189,24 @@ class Consumer:
             return
         thread, reader = self._thread, self._reader
         self._thread = None
+        closing = asyncio.wrap_future(self._start_leaving(reader, thread))
+        cancelled = False
+        while not closing.done():
+            try:
+                await asyncio.wait([closing])
+            except asyncio.CancelledError:
+                cancelled = True
+        thread.shutdown(wait=False)
+        sigterm.unregister(self._leave_at_sigterm)
+        self._identity.close()
+        if self._reading is not None and not self._reading.cancelled():
+            self._reading.exception()  # nobody waits for it any more
+        if cancelled:
+            closing.exception()
+            raise asyncio.CancelledError
+        closing.result()
+
+    def _start_leaving(self, reader: KafkaReader, thread: ThreadPoolExecutor) -> Future[None]:
         reader.stop.set()
         self._record(self._handled)
         positions = self._progress.uncommitted() if self._auto_commit else {}
@@ -176,20 +218,19 @@ class Consumer:
             finally:
                 reader.close()
 
-        closing = asyncio.get_running_loop().run_in_executor(thread, leave)
-        cancelled = False
-        while not closing.done():
-            try:
-                await asyncio.wait([closing])
-            except asyncio.CancelledError:
-                cancelled = True
-        thread.shutdown(wait=False)
-        if self._reading is not None and not self._reading.cancelled():
-            self._reading.exception()  # nobody waits for it any more
-        if cancelled:
-            closing.exception()
-            raise asyncio.CancelledError
-        closing.result()
+        self._leaving = thread.submit(leave)
+        return self._leaving
+
+    def _leave_at_sigterm(self) -> None:
+        if self._thread is not None:
+            self._start_leaving(self._open_reader(), self._thread)
+        if self._leaving is not None:
+            self._leaving.exception()
+
+    def stop(self) -> None:
+        """End the loop when it next asks for an event. It is safe to call from a signal handler or another thread."""
+        self._stopping = True
+        self._refill_at_s = 0.0
 
     def _start_call(self, function: Callable[[], T]) -> asyncio.Future[T]:
         if self._thread is None:
@@ -213,80 +254,166 @@ class Consumer:
         return self
 
     async def __anext__(self) -> Event:
-        self._handled = self._yielded
-        if self._yielded == len(self._batch) or time.monotonic() - self._polled_s > _POLL_INTERVAL_S:
+        index = self._handled = self._yielded
+        if index == len(self._batch) or time.monotonic() > self._refill_at_s:
             await self._refill()
-        event = self._batch[self._yielded]
-        self._yielded += 1
-        return event
+            index = self._yielded
+        self._yielded = index + 1
+        return self._batch[index]
 
-    def batches(self) -> BatchIterator:
-        """Iterate over lists of events, as they arrive, each of at most `limits.batch_events_max`: for throughput.
+    def _next_buffered(self) -> Event | None:
+        """The part of `__anext__` that needs no event loop, for `BlockingConsumer`. None if it would have to wait."""
+        index = self._handled = self._yielded
+        if index == len(self._batch) or time.monotonic() > self._refill_at_s:
+            return None
+        self._yielded = index + 1
+        return self._batch[index]
 
-        A whole list counts as delivered; with `auto_commit` it counts as handled once the loop asked for the next.
+    def batches(
+        self,
+        events_max: int | None = None,
+        *,
+        bytes_max: int | None = None,
+        wait_s: float = 0.0,
+        yield_empty: bool = False,
+    ) -> BatchIterator:
+        """Iterate over lists of events. With `auto_commit`, a list counts as handled once the loop asks for the next.
+
+        Args:
+            events_max: The most events in a list. The default is `limits.batch_events_max`.
+            bytes_max: The most payload bytes in a list. A single larger event comes in a list of its own.
+            wait_s: How long a list that is not full waits for more events, counted from its first event.
+            yield_empty: Yield an empty list when no event has come for `wait_s`, so that the loop can do timed work.
+
+        Raises:
+            ConfigError: a limit is zero or negative.
         """
-        return BatchIterator(self._next_batch)
+        events_max = self._options.limits.batch_events_max if events_max is None else events_max
+        limits = BatchLimits(events_max, bytes_max, wait_s, yield_empty)
+        return BatchIterator(lambda: self._next_batch(limits))
 
-    async def _next_batch(self) -> list[Event]:
+    async def _next_batch(self, limits: BatchLimits) -> list[Event]:
         self._handled = self._yielded
-        await self._refill()
-        batch = self._batch[self._yielded :]
-        self._yielded = len(self._batch)
-        return batch
+        began_s, has_read = time.monotonic(), False
+        first_event_s: float | None = None
+        while not self._stopping:
+            count, is_full = limits.fit(self._batch, self._yielded)
+            now_s = time.monotonic()
+            if count and first_event_s is None:
+                first_event_s = now_s
+            left_s = (first_event_s or began_s) + limits.wait_s - now_s
+            is_ready = bool(count or limits.yield_empty) and has_read and (left_s <= 0 or self._finished)
+            if is_ready or (count and self._finished) or (is_full and (has_read or now_s <= self._refill_at_s)):
+                self._yielded += count
+                return self._batch[self._yielded - count : self._yielded]
+            if self._finished:
+                break
+            if is_full:
+                await self._read(1, 0.0)  # only to take part in the group
+            else:
+                timeout_s = max(min(left_s, _POLL_TIMEOUT_S), 0.0) if count else _POLL_TIMEOUT_S
+                await self._read(self._options.limits.batch_events_max, timeout_s)
+            has_read = True
+        raise StopAsyncIteration
 
     async def _refill(self) -> None:
         """Return with at least one event to deliver.
 
         Raises:
-            StopAsyncIteration: with `until_end`, there is none.
+            StopAsyncIteration: the consumer was stopped, or has reached the end with `until_end`.
         """
-        while True:
-            if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
-                try:
-                    await self.commit()
-                except (CommitRefusedError, UnreachableError) as error:  # nobody asked for it, and the next makes up
-                    _log.warning("an automatic commit failed, events may come again: %s", error)
-                    self._committed_s = time.monotonic()
-            if not self._finished:
-                await self._read()
+        while not self._stopping:
             if self._yielded < len(self._batch):
+                await self._read(1, 0.0)  # only to take part in the group
+            elif self._finished:
+                break
+            else:
+                await self._read(self._options.limits.batch_events_max, _POLL_TIMEOUT_S)
+            if self._yielded < len(self._batch) and not self._stopping:
                 return
-            if self._finished:
-                raise StopAsyncIteration
+        raise StopAsyncIteration
 
-    async def _read(self) -> None:
-        """One call of the reader; if we are cancelled, its outcome is for the next one who asks."""
-        if self._awaited:
-            raise RuntimeError("another task is waiting for this consumer's next event")
+    async def _read(self, events_max: int, timeout_s: float) -> None:
+        """Call the reader once, then the hooks. If this is cancelled, the next call picks up the result."""
+        self._check_not_awaited()
+        if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
+            try:
+                await self.commit()
+            except (CommitRefusedError, UnreachableError) as error:  # the next commit makes up for it
+                _log.warning("an automatic commit failed, events may come again: %s", error)
+                self._committed_s = time.monotonic()
         self._record(self._yielded)
         if self._reading is None:
-            self._reading = self._start_reading()
+            reader = self._open_reader()
+            commits = self._progress.uncommitted() if self._auto_commit else {}
+            self._reading = self._start_call(lambda: reader.read(events_max, timeout_s, commits))
+        held = await self._finish_reading()
+        if self._unannounced_revoked and self._on_revoke is not None:
+            await _result(self._on_revoke(list(self._unannounced_revoked)))
+        self._unannounced_revoked.clear()
+        if held and self._on_assign is not None:
+            starts: Starts = await _result(self._on_assign(list(held)))
+            for position in (starts or {}).values():
+                kafka_settings.check_position(position)
+            await self._call(lambda: self._open_reader().begin(held, starts or {}))
+
+    def _check_not_awaited(self) -> None:
+        if self._awaited:
+            raise RuntimeError("another task is waiting for this consumer's next event")
+
+    async def _finish_reading(self) -> list[StreamPartition]:
+        """Buffer the events of the reader's pending call. Returns the partitions that wait for `on_assign`."""
+        self._check_not_awaited()
+        if self._reading is None:
+            return []
         self._awaited = True
         try:
             await asyncio.wait([self._reading])
         finally:
             self._awaited = False
-        reading, self._reading = self._reading, None
-        self._take(reading.result())
-
-    def _start_reading(self) -> asyncio.Future[Reading]:
-        reader = self._open_reader()
-        commits = self._progress.uncommitted() if self._auto_commit else {}
-        if self._yielded < len(self._batch):  # only to take part in the group
-            return self._start_call(lambda: reader.read(1, 0.0, commits))
-        events_max = self._options.limits.batch_events_max
-        return self._start_call(lambda: reader.read(events_max, _POLL_TIMEOUT_S, commits))
-
-    def _take(self, reading: Reading) -> None:
+        done, self._reading = self._reading, None
+        reading = done.result()
         waiting = self._batch[self._yielded :]
         if reading.revoked:
             revoked = set(reading.revoked)
             waiting = [event for event in waiting if (event.stream, event.partition) not in revoked]
             self._progress.release(revoked)
-        self._batch = waiting + reading.events
+            self._unannounced_revoked += sorted(revoked)
         self._yielded = self._handled = self._recorded = 0
+        self._batch = waiting + reading.events
+        self._read_up_to = reading.positions
         self._finished = reading.finished
         self._polled_s = time.monotonic()
+        self._refill_at_s = self._polled_s + _POLL_INTERVAL_S
+        return reading.held
+
+    async def seek(self, partition: StreamPartition, position: Position) -> None:
+        """Continue one partition at an offset, or at `"earliest"` or `"latest"`. The next commit follows it there.
+
+        Raises:
+            ConfigError: the position is not valid, or the partition is not assigned to this consumer.
+            UnreachableError: the core did not say in time where `"latest"` is.
+        """
+        kafka_settings.check_position(position)
+        reader, partition = self._open_reader(), StreamPartition(*partition)
+        await self._finish_reading()
+        if not reader.owns(partition):
+            raise ConfigError(
+                f"seek: {partition.stream}[{partition.partition}] is not assigned to this consumer",
+                hint="in a group, return the offset from the on_assign hook",
+            )
+        if position == "latest":  # asked first, so that nothing is dropped from the buffer if the core is down
+            position = await self._call(lambda: reader.latest(partition))
+        self._record(self._handled)
+        in_hand, waiting = (
+            [event for event in events if (event.stream, event.partition) != partition]
+            for events in (self._batch[self._handled : self._yielded], self._batch[self._yielded :])
+        )
+        self._handled = self._recorded = 0
+        self._batch, self._yielded, self._finished = in_hand + waiting, len(in_hand), False
+        self._progress.release([partition])
+        self._read_up_to[partition] = position if isinstance(position, int) else -1
+        await self._call(lambda: reader.seek(partition, position))
 
     # --- while the application is busy
 
@@ -364,6 +491,40 @@ class Consumer:
         return self._progress.positions
 
     @property
+    def next_offsets(self) -> dict[StreamPartition, int]:
+        """For each assigned partition, the offset at which to resume after the events that the application got.
+
+        Unlike `positions`, it includes idle partitions, and it passes offsets that hold no event.
+        """
+        offsets = self._read_up_to | self._first_waiting()
+        return {partition: offset for partition, offset in offsets.items() if offset >= 0}
+
+    def _first_waiting(self) -> dict[StreamPartition, int]:
+        offsets = {(event.stream, event.partition): event.offset for event in reversed(self._batch[self._yielded :])}
+        return {StreamPartition(*partition): offset for partition, offset in offsets.items()}
+
+    async def cluster_id(self) -> str:
+        """The id of the cluster that answers now. Stored offsets are only valid on the cluster that they came from.
+
+        Raises:
+            UnreachableError: the core did not answer in time.
+        """
+        return await asyncio.to_thread(self._identity.cluster_id)
+
+    async def stream_ids(self) -> dict[str, str]:
+        """Kafka's topic id of each of the streams that exists. A recreated stream has a new id and reuses offsets.
+
+        Raises:
+            UnreachableError: the core did not answer in time.
+        """
+        return await asyncio.to_thread(self._identity.stream_ids)
+
+    @property
+    def skipped_events(self) -> int:
+        """How many offsets were skipped because their records can't be read. Each skip is logged as a warning."""
+        return self._open_reader().skipped_events
+
+    @property
     def expired_events(self) -> int:
         """How many events retention deleted before this consumer read them; each gap is logged as a warning."""
         return self._open_reader().expired_events
@@ -375,55 +536,17 @@ class Consumer:
             UnreachableError: the core did not answer in time.
         """
         ends = await self._call(self._open_reader().ends)
-        waiting: dict[StreamPartition, int] = {}
-        for event in self._batch[self._yielded :]:
-            waiting.setdefault(StreamPartition(event.stream, event.partition), event.offset)
+        waiting = self._first_waiting()
         return {
             partition: max(end - waiting.get(partition, position), 0) for partition, (position, end) in ends.items()
         }
 
 
+async def _result(returned: Any) -> Any:
+    """The result of a hook, which may or may not be async."""
+    return await returned if inspect.isawaitable(returned) else returned
+
+
 def _seen(call: asyncio.Future[Any]) -> None:
     if not call.cancelled():
         call.exception()
-
-
-class BatchIterator:
-    """What `Consumer.batches` returns."""
-
-    def __init__(self, next_batch: Callable[[], Awaitable[list[Event]]]) -> None:
-        self._next_batch = next_batch
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> list[Event]:
-        return await self._next_batch()
-
-
-def _check(options: ReaderOptions, *, auto_commit: bool) -> None:
-    """Refuse arguments that do not fit together, before anything is connected."""
-    streams, start = options.streams, options.start
-    if not streams or not all(streams) or len(set(streams)) < len(streams):
-        raise ConfigError(f"streams: {', '.join(map(repr, streams)) or 'none'}: name one or more, each once")
-    try:
-        Address.parse_list(options.core)
-    except AddressError as error:
-        raise ConfigError(f"core: {error}") from error
-    if options.group is None and auto_commit:
-        raise ConfigError("auto_commit: nothing can be committed without a group")
-    if options.group is not None and (not options.group or options.until_end):
-        raise ConfigError("group: must not be empty" if not options.group else "until_end: only without a group")
-    if isinstance(start, datetime):
-        if start.tzinfo is None:
-            raise ConfigError(f"start: {start} has no time zone; give an aware datetime, datetime.now(UTC) say")
-    elif isinstance(start, Mapping):
-        if len(streams) > 1:
-            raise ConfigError("start: offsets by partition are for one stream")
-        if any(partition < 0 or offset < 0 for partition, offset in start.items()):
-            raise ConfigError("start: partitions and offsets are 0 or more")
-    elif start not in ("earliest", "latest"):
-        raise ConfigError(f"start: {start!r} is not 'earliest', 'latest', a datetime or {{partition: offset}}")
-    taken = sorted(kafka_settings.required(options).keys() & options.client_options.keys())
-    if taken:
-        raise ConfigError(f"client_options: {taken[0]} is set by Consumer itself")

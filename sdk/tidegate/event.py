@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, overload
 
 from tidegate.errors import PayloadError
@@ -27,6 +29,7 @@ Header = tuple[str, bytes | None]
 _OWN_HEADERS: Final = frozenset(
     {HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE, HEADER_CLOCK}
 )
+_DIGITS_MAX: Final = len(str(2**63))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -35,6 +38,16 @@ class StreamPartition(NamedTuple):
 
     stream: str
     partition: int
+
+
+class DeviceId(NamedTuple):
+    """Identifies a device across all sites. A device's name alone does not, because sites are often built alike."""
+
+    edge: str
+    device: str
+
+    def __str__(self) -> str:
+        return f"{self.edge}/{self.device}" if self.edge else self.device
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,15 +73,44 @@ class Event:
     deleted: bool = False
     """The record has no value, not even an empty one: a tombstone, which deletes its key."""
 
+    def __post_init__(self) -> None:
+        if not isinstance(self.headers, LazyHeaders):
+            object.__setattr__(self, "headers", LazyHeaders.of(self.headers))
+
+    @property
+    def id(self) -> str:
+        """Text that identifies this event on any cluster. Use it as the key that keeps duplicates out of a table.
+
+        It includes the receive time, because an edge with a new disk starts its sequence numbers at 1 again. A record
+        that no edge wrote has no such identity. Its id is made of its position, its time and a checksum, so that a
+        different record at the same offset of another cluster gets a different id.
+        """
+        edge, sequence = self.edge, self.sequence
+        if edge and sequence is not None:
+            return f"{edge}/{self.stream}/{sequence}/{self.receive_time_ms or 0}"
+        checksum = zlib.crc32(self.payload, zlib.crc32(self.device.encode(errors="backslashreplace")))
+        return f"/{self.stream}/{self.partition}/{self.offset}/{self.event_time_ms}/{checksum:08x}"
+
+    @property
+    def device_id(self) -> DeviceId:
+        """The edge and the device together."""
+        return DeviceId(self.edge, self.device)
+
+    # `edge`, `topic` and `sequence` are read for nearly every event, so they spell out `_own_header` to save a call.
+
     @property
     def edge(self) -> str:
-        """The id of the edge that took the event in."""
-        return self._own_header(HEADER_EDGE).decode(errors="backslashreplace")
+        """The id of the edge that received the event."""
+        headers: Any = self.headers
+        value: bytes | None = (headers.by_name or headers.index_by_name()).get(HEADER_EDGE)
+        return value.decode("utf-8", "backslashreplace") if value else ""
 
     @property
     def topic(self) -> str:
-        """The MQTT topic it was published to."""
-        return self._own_header(HEADER_TOPIC).decode(errors="backslashreplace")
+        """The MQTT topic that the event was published to."""
+        headers: Any = self.headers
+        value: bytes | None = (headers.by_name or headers.index_by_name()).get(HEADER_TOPIC)
+        return value.decode("utf-8", "backslashreplace") if value else ""
 
     @property
     def content_type(self) -> str | None:
@@ -89,8 +131,10 @@ class Event:
 
     @property
     def sequence(self) -> int | None:
-        """The edge's number for it in its stream, from 1, never reused."""
-        return _number(self._own_header(HEADER_SEQUENCE))
+        """The edge's number for the event in its stream, counted from 1."""
+        headers: Any = self.headers
+        value = (headers.by_name or headers.index_by_name()).get(HEADER_SEQUENCE)
+        return int(value) if value and value.isdigit() and len(value) <= _DIGITS_MAX else None
 
     @property
     def receive_time_ms(self) -> int | None:
@@ -147,10 +191,8 @@ class Event:
 
     def _own_header(self, name: str) -> bytes:
         """The first header of that name: the edge writes its own before those that a device may choose."""
-        for key, value in self.headers:
-            if key == name:
-                return value or b""
-        return b""
+        headers: Any = self.headers
+        return (headers.by_name or headers.index_by_name()).get(name) or b""
 
     def _datetime(self, time_ms: int) -> datetime:
         try:
@@ -163,26 +205,56 @@ class Event:
 
 
 def _number(text: bytes) -> int | None:
-    return int(text) if text.isdigit() and len(text) <= len(str(2**63)) else None
+    return int(text) if text.isdigit() and len(text) <= _DIGITS_MAX else None
 
 
-# From librdkafka's messages, at a quarter of what the plain way costs.
+_BAD_HEADER_NAME: Final = (UnicodeDecodeError, SystemError)
+"""What confluent-kafka raises if a header's name is not UTF-8. Such a record is read as one without headers."""
+_headers_of: Final = methodcaller("headers")
+"""After a direct call, Python may not notice that error until some unrelated later call, and raise it there."""
 
 
 class LazyHeaders(Sequence[Header]):
-    """A message's headers, read from librdkafka's memory when someone looks: that takes longer than all the rest."""
+    """A record's headers. They are copied out of librdkafka's message on first use, because that copy is slow."""
 
-    __slots__ = ("_headers", "_message")
+    __slots__ = ("by_name", "source")
 
-    def __init__(self, message: Message) -> None:
-        self._message: Message | None = message
-        self._headers: tuple[Header, ...] = ()
+    by_name: dict[str, bytes | None] | None
+    """The first header of each name, once `index_by_name` has run."""
+    source: Message | tuple[Header, ...]
+
+    @classmethod
+    def of(cls, headers: Sequence[Header]) -> LazyHeaders:
+        """Wrap headers that are already in memory."""
+        wrapped = cls()
+        wrapped.source, wrapped.by_name = tuple(headers), None
+        return wrapped
+
+    def index_by_name(self) -> dict[str, bytes | None]:
+        """Fill `by_name` and return it."""
+        source: Any = self.source
+        try:
+            headers = source if source.__class__ is tuple else _headers_of(source) or ()
+        except _BAD_HEADER_NAME:
+            headers = self.source = ()
+        by_name = self.by_name = dict(headers)
+        if len(by_name) < len(headers):
+            by_name = self.by_name = dict(reversed(headers))
+        return by_name
 
     def _read(self) -> tuple[Header, ...]:
-        if self._message is not None:
-            self._headers = tuple(self._message.headers() or ())  # type: ignore[arg-type] # the stub describes what producers give
-            self._message = None
-        return self._headers
+        source: Any = self.source
+        if not isinstance(source, tuple):
+            try:
+                source = tuple(_headers_of(source) or ())
+            except _BAD_HEADER_NAME:
+                source = ()
+            self.source = source
+        headers: tuple[Header, ...] = source
+        return headers
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return LazyHeaders.of, (self._read(),)
 
     @overload
     def __getitem__(self, index: int) -> Header: ...
@@ -207,7 +279,7 @@ class LazyHeaders(Sequence[Header]):
         return repr(self._read())
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, init=False)
 class _Draft:
     """An event that is still being written: the same slots as `Event`, which is frozen and therefore slow to fill."""
 
@@ -224,16 +296,18 @@ class _Draft:
 def to_event(message: Message[Any, Any], stream: str, partition: int, offset: int) -> Event:
     """The event that a message carries; its place is already known to the caller."""
     key, value = message.key(), message.value()
-    draft: Any = _Draft(
-        stream,
-        partition,
-        offset,
-        key.decode(errors="backslashreplace") if key else "",
-        message.timestamp()[1],
-        value or b"",
-        LazyHeaders(message),
-        value is None,
-    )
+    headers = LazyHeaders()
+    headers.source = message
+    headers.by_name = None
+    draft: Any = _Draft()
+    draft.stream = stream
+    draft.partition = partition
+    draft.offset = offset
+    draft.device = key.decode("utf-8", "backslashreplace") if key else ""
+    draft.event_time_ms = message.timestamp()[1]
+    draft.payload = value or b""
+    draft.headers = headers
+    draft.deleted = value is None
     draft.__class__ = Event
     event: Event = draft
     return event

@@ -7,43 +7,39 @@ Why librdkafka: docs/adr/0005.
 
 from __future__ import annotations
 
-import difflib
 import logging
 import sys
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Final
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka import Consumer as KafkaConsumer
 
-from tidegate import kafka_errors, kafka_settings, time_search
+from tidegate import kafka_errors, kafka_settings
 from tidegate.errors import StreamTruncatedError, TidegateError, UnknownStreamError, UnreachableError
 from tidegate.event import Event, StreamPartition, to_event
-from tidegate.kafka_settings import ReaderOptions
+from tidegate.kafka_settings import Position, ReaderOptions
+from tidegate.offset_lookup import OffsetLookup
+from tidegate.stream_hint import streams_hint
 
 _log = logging.getLogger("tidegate.consumer")
 
 _NEVER: Final = 2**63
 """Beyond the last offset that there can be."""
 
-_STREAMS_NAMED_MAX: Final = 10
-"""In a hint, which should stay a line or two."""
-
 _PARTITIONS_CHECK_INTERVAL_S: Final = 30.0
 """Nobody tells us of a stream that was deleted, nor, without a group, of partitions that were added."""
 
 _AWAITED_STREAMS_CHECK_INTERVAL_S: Final = 0.5
 
+_GROUP_SETTLES_S: Final = 3.0
+"""Moving a partition takes two rebalances. A member with `until_end` waits this long for the second one."""
+
 _FIRST_ANSWER_S: Final = 0.5
 """Then it is first looked whether the core has refused us."""
-
-_ONE_LEADER_S: Final = 2.0
-"""How long one leader is asked for offsets: librdkafka stays with the one it knew when it began, dead or not."""
 
 _PARTITIONS_CHECK_TIMEOUT_S: Final = 1.0
 """The consumer can't be closed meanwhile, so a core that is gone must not hold it up for long."""
@@ -56,6 +52,10 @@ class Reading:
     events: list[Event] = field(default_factory=list)
     revoked: list[StreamPartition] = field(default_factory=list)
     """Partitions that went away during the call: what is still buffered of them must not be delivered."""
+    held: list[StreamPartition] = field(default_factory=list)
+    """Assigned partitions that wait for `KafkaReader.begin`."""
+    positions: dict[StreamPartition, int] = field(default_factory=dict)
+    """For each of the reader's partitions, the offset after `events`. It is negative while it is not known."""
     finished: bool = False
     """With `until_end`: nothing more will come."""
 
@@ -64,14 +64,13 @@ class KafkaReader:
     """A librdkafka consumer and its positions. One thread makes all calls; librdkafka's callbacks run inside them."""
 
     expired_events: int = 0
+    skipped_events: int = 0
 
     def __init__(self, options: ReaderOptions, *, wait_for_streams: bool) -> None:
         self.stop = threading.Event()
         """Set by any thread: the consumer is closing, begin nothing long."""
         self._options = options
         self._awaited_streams = set(options.streams if wait_for_streams else ())  # those that were never seen
-        self._first_partitions: list[StreamPartition] = []  # those that were there at the start: `start` is for them
-        self._starts: dict[StreamPartition, int] = {}  # where `start` was found to be
         self._unwritten: dict[StreamPartition, int] = {}  # where the group begins, until the core has stored it
         self._missed: TidegateError | None = None  # raised while nobody was waiting for an event
         self._positions: dict[StreamPartition, int] = {}  # of our partitions, the next offset; negative: not known yet
@@ -83,14 +82,17 @@ class KafkaReader:
         self._has_connected = False
         self._core_down = True  # until it answered once; that it never did is an error, not a warning
         self._partitions_checked_s = 0.0
-        self._configuration = (
-            kafka_settings.defaults() | dict(options.client_options) | kafka_settings.required(options)
-        )
+        self._held: set[StreamPartition] = set()  # their messages are dropped until `begin`
+        self._rebalanced_s: float | None = None
+        self._configuration = kafka_settings.configuration(options)
         self._identity = kafka_errors.Client(
             options.core, kafka_settings.login_of(options), options.streams, options.group
         )
         with kafka_errors.translated(self._identity):
-            self._client = KafkaConsumer(self._configuration | {"error_cb": self._on_error}, logger=_LibrdkafkaLog())
+            self._client = KafkaConsumer(
+                self._configuration | {"error_cb": self._on_error}, logger=kafka_settings.LibrdkafkaLog()
+            )
+        self._offsets = OffsetLookup(self._client, options, self.stop, lambda: bool(self._positions))
 
     # --- opening and closing
 
@@ -103,7 +105,7 @@ class KafkaReader:
             RefusedError: it does not let us read.
         """
         self._connect()
-        partitions = self._first_partitions = self._find_partitions(self._options.timeout_s)
+        partitions = self._offsets.first_partitions = self._find_partitions(self._options.timeout_s)
         self._core_down = False
         if self._awaited_streams and not self._options.until_end:
             _log.warning(
@@ -112,16 +114,16 @@ class KafkaReader:
                 self._options.core,
             )
         with kafka_errors.translated(self._identity):
+            if self._options.until_end:
+                self._ends = {partition: self._offsets.watermarks(partition)[1] for partition in partitions}
             if self._options.group is not None:
                 if self._options.start == "latest":  # which means now, not when the group has let us in
                     with kafka_errors.unless_it_may_pass():
-                        kafka_errors.patiently(lambda: self._resolve(partitions), self._options.timeout_s)
+                        kafka_errors.patiently(lambda: self._offsets.resolve(partitions), self._options.timeout_s)
                 self._subscribe()
                 return
-            if self._options.until_end:
-                self._ends = {partition: self._watermarks(partition)[1] for partition in partitions}
             # Last, because the core answers a connection's questions in turn, and a Fetch may wait for half a second.
-            self._take(self._resolve(partitions))
+            self._take_new(self._offsets.resolve(partitions))
 
     def close(self) -> None:
         """Leave the group and close the connections; what was not committed stays uncommitted."""
@@ -163,7 +165,7 @@ class KafkaReader:
                 found += [StreamPartition(stream, partition) for partition in sorted(topic.partitions)]
             elif stream not in self._awaited_streams:
                 error = UnknownStreamError(
-                    f"{self._options.core} has no stream {stream!r}", hint=_streams_hint(stream, topics)
+                    f"{self._options.core} has no stream {stream!r}", hint=streams_hint(stream, topics)
                 )
                 error.add_note("To start before a stream's first event: Consumer(..., wait_for_streams=True)")
                 raise error
@@ -198,9 +200,7 @@ class KafkaReader:
         self._look_at_partitions()
         self._revoke_commits = revoke_commits
         with kafka_errors.translated(self._identity):
-            if self._ends is not None and not self._unfinished():
-                return Reading(finished=True)
-            first = self._client.poll(timeout_s)
+            first = self._client.poll(0 if self._held or self._is_finished() else timeout_s)
             messages: Sequence[Message] = ()
             if first is not None:
                 messages = (first, *self._client.consume(events_max - 1, 0)) if events_max > 1 else (first,)
@@ -210,9 +210,45 @@ class KafkaReader:
             self._resume_displaced()
             self._write_down_beginnings()
         self._revoke_commits = {}  # leaving the group must not commit them again, over newer ones
-        finished = self._ends is not None and not self._unfinished()
+        finished = self._is_finished()
         revoked, self._revoked = self._revoked, []
-        return Reading(events=events, revoked=revoked, finished=finished)
+        positions = {p: OFFSET_STORED if p in self._held else offset for p, offset in self._positions.items()}
+        return Reading(events, revoked, sorted(self._held), positions, finished)
+
+    def begin(self, partitions: Iterable[StreamPartition], starts: Mapping[StreamPartition, Position]) -> None:
+        """Start to deliver held partitions. One that `starts` leaves out starts where it would without a hook."""
+        for partition in partitions:
+            if partition in self._held and partition not in self._revoked:
+                self.seek(partition, starts.get(partition))
+                self._held.remove(partition)
+
+    def owns(self, partition: StreamPartition) -> bool:
+        """Whether the partition is assigned to this reader. Any thread may ask."""
+        return partition in self._positions
+
+    def latest(self, partition: StreamPartition) -> int:
+        """The partition's end offset now."""
+        with kafka_errors.translated(self._identity):
+            return self._offsets.watermarks(partition)[1]
+
+    def seek(self, partition: StreamPartition, position: Position | None) -> None:
+        """Continue a partition at `position`, unless the group has taken it away.
+
+        Raises:
+            UnreachableError: the core did not say in time where "latest" is.
+        """
+        if partition not in self._positions:
+            return
+        with kafka_errors.translated(self._identity):
+            if position is None:
+                offset = self._positions[partition]
+            elif isinstance(position, int):
+                offset = position
+            else:
+                offset = OFFSET_BEGINNING if position == "earliest" else self.latest(partition)
+            self._displaced.discard(partition)
+            self._reposition(partition, offset)
+            self._check_if_past_end(partition)
 
     def stay_in_group(self) -> None:
         """Answer the group while the application is busy; whatever comes of it is for the next `read`."""
@@ -230,6 +266,7 @@ class KafkaReader:
         events: list[Event] = []
         append, positions = events.append, self._positions
         run: StreamPartition | None = None
+        astray: set[StreamPartition] = set()
         topic, index, end, wanted = "", -1, 0, False
         for message in messages:
             error = message.error()
@@ -240,16 +277,19 @@ class KafkaReader:
             if run is None or message.partition() != index or message.topic() != topic:
                 topic, index = sys.intern(message.topic() or ""), message.partition() or 0
                 run = StreamPartition(topic, index)
-                wanted = run in positions and run not in self._revoked
-                end = _NEVER if self._ends is None else self._ends[run]
+                wanted, end = self._is_delivering(run), self._until(run)
             offset = message.offset()
             assert offset is not None
             if not wanted:
                 continue
-            positions[run] = offset + 1
-            if offset < end:
+            if offset < positions[run]:  # librdkafka's lookup of the first offset ended after a seek, and undid it
+                astray.add(run)
+            elif offset < end:
+                positions[run] = offset + 1
                 append(to_event(message, topic, index, offset))
-        for partition in self._given_back(messages):
+            else:
+                positions[run] = max(positions[run], end)
+        for partition in astray | self._given_back(messages):
             self._reposition(partition, positions[partition])
         self._core_down = self._core_down and not events
         return events
@@ -261,9 +301,26 @@ class KafkaReader:
         seen = {StreamPartition(message.topic() or "", message.partition() or 0) for message in messages}
         return seen & set(self._revoked) & self._positions.keys()
 
-    def _unfinished(self) -> bool:
-        assert self._ends is not None
-        return any(self._positions[partition] < end for partition, end in self._ends.items())
+    def _is_delivering(self, partition: StreamPartition) -> bool:
+        return partition in self._positions and partition not in self._revoked and partition not in self._held
+
+    def _until(self, partition: StreamPartition) -> int:
+        """The offset at which delivery stops. With `until_end`, a partition that was added later counts as empty."""
+        return _NEVER if self._ends is None else self._ends.get(partition, 0)
+
+    def _is_finished(self) -> bool:
+        if self._ends is None or self._held or self._displaced:
+            return False
+        if any(position < self._until(partition) for partition, position in self._positions.items()):
+            return False
+        if self._ends.keys() <= self._positions.keys():
+            return True
+        return self._rebalanced_s is not None and time.monotonic() - self._rebalanced_s > _GROUP_SETTLES_S
+
+    def _check_if_past_end(self, partition: StreamPartition) -> None:
+        """With `until_end` such a position would count as finished, although the stream may have lost events."""
+        if self._positions[partition] > self._until(partition):
+            self._displaced.add(partition)
 
     def _look_at_partitions(self) -> None:
         """Whether the streams are still there, which librdkafka keeps to itself; without a group, also what is new."""
@@ -277,10 +334,10 @@ class KafkaReader:
             added = [partition for partition in partitions if partition not in self._positions]
             with kafka_errors.translated(self._identity):
                 if self._options.group is not None:
-                    if len(self._awaited_streams) < awaited:
+                    if len(self._awaited_streams) < awaited and self._ends is None:
                         self._subscribe()
                 elif added and self._ends is None:
-                    self._take(dict.fromkeys(added, OFFSET_BEGINNING))  # they are new, so nothing in them was seen
+                    self._take_new(dict.fromkeys(added, OFFSET_BEGINNING))  # nothing in them was seen yet
         except UnreachableError:
             return  # the connection is librdkafka's to mend; the next look is as good
 
@@ -292,10 +349,10 @@ class KafkaReader:
         code = error.code()
         if code == KafkaError._PARTITION_EOF:
             offset = message.offset()
-            if offset is not None and partition in self._positions:
-                self._positions[partition] = max(self._positions[partition], offset)
+            if offset is not None and self._is_delivering(partition):
+                self._positions[partition] = max(self._positions[partition], min(offset, self._until(partition)))
         elif code == KafkaError._AUTO_OFFSET_RESET:
-            self._displaced.add(partition)
+            self._displaced.update({partition} & self._positions.keys())
         elif self._is_about_no_group(error):
             pass
         elif code == KafkaError._MAX_POLL_EXCEEDED:
@@ -310,7 +367,7 @@ class KafkaReader:
     def _resume_displaced(self) -> None:
         """Go on with partitions that have no place to read from, unless the core is gone; then at the next call."""
         with kafka_errors.unless_it_may_pass():
-            for partition in self._displaced & self._positions.keys():
+            for partition in self._displaced - self._held:
                 self._resume(partition)
                 self._displaced.discard(partition)
 
@@ -320,7 +377,7 @@ class KafkaReader:
         if position < 0:
             self._reposition(partition, self._places([partition])[partition] if position == OFFSET_STORED else position)
             return
-        low, high = self._watermarks(partition)
+        low, high = self._offsets.watermarks(partition)
         if position > high:
             raise StreamTruncatedError(
                 f"{partition.stream}[{partition.partition}] ends at offset {high}, but was read up to {position}",
@@ -365,15 +422,20 @@ class KafkaReader:
         if partitions and not self.stop.is_set():  # a client that is closing answers no question
             with kafka_errors.unless_it_may_pass():
                 places = self._places(partitions)
-        self._take(places)
+        self._take_new(places)
+        self._rebalanced_s = time.monotonic()
+        for partition in partitions:
+            self._check_if_past_end(partition)
 
     def _places(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
         """Where the group goes on. In a stream that it has read, a partition without an offset was added since."""
-        known = sorted({*self._first_partitions, *partitions})
+        known = sorted({*self._offsets.first_partitions, *partitions})
         places = self._committed(known)
         new_streams = {partition.stream for partition in partitions} - {partition.stream for partition in places}
         if new_streams and self._options.start != "earliest":
-            self._unwritten |= self._resolve([partition for partition in known if partition.stream in new_streams])
+            self._unwritten |= self._offsets.resolve(
+                [partition for partition in known if partition.stream in new_streams]
+            )
             _log.warning(
                 "the group %r has no place in %s (it is new, or was forgotten): it passes over all before start=%s",
                 self._options.group,
@@ -413,6 +475,11 @@ class KafkaReader:
         """Someone else may have had them for a while already: nothing may be committed."""
         self._give_up([StreamPartition(item.topic, item.partition) for item in lost])
 
+    def _take_new(self, positions: dict[StreamPartition, int]) -> None:
+        if self._options.holds_assigned:
+            self._held.update(positions)
+        self._take(positions)
+
     def _take(self, positions: dict[StreamPartition, int]) -> None:
         self._positions.update(positions)
         self._client.incremental_assign(_topic_partitions(positions))
@@ -426,6 +493,8 @@ class KafkaReader:
         for partition in partitions:
             self._positions.pop(partition, None)
             self._displaced.discard(partition)
+            self._held.discard(partition)
+        self._rebalanced_s = time.monotonic()
         self._revoked += partitions
         self._client.incremental_unassign([TopicPartition(*partition) for partition in partitions])
 
@@ -459,7 +528,7 @@ class KafkaReader:
         """
         with kafka_errors.translated(self._identity):
             return {
-                partition: self._watermarks(partition)
+                partition: self._offsets.watermarks(partition)
                 if position == OFFSET_BEGINNING
                 else (position, self._end(partition))
                 for partition, position in self._positions.items()
@@ -469,53 +538,7 @@ class KafkaReader:
     def _end(self, partition: StreamPartition) -> int:
         """The end offset as of the last Fetch, which is now: a Fetch is always waiting for what is new."""
         _, end = self._client.get_watermark_offsets(TopicPartition(*partition), cached=True)
-        return end if end >= 0 else self._watermarks(partition)[1]  # nothing fetched yet
-
-    def _resolve(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
-        """Where `start` is in each; looked for once."""
-        start, starts = self._options.start, self._starts
-        if start == "earliest":
-            return dict.fromkeys(partitions, OFFSET_BEGINNING)  # librdkafka asks, and finds the leader by itself
-        ask = self._watermarks if self._options.group is None else self._ask_watermarks  # a group's asks again anyway
-        wanted = [p for p in partitions if p not in starts and p in self._first_partitions]
-        if isinstance(start, Mapping):
-            starts |= {p: start[p.partition] for p in wanted if p.partition in start}
-        elif not isinstance(start, datetime):
-            starts |= {p: ask(p)[1] for p in wanted}
-        elif wanted:
-            settings = self._configuration | time_search.SEARCH_SETTINGS
-            with closing(KafkaConsumer(settings, logger=_LibrdkafkaLog())) as client:
-                since_ms = int(start.timestamp() * 1000)
-                starts |= time_search.offsets_since(
-                    client, wanted, since_ms, timeout_s=self._options.timeout_s, stop=self.stop
-                )
-        return {p: starts[p] if p in starts else ask(p)[0] for p in partitions}
-
-    def _watermarks(self, partition: StreamPartition) -> tuple[int, int]:
-        """First offset and end offset, asked of the core now; not for librdkafka's callbacks."""
-        end_s = time.monotonic() + self._options.timeout_s
-        # Before anything is read, the stream may be so new that its leader, or librdkafka, does not know it yet.
-        may_pass = kafka_errors.is_passing if self._positions else kafka_errors.may_pass
-        while True:
-            try:
-                return self._ask_watermarks(partition)
-            except KafkaException as error:
-                if time.monotonic() > end_s or not may_pass(error.args[0]):
-                    raise
-            # Who leads now; within a callback list_topics takes the callback's state away, and the process ends.
-            with kafka_errors.unless_it_may_pass():
-                self._client.list_topics(partition.stream, timeout=_ONE_LEADER_S)
-
-    def _ask_watermarks(self, partition: StreamPartition) -> tuple[int, int]:
-        timeout_s = min(_ONE_LEADER_S, self._options.timeout_s)
-        return self._client.get_watermark_offsets(TopicPartition(*partition), timeout=timeout_s)
-
-
-class _LibrdkafkaLog:
-    """librdkafka's own lines, for whoever looks for the cause of a bad connection; we log what they mean."""
-
-    def log(self, _level: int, message: str, *arguments: object) -> None:
-        _log.debug(message, *arguments)
+        return end if end >= 0 else self._offsets.watermarks(partition)[1]  # nothing fetched yet
 
 
 def _topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPartition]:
@@ -525,14 +548,3 @@ def _topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPar
 def _sets_security(client_options: Iterable[str]) -> bool:
     """Whether librdkafka logs in differently than `login` says, so that a probe with `login` would mislead."""
     return any(name.startswith(("security.", "ssl", "sasl", "enable.ssl.")) for name in client_options)
-
-
-def _streams_hint(wanted: str, streams: Iterable[str]) -> str:
-    """The streams there are, the likeliest first."""
-    named = sorted(stream for stream in streams if not stream.startswith("__"))
-    if not named:
-        return "it has no streams yet: they begin with their first event"
-    near = difflib.get_close_matches(wanted, named, _STREAMS_NAMED_MAX)
-    shown = list(dict.fromkeys((*near, *named)))
-    more = f" and {len(shown) - _STREAMS_NAMED_MAX} more" if len(shown) > _STREAMS_NAMED_MAX else ""
-    return f"it has {', '.join(shown[:_STREAMS_NAMED_MAX])}{more}"

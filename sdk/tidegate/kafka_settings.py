@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal
 
+from tidegate.errors import ConfigError
+from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 
 Start = Literal["earliest", "latest"] | datetime | Mapping[int, int]
 """Where a partition begins: its first event, what comes from now on, a time, or an offset by partition."""
+
+Position = int | Literal["earliest", "latest"]
+"""Where to continue one partition: the offset of the next event to read, or one end of the partition."""
 
 _HEARTBEAT_INTERVAL_MS: Final = 1000
 """A member hears of a rebalance with its next heartbeat; librdkafka's default makes everyone wait three seconds."""
@@ -57,24 +63,44 @@ class ReaderOptions:
     tls: TlsIdentity | None
     login: Login | None
     client_options: Mapping[str, str | int | float | bool]
+    skip_unreadable: bool = False
+    holds_assigned: bool = False
+    """A newly assigned partition delivers nothing until the application has said where it starts."""
 
 
-def defaults() -> dict[str, Any]:
-    """What `client_options` may change."""
-    return {"client.id": "tidegate", "heartbeat.interval.ms": _HEARTBEAT_INTERVAL_MS}
+class LibrdkafkaLog:
+    """Passes librdkafka's own log lines on at debug level. The SDK logs what they mean for the application."""
+
+    def log(self, _level: int, message: str, *arguments: object) -> None:
+        """Called by confluent-kafka for each line."""
+        logging.getLogger("tidegate.consumer").debug(message, *arguments)
+
+
+def configuration(options: ReaderOptions) -> dict[str, Any]:
+    """The whole librdkafka configuration. It names the group protocol, because librdkafka will change its default."""
+    defaults: dict[str, Any] = {"client.id": "tidegate", "group.protocol": "classic"}
+    if _is_classic(options):
+        defaults["heartbeat.interval.ms"] = _HEARTBEAT_INTERVAL_MS
+    return defaults | dict(options.client_options) | required(options)
+
+
+def _is_classic(options: ReaderOptions) -> bool:
+    """With the other protocol the cluster chooses assignor and heartbeat, and librdkafka rejects those settings."""
+    return options.client_options.get("group.protocol", "classic") == "classic"
 
 
 def required(options: ReaderOptions) -> dict[str, Any]:
     """What the consumer's promises rest on, and its limits; `client_options` may not change it."""
     limits = options.limits
+    assignor = {"partition.assignment.strategy": "cooperative-sticky"} if _is_classic(options) else {}
     return {
+        **assignor,
         "bootstrap.servers": options.core,
         "group.id": options.group or "tidegate-without-group",
-        "partition.assignment.strategy": "cooperative-sticky",
         "enable.auto.commit": False,
         "enable.auto.offset.store": False,
         "auto.offset.reset": "error",
-        "enable.partition.eof": options.until_end,
+        "enable.partition.eof": True,
         "check.crcs": True,
         "queued.min.messages": limits.buffered_events_max,
         "queued.max.messages.kbytes": max(limits.buffered_bytes_max // 1024, 1),
@@ -122,3 +148,37 @@ def login_settings(login: Login) -> dict[str, Any]:
     elif login.mechanism:
         settings |= {"sasl.username": login.username, "sasl.password": login.secret()}
     return {name: value for name, value in settings.items() if value}
+
+
+def check(options: ReaderOptions, *, auto_commit: bool) -> None:
+    """Refuse arguments that do not fit together, before anything is connected."""
+    streams, start = options.streams, options.start
+    if not streams or not all(streams) or len(set(streams)) < len(streams):
+        raise ConfigError(f"streams: {', '.join(map(repr, streams)) or 'none'}: name one or more, each once")
+    try:
+        Address.parse_list(options.core)
+    except AddressError as error:
+        raise ConfigError(f"core: {error}") from error
+    if options.group is None and auto_commit:
+        raise ConfigError("auto_commit: nothing can be committed without a group")
+    if options.group == "":
+        raise ConfigError("group: must not be empty")
+    if isinstance(start, datetime):
+        if start.tzinfo is None:
+            raise ConfigError(f"start: {start} has no time zone; give an aware datetime, datetime.now(UTC) say")
+    elif isinstance(start, Mapping):
+        if len(streams) > 1:
+            raise ConfigError("start: offsets by partition are for one stream")
+        if any(partition < 0 or offset < 0 for partition, offset in start.items()):
+            raise ConfigError("start: partitions and offsets are 0 or more")
+    elif start not in ("earliest", "latest"):
+        raise ConfigError(f"start: {start!r} is not 'earliest', 'latest', a datetime or {{partition: offset}}")
+    taken = sorted(required(options).keys() & options.client_options.keys())
+    if taken:
+        raise ConfigError(f"client_options: {taken[0]} is set by Consumer itself")
+
+
+def check_position(position: object) -> None:
+    """Raise `ConfigError` unless this is a `Position`."""
+    if position not in ("earliest", "latest") and not (isinstance(position, int) and 0 <= position < 2**63):
+        raise ConfigError(f"{position!r} is not a position: give an offset of 0 or more, 'earliest' or 'latest'")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+import logging
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Self
@@ -15,8 +16,10 @@ from tidegate.event import Event
 _DEVICE: Final = attrgetter("device")
 _NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end"})
 
+_log = logging.getLogger("tidegate.table")
 
-class Table(Mapping[str, Event]):
+
+class Table(Mapping[Any, Event]):
     """The last event by key. Entering returns once the stream is read to its end; then a task follows it.
 
     ```python
@@ -32,7 +35,8 @@ class Table(Mapping[str, Event]):
 
     Args:
         stream: The stream's name; it need not be compacted.
-        key: What an event is filed under: its device, unless you say `lambda event: event.topic` or the like.
+        key: What an event is filed under. The default is the device's name, which merges devices of the same name at
+            different sites, with a warning. `lambda event: event.device_id` keeps them apart.
         keys_max: How many keys are held in memory at most.
         **options: `core` and what else `Consumer` takes, but no group and no place to start or end.
 
@@ -42,14 +46,15 @@ class Table(Mapping[str, Event]):
     """
 
     def __init__(
-        self, stream: str, *, key: Callable[[Event], str] = _DEVICE, keys_max: int = 1_000_000, **options: Any
+        self, stream: str, *, key: Callable[[Event], Hashable] = _DEVICE, keys_max: int = 1_000_000, **options: Any
     ) -> None:
         if refused := sorted(_NOT_FOR_TABLES & options.keys()):
             raise ConfigError(f"{refused[0]}: a table reads all of its stream, by itself")
         self._consumer = partial(Consumer, stream, **options)
         self._key = key
         self._keys_max = keys_max
-        self._last: dict[str, Event] = {}
+        self._warns_of_merging = key is _DEVICE
+        self._last: dict[Hashable, Event] = {}
         self._changed = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
 
@@ -85,24 +90,34 @@ class Table(Mapping[str, Event]):
                     del self._last[key]
                 self._changed.set()
 
-    def _file(self, event: Event) -> str:
+    def _file(self, event: Event) -> Hashable:
         key = self._key(event)
         known = self._last.get(key)
         if known is None and len(self._last) >= self._keys_max:
             raise ConfigError(f"{event.stream} has more than {self._keys_max:,} keys", hint="raise keys_max")
+        if self._warns_of_merging and known is not None and known.edge and event.edge not in ("", known.edge):
+            self._warns_of_merging = False
+            _log.warning(
+                "the table of %s merges the devices named %r at the edges %r and %r, and keeps only the later event; "
+                "to keep sites apart, use Table(..., key=lambda event: event.device_id)",
+                event.stream,
+                event.device,
+                known.edge,
+                event.edge,
+            )
         if known is None or known.partition == event.partition or _received_ms(event) >= _received_ms(known):
             self._last[key] = event
         return key
 
-    def _current(self) -> dict[str, Event]:
+    def _current(self) -> dict[Hashable, Event]:
         if self._following is not None and self._following.done() and not self._following.cancelled():
             self._following.result()
         return self._last
 
-    def __getitem__(self, key: str) -> Event:
+    def __getitem__(self, key: Hashable) -> Event:
         return self._current()[key]
 
-    def __iter__(self) -> Iterator[str]:
+    def __iter__(self) -> Iterator[Any]:
         """Over the keys of this moment that are still there when their turn comes: the loop's body may await."""
         return (key for key in list(self._current()) if key in self._last)
 

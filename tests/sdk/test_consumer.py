@@ -229,7 +229,6 @@ async def test_a_core_that_does_not_answer_is_unreachable_in_time() -> None:
         (("a",), {"auto_commit": True}, "without a group"),
         (("a",), {"handler_timeout_s": 5}, "only with a group"),
         (("a",), {"group": ""}, "must not be empty"),
-        (("a",), {"group": "g", "until_end": True}, "only without a group"),
         (("a",), {"client_options": {"group.id": "g"}}, "group.id is set by Consumer itself"),
     ],
 )

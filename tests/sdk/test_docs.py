@@ -1,4 +1,4 @@
-"""docs/how-to/sdk.md: its programs run, and it leaves nothing of the public API out."""
+"""The programs of the SDK's pages run as printed, and the pages leave nothing of the public API out."""
 
 from __future__ import annotations
 
@@ -16,24 +16,34 @@ from tests.sdk.streams import Core
 from tests.support.markdown import programs_of
 from tests.support.processes import wait_until
 from tidegate import Consumer, ConsumerLimits, Event
+from tidegate_wire.uplink.status_report import StatusReport
 
-TEXT = (Path(__file__).parents[2] / "docs" / "how-to" / "sdk.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).parents[2] / "docs"
+TEXT = "\n".join((DOCS / kind / "sdk.md").read_text(encoding="utf-8") for kind in ("how-to", "reference"))
 PROGRAMS = programs_of(TEXT)
 
 
 @pytest.fixture(scope="module")
 def telemetry(core: Core) -> Core:
-    core.produce("telemetry", 100)
+    core.produce("events", 100)
+    producer = core.producer()
+    producer.produce("events", b"open", b"door")
+    report = StatusReport(edge="plant-7", online=False, time_ms=1_700_000_100_000)
+    producer.produce("tidegate.edges", report.encode(), b"plant-7")
+    assert producer.flush(20) == 0
     return core
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(PROGRAMS)))
 def test_a_program_of_the_documentation_runs(telemetry: Core, tmp_path: Path, number: int) -> None:
     program = PROGRAMS[number].replace("127.0.0.1:9092", telemetry.address)
     assert program != PROGRAMS[number]
     output = tmp_path / "output"
     with output.open("w") as file:
-        process = subprocess.Popen([sys.executable, "-u", "-c", program], stdout=file, stderr=subprocess.STDOUT)
+        process = subprocess.Popen(
+            [sys.executable, "-u", "-c", program], stdout=file, stderr=subprocess.STDOUT, cwd=tmp_path
+        )
         try:
             wait_until(lambda: process.poll() is not None or output.stat().st_size > 0, 30, "the program prints")
         finally:

@@ -7,25 +7,19 @@ import contextlib
 import math
 import time
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
 from typing import Final
-
-from kio.schema.produce.v8 import request as produce
-from kio.schema.types import TopicName
-from kio.static.primitive import Records, i16, i32, i32Timedelta
 
 from tidegate.damage import read_damage
 from tidegate.errors import TidegateError
 from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, DiskUsage, KafkaAdmin, Place
-from tidegate.kafka_admin.client import leader_of
 from tidegate.kafka_admin.requests import METADATA_TOPIC
+from tidegate.watches import write_watch
 from tidegate_tui.feed.world import World, own_streams_missing
 from tidegate_tui.model import LinkState, Source
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.records.errors import BatchError
 from tidegate_wire.records.header import BatchHeader
-from tidegate_wire.uplink.status_report import WATCH_MS, WATCH_RENEWAL_MS, WATCHES_STREAM, Watch
+from tidegate_wire.uplink.status_report import WATCH_MS, WATCH_RENEWAL_MS, Watch
 
 CLUSTER_INTERVAL_S: Final = 1.0
 GROUPS_INTERVAL_S: Final = 2.0
@@ -160,31 +154,12 @@ class Poller:
         if age_ms < WATCH_RENEWAL_MS:
             return
         try:
-            refusal = await self._write_watch()
+            refusal = await write_watch(self._admin, Watch(), "monitor")
         except TidegateError as error:
             refusal = str(error)
         if not refusal:
             self._asked_s = time.monotonic()
         self._world.asked_edges(refusal, wall_ms())
-
-    async def _write_watch(self) -> str:
-        """Returns why it was not written, if it was not."""
-        no_right = f"the monitor needs the stream {WATCHES_STREAM}, which bridges create, and Write on it"
-        leader = leader_of(await self._admin.known_cluster(), Place(WATCHES_STREAM, 0))
-        if leader is None:
-            return no_right
-        batch = RecordBatchBuilder()
-        batch.append(wall_ms(), b"monitor", Watch().encode())
-        data = produce.PartitionProduceData(index=i32(0), records=Records(bytes(batch.build())))
-        request = produce.ProduceRequest(
-            acks=i16(1),
-            timeout=i32Timedelta.parse(timedelta(seconds=CLUSTER_INTERVAL_S)),
-            topic_data=(produce.TopicProduceData(name=TopicName(WATCHES_STREAM), partition_data=(data,)),),
-        )
-        code = (await self._admin.call_node(leader, request)).responses[0].partition_responses[0].error_code
-        if code == ErrorCode.topic_authorization_failed:
-            return no_right
-        return f"{WATCHES_STREAM} can't be written: {code.name}" if code else ""
 
     # --- groups
 

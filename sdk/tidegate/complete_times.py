@@ -1,0 +1,112 @@
+"""Works out from edges' status reports up to which time their events have all arrived. It does no I/O.
+
+A report proves that the events which an edge received before some time are in the core. They then lie before the end
+offsets that are measured after the report was read. A reader that has passed those offsets has them all. So the rule
+holds for any number of partitions and streams, and needs no look at the events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeVar
+
+from tidegate.event import StreamPartition
+from tidegate_wire.uplink.status_report import StatusReport
+
+COMMIT_MARGIN_MS: Final = 10_000
+"""A report without `complete_ms` does not count the events that are still being written to the edge's disk."""
+CHECKPOINTS_MAX: Final = 64
+_UNREPORTED: Final = ""
+"""Stands for any stream that the edge has not reported yet."""
+
+T = TypeVar("T")
+
+Times = dict[str, int | None]
+"""By edge id, in ms since the Unix epoch. None means that no report proves any time yet."""
+
+
+@dataclass(slots=True)
+class _Stream:
+    """One stream of one edge."""
+
+    complete_ms: int = 0
+    awaited: list[tuple[int, int]] = field(default_factory=list)
+    """For older edges: (events stored, time). The time holds once the edge has freed that many events."""
+
+
+class _Checkpoint(NamedTuple):
+    end_offsets: Mapping[StreamPartition, int]
+    times: Times
+
+
+class CompleteTimes:
+    """Give it reports with `note`, then end offsets with `checkpoint`, and ask `in_core` or `at`.
+
+    With `streams=None`, all streams that an edge reports count.
+    """
+
+    def __init__(self, streams: Sequence[str] | None) -> None:
+        self.delivered_streams: set[str] = set()
+        """The streams of which some edge has delivered events."""
+        self._streams = streams
+        self._edges: dict[str, dict[str, _Stream]] = {}
+        self._started_ms: dict[str, int | None] = {}
+        self._checkpoints: list[_Checkpoint] = []
+
+    def note(self, report: StatusReport, written_ms: int) -> None:
+        """Take a report that a bridge wrote at `written_ms`. That time limits what an edge with a fast clock claims."""
+        streams = self._edges.setdefault(report.edge, {name: _Stream() for name in self._streams or [_UNREPORTED]})
+        if report.time_ms <= 0 or report.twin_address:  # a last will, or one of two edges with the same id
+            return
+        has_restarted = self._started_ms.get(report.edge) != report.started_ms  # perhaps with another event log
+        self._started_ms[report.edge] = report.started_ms
+        statuses = {status.name: status for status in report.streams}
+        if self._streams is None:
+            new = statuses.keys() - streams.keys()
+            streams |= {name: _Stream(streams[_UNREPORTED].complete_ms) for name in new}
+        edge_ms = report.time_ms - COMMIT_MARGIN_MS
+        edge_ms = min(edge_ms, written_ms)
+        for name, stream in streams.items():
+            status, proven = statuses.get(name), []
+            if has_restarted:
+                stream.awaited.clear()
+            if status is None:
+                proven = [edge_ms] if statuses or report.backlog_events == 0 else []
+            else:
+                stream.awaited = _thinned([*stream.awaited, (status.stored, edge_ms)])
+                proven = [time_ms for stored, time_ms in stream.awaited if stored <= status.freed]
+                stream.awaited = [one for one in stream.awaited if one[0] > status.freed]
+            stream.complete_ms = max([stream.complete_ms, *proven])
+            if status is not None and status.freed > 0:
+                self.delivered_streams.add(name)
+
+    def remove(self, edge: str) -> None:
+        """Forget an edge that an operator has removed."""
+        self._edges.pop(edge, None)
+        self._started_ms.pop(edge, None)
+
+    def in_core(self) -> Times:
+        """Up to when each edge's events of all the streams are in the core."""
+        return {edge: min(one.complete_ms for one in streams.values()) or None for edge, streams in self._edges.items()}
+
+    def checkpoint(self, end_offsets: Mapping[StreamPartition, int]) -> None:
+        """Take the end offsets of all partitions that hold events. They must be measured after the last `note`."""
+        times = self.in_core()
+        if not self._checkpoints or self._checkpoints[-1].times != times:
+            self._checkpoints = _thinned([*self._checkpoints, _Checkpoint(end_offsets, times)])
+
+    def at(self, offsets: Mapping[StreamPartition, int]) -> Times:
+        """Up to when each edge's events lie before these next offsets."""
+        times: Times = {}
+        for index, checkpoint in reversed(list(enumerate(self._checkpoints))):
+            if all(offsets.get(partition, 0) >= end for partition, end in checkpoint.end_offsets.items()):
+                times = checkpoint.times
+                del self._checkpoints[:index]
+                break
+        return {edge: times.get(edge) for edge in self._edges}
+
+
+def _thinned(items: list[T]) -> list[T]:
+    """At the limit, drop every second item. That makes the times advance in larger steps, but never too early."""
+    return items if len(items) <= CHECKPOINTS_MAX else [*items[:-1:2], items[-1]]

@@ -1,0 +1,74 @@
+"""Asks the core where partitions begin and end, and finds the offsets that a consumer's `start` stands for."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from datetime import datetime
+from typing import Final
+
+from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
+from confluent_kafka import Consumer as KafkaConsumer
+
+from tidegate import kafka_errors, time_search
+from tidegate.event import StreamPartition
+from tidegate.kafka_settings import LibrdkafkaLog, ReaderOptions, configuration
+
+_ONE_LEADER_S: Final = 2.0
+"""How long one leader is asked for offsets: librdkafka stays with the one it knew when it began, dead or not."""
+
+
+class OffsetLookup:
+    """Blocking lookups on a reader's client, made on the reader's thread."""
+
+    def __init__(
+        self, client: KafkaConsumer, options: ReaderOptions, stop: threading.Event, is_reading: Callable[[], bool]
+    ) -> None:
+        self.first_partitions: list[StreamPartition] = []
+        """The partitions that existed when the consumer started. `start` applies only to them."""
+        self._client = client
+        self._options = options
+        self._stop = stop
+        self._is_reading = is_reading
+        self._starts: dict[StreamPartition, int] = {}
+
+    def resolve(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
+        """Where `start` is in each; looked for once."""
+        start, starts = self._options.start, self._starts
+        if start == "earliest":
+            return dict.fromkeys(partitions, OFFSET_BEGINNING)  # librdkafka asks, and finds the leader by itself
+        ask = self.watermarks if self._options.group is None else self._ask_once  # a group's asks again anyway
+        wanted = [p for p in partitions if p not in starts and p in self.first_partitions]
+        if isinstance(start, Mapping):
+            starts |= {p: start[p.partition] for p in wanted if p.partition in start}
+        elif not isinstance(start, datetime):
+            starts |= {p: ask(p)[1] for p in wanted}
+        elif wanted:
+            settings = configuration(self._options) | time_search.SEARCH_SETTINGS
+            with closing(KafkaConsumer(settings, logger=LibrdkafkaLog())) as client:
+                since_ms = int(start.timestamp() * 1000)
+                starts |= time_search.offsets_since(
+                    client, wanted, since_ms, timeout_s=self._options.timeout_s, stop=self._stop
+                )
+        return {p: starts[p] if p in starts else ask(p)[0] for p in partitions}
+
+    def watermarks(self, partition: StreamPartition) -> tuple[int, int]:
+        """First offset and end offset, asked of the core now; not for librdkafka's callbacks."""
+        end_s = time.monotonic() + self._options.timeout_s
+        # Before anything is read, the stream may be so new that its leader, or librdkafka, does not know it yet.
+        may_pass = kafka_errors.is_passing if self._is_reading() else kafka_errors.may_pass
+        while True:
+            try:
+                return self._ask_once(partition)
+            except KafkaException as error:
+                if time.monotonic() > end_s or not may_pass(error.args[0]):
+                    raise
+            # Who leads now; within a callback list_topics takes the callback's state away, and the process ends.
+            with kafka_errors.unless_it_may_pass():
+                self._client.list_topics(partition.stream, timeout=_ONE_LEADER_S)
+
+    def _ask_once(self, partition: StreamPartition) -> tuple[int, int]:
+        timeout_s = min(_ONE_LEADER_S, self._options.timeout_s)
+        return self._client.get_watermark_offsets(TopicPartition(*partition), timeout=timeout_s)

@@ -1,0 +1,21 @@
+"""Suggests stream names to a user who asked for one that does not exist."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+from typing import Final
+
+_STREAMS_NAMED_MAX: Final = 10
+"""In a hint, which should stay a line or two."""
+
+
+def streams_hint(wanted: str, streams: Iterable[str]) -> str:
+    """The streams there are, the likeliest first."""
+    named = sorted(stream for stream in streams if not stream.startswith("__"))
+    if not named:
+        return "it has no streams yet: they begin with their first event"
+    near = difflib.get_close_matches(wanted, named, _STREAMS_NAMED_MAX)
+    shown = list(dict.fromkeys((*near, *named)))
+    more = f" and {len(shown) - _STREAMS_NAMED_MAX} more" if len(shown) > _STREAMS_NAMED_MAX else ""
+    return f"it has {', '.join(shown[:_STREAMS_NAMED_MAX])}{more}"
