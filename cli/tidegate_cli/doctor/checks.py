@@ -278,7 +278,7 @@ def _core(core: str, plan: Plan) -> list[Finding]:
         package = (error.name or "").partition(".")[0]
         if package.startswith("tidegate"):
             raise
-        missing, remedy = f"the package {package} is not installed", "pip install 'tidegate[admin]'"
+        missing, remedy = f"the package {package} is not installed", "pip install 'tidegate[admin,pki]'"
         if plan.part == "edge":  # an edge does not talk to the core, so its installation is complete
             return [skipped(f"core {core}", missing, remedy)]
         return [failed(f"core {core}", f"it can't be checked, because {missing}", remedy, EXIT_SETTINGS)]
