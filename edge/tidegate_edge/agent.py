@@ -167,8 +167,9 @@ class Agent:
     def _uplink_options(self) -> UplinkOptions:
         settings = self._settings
         by_device = {stream.name: stream.partition_by == "device" for stream in settings.streams}
-        by_device[settings.default_stream] = settings.default_partition_by == "device"
-        return settings.uplink_options(by_device, SOFTWARE)
+        by_device.setdefault(settings.default_stream, False)
+        by_device[settings.default_stream] |= settings.default_partition_by == "device"
+        return settings.uplink_options(by_device, settings.stream_policies, SOFTWARE)
 
 
 def _rules_name(listener: ListenerSettings) -> str:

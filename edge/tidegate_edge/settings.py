@@ -13,6 +13,7 @@ from tidegate_broker.limits import EndpointLimits
 from tidegate_edge.devices.acl_file import Dialect
 from tidegate_edge.event_log.schema import STREAMS_MAX
 from tidegate_edge.event_log.settings import LogSettings
+from tidegate_edge.stream_policy import PRIORITY_DEFAULT, PRIORITY_MAX, StreamPolicy, WhenFull
 from tidegate_edge.uplink.settings import UplinkSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import ServerTls, TlsCertificate, TlsIdentity
@@ -56,7 +57,7 @@ def _check_filters(topics: tuple[str, ...]) -> tuple[str, ...]:
 
 
 class StreamSettings(BaseModel):
-    """One stream, and the topics whose events go to it."""
+    """One stream: the topics whose events go to it, and its policy."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
@@ -65,6 +66,49 @@ class StreamSettings(BaseModel):
     partition_by: PartitionBy = Field(
         default="edge", description="What an event's partition follows from: all of an edge in one, or by device"
     )
+    priority: int = Field(
+        default=PRIORITY_DEFAULT,
+        ge=0,
+        le=PRIORITY_MAX,
+        description="Streams with a higher priority are sent first, and are dropped last from a full event log",
+    )
+    uplink_linger_ms: int | None = Field(
+        default=None,
+        ge=0,
+        le=86_400_000,
+        examples=[0],
+        description="How long this stream's events wait to be sent together; unset: the edge's uplink_linger_ms",
+    )
+    age_s_max: int | None = Field(
+        default=None,
+        ge=1,
+        le=2**32,
+        examples=[604_800],
+        description="Events that have waited at the edge for longer are dropped, with a loss record; unset: never",
+    )
+    backlog_bytes_max: int | None = Field(
+        default=None,
+        ge=1_024,
+        le=2**62,
+        examples=[1_073_741_824],
+        description="Bytes that this stream's events may take in the event log; unset: only the edge's limits apply",
+    )
+    when_full: WhenFull | None = Field(
+        default=None,
+        examples=["drop_oldest"],
+        description="What happens to this stream at its own limit or at one of the edge's; unset: the edge's when_full",
+    )
+
+    @property
+    def policy(self) -> StreamPolicy:
+        """What the event log and the uplink apply."""
+        return StreamPolicy(
+            priority=self.priority,
+            uplink_linger_ms=self.uplink_linger_ms,
+            age_ms_max=None if self.age_s_max is None else 1000 * self.age_s_max,
+            backlog_bytes_max=self.backlog_bytes_max,
+            when_full=self.when_full,
+        )
 
     @field_validator("name")
     @classmethod
@@ -276,6 +320,11 @@ class EdgeSettings(LogSettings, UplinkSettings):
     )
 
     @property
+    def stream_policies(self) -> dict[str, StreamPolicy]:
+        """By stream."""
+        return {stream.name: stream.policy for stream in self.streams}
+
+    @property
     def endpoint_limits(self) -> EndpointLimits:
         """What the MQTT endpoint keeps to."""
         usual = EndpointLimits.for_connections(self.connections_max)
@@ -374,6 +423,9 @@ class EdgeSettings(LogSettings, UplinkSettings):
         for name in names:
             if names.count(name) > 1:
                 raise ValueError(f"the stream {name} is there twice; give it all of its topics in one place")
-        if self.default_stream in names:
-            raise ValueError(f"{self.default_stream} is the default stream; it takes what no stream names")
+        if self.default_stream in names and (names[-1], self.streams[-1].topics) != (self.default_stream, ("#",)):
+            raise ValueError(
+                f"{self.default_stream} is the default stream, which takes the topics that no other stream names. "
+                'To give it a policy, list it last, with topics = ["#"]'
+            )
         return self

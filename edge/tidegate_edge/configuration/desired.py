@@ -356,8 +356,10 @@ class DesiredConfiguration:
         yield self._own_without_drops()
 
     def _own_without_drops(self) -> EdgeSettings:
-        """The desired limit of the backlog may have been higher than the edge's own."""
-        return self._own.model_copy(update={"when_full": "refuse"})
+        """The desired limits of the backlog may have been higher than the edge's own."""
+        keeping = {"when_full": "refuse", "age_s_max": None}
+        streams = tuple(stream.model_copy(update=keeping) for stream in self._own.streams)
+        return self._own.model_copy(update={"when_full": "refuse", "streams": streams})
 
     def _use_kept(self) -> None:
         self._kept_settings, self._fallbacks, self.unusable = overlaid(self._own, self.stored.kept.settings), None, ""

@@ -4,7 +4,8 @@ from tidegate_edge.event_log.batches import CutBatch, EncodedBatch, Refusal
 from tidegate_edge.event_log.changes import Change, CutRows, LoseMessage, RefuseEvent, SettleCut, TakeProducer
 from tidegate_edge.event_log.event import Event, Rows
 from tidegate_edge.event_log.log import EventLog
-from tidegate_edge.event_log.state import LogLimits, LogStats, StreamState, WhenFull
+from tidegate_edge.event_log.state import LogLimits, LogStats, StreamState
+from tidegate_edge.stream_policy import WhenFull
 
 __all__ = [
     "Change",

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from tidegate_edge.event_log import LogLimits, WhenFull
+from tidegate_edge.event_log import LogLimits
+from tidegate_edge.stream_policy import StreamPolicy, WhenFull
 
 
 class LogSettings(BaseModel):
@@ -45,12 +46,18 @@ class LogSettings(BaseModel):
     )
 
     @property
+    def stream_policies(self) -> dict[str, StreamPolicy]:
+        """By stream; the subclass that knows the streams provides them."""
+        return {}
+
+    @property
     def log_limits(self) -> LogLimits:
         """What the event log is opened with."""
         return LogLimits(
             backlog_bytes_max=self.backlog_bytes_max,
             backlog_events_max=self.backlog_events_max,
             when_full=self.when_full,
+            policies=self.stream_policies,
             disk_free_bytes_min=self.disk_free_bytes_min,
             write_bytes_per_day=round(self.disk_write_budget_gb_day * 1e9),
             commit_interval_ms_max=self.commit_interval_ms_max,

@@ -13,11 +13,11 @@ from crc32c import crc32c
 
 from tidegate_edge.event_log.batches import BATCH_FIELDS, CutBatch, CutPlan
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
+from tidegate_edge.stream_policy import StreamPolicy, WhenFull
 from tidegate_runtime.observability.metric import COUNT_BOUNDS, Histogram
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.resumption import Epoch
 
-WhenFull = Literal["refuse", "drop_oldest"]
 LossReason = Literal["backlog_full", "refused", "too_large", "damaged"]
 
 _MIB = 1024 * 1024
@@ -35,6 +35,8 @@ class LogLimits:
     when_full: WhenFull = "refuse"
     """`refuse`: appends wait, so that devices see no acknowledgement. `drop_oldest`: the oldest events that are not
     on their way go, and a loss record says so."""
+    policies: Mapping[str, StreamPolicy] = field(default_factory=dict)
+    """By stream."""
     disk_free_bytes_min: int = 128 * _MIB
     """Free space on the file system below which appends wait: room for the write-ahead log, and for others."""
     reserve_bytes: int = 16 * _MIB

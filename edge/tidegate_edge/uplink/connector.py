@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.broker_client import (
     GREETING_TIMEOUT_S,
     BrokerClient,
@@ -43,6 +44,9 @@ class UplinkOptions:
     presence_interval_s: float | None
     software: str
     gather_ms: int = 0
+    policies: Mapping[str, StreamPolicy] = field(default_factory=dict)
+    """By stream."""
+    bytes_per_s_max: int | None = None
     metered: bool = False
     tls: ClientTls | None = None
     """None: plain text."""

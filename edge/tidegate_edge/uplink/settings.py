@@ -8,6 +8,7 @@ from typing import Any, Final, Self
 
 from pydantic import AliasChoices, BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
 
+from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
@@ -38,6 +39,13 @@ class UplinkSettings(BaseModel):
     )
     uplink_linger_ms: int = Field(
         default=0, ge=0, le=86_400_000, description="How long events wait to travel together, which takes fewer bytes"
+    )
+    uplink_bytes_per_s_max: int | None = Field(
+        default=None,
+        ge=100,
+        le=2**40,
+        examples=[20_000],
+        description="The average rate at which the uplink may send, after compression; unset: as fast as the link is",
     )
     metered: bool = Field(
         default=False,
@@ -78,7 +86,9 @@ class UplinkSettings(BaseModel):
             return None
         return client_tls(self.tls_certificate, self.tls_key, self.tls_authorities)
 
-    def uplink_options(self, by_device: Mapping[str, bool], software: str) -> UplinkOptions:
+    def uplink_options(
+        self, by_device: Mapping[str, bool], policies: Mapping[str, StreamPolicy], software: str
+    ) -> UplinkOptions:
         """What the uplink runs with."""
         uplink = MqttUrl.parse(self.uplink)
         return UplinkOptions(
@@ -88,6 +98,8 @@ class UplinkSettings(BaseModel):
             password=uplink.password,
             tls=self.uplink_tls,
             gather_ms=self.uplink_linger_ms,
+            policies=policies,
+            bytes_per_s_max=self.uplink_bytes_per_s_max,
             metered=self.metered,
             by_device=by_device,
             linger_ms=self.linger_ms,
