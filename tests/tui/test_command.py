@@ -18,7 +18,7 @@ import pytest
 from textual.binding import Binding
 
 from tests.support.ports import free_port
-from tidegate_tui.screens import PLACES
+from tidegate_tui.navigation import SCREENS
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.widgets.table import LiveTable
 
@@ -113,7 +113,7 @@ def test_the_documentation_names_each_option_screen_and_key() -> None:
     assert set(re.findall(r"--[a-z-]+", tidegate_tui("--help").stdout)) - {"--help"} <= set(
         re.findall(r"--[a-z-]+", text)
     )
-    for place in PLACES:
+    for place in SCREENS:
         assert f"| `{place.key}` | {place.title} |" in text
     for binding in (*MonitorScreen.BINDINGS, *LiveTable.BINDINGS):
         assert isinstance(binding, Binding)

@@ -11,7 +11,7 @@ from textual.widget import Widget
 
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, monitor, screen_text
-from tidegate_tui.screens import PLACES
+from tidegate_tui.navigation import SCREENS
 from tidegate_tui.widgets.bars import KeyBar
 
 
@@ -69,7 +69,7 @@ async def test_a_walk_through_the_screens_leaves_no_widget_behind() -> None:
 
 
 async def _walk(pilot: Pilot[None]) -> None:
-    for place in PLACES:
+    for place in SCREENS:
         await pilot.press(place.key)
         await pilot.pause()
 

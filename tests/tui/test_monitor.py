@@ -15,7 +15,7 @@ from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.model import Freshness, LinkState, Source
-from tidegate_tui.screens import PLACES
+from tidegate_tui.navigation import SCREENS
 from tidegate_tui.screens.edges import EdgesScreen
 from tidegate_tui.widgets.table import LiveTable
 
@@ -31,7 +31,7 @@ async def type_text(pilot: Pilot[None], text: str) -> None:
 async def test_each_key_from_1_to_8_opens_its_screen_and_marks_its_tab() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
-        for place in PLACES:
+        for place in SCREENS:
             await pilot.press(place.key)
             await pilot.pause()
             assert app.monitor_screen is not None
@@ -167,7 +167,7 @@ async def test_c_copies_the_selected_row_as_plain_text() -> None:
 async def test_what_was_copied_is_told_by_its_first_line() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=SMALL) as pilot:
-        app.copy_for_person("first\tcell\nsecond\nthird", "")
+        app.monitor_screen.copy("first\tcell\nsecond\nthird", "")
         await pilot.pause()
         assert app.clipboard == "first\tcell\nsecond\nthird"
         assert told(app) == ["first  cell and 2 more lines"]

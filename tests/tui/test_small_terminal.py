@@ -9,14 +9,14 @@ import pytest
 from tests.tui import pictures
 from tests.tui.driving import SMALL, monitor, screen_text
 from tidegate_tui.model import Alert, Health
-from tidegate_tui.screens import PLACES
+from tidegate_tui.navigation import SCREENS
 from tidegate_tui.units import rough_span
 from tidegate_tui.widgets.bars import KeyBar
 
 CLOSER = ("2 enter", "3 enter", "4 enter")
 
 
-@pytest.mark.parametrize("keys", [*(place.key for place in PLACES), *CLOSER])
+@pytest.mark.parametrize("keys", [*(place.key for place in SCREENS), *CLOSER])
 async def test_the_key_bar_fits_its_line(keys: str) -> None:
     app = monitor(pictures.outage_picture())
     async with app.run_test(size=SMALL) as pilot:

@@ -6,8 +6,8 @@ import asyncio
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import UTC, datetime
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import ClassVar, Final, cast
 
@@ -20,14 +20,11 @@ from textual.screen import ModalScreen, Screen
 from textual.widget import AwaitMount
 
 from tidegate_tui import garbage, signs
-from tidegate_tui.dialogs import ExportDialog, HelpDialog
-from tidegate_tui.export import Export
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.model import Feed, LinkState, Picture
-from tidegate_tui.screens import PLACES, MonitorContext
+from tidegate_tui.navigation import SCREENS, ScreenEntry, open_screen
 from tidegate_tui.screens.base import MonitorScreen
-from tidegate_tui.text import safe_text
 from tidegate_tui.themes import DEFAULT_THEME, THEMES, AsciiFilter
-from tidegate_tui.units import number_of
 from tidegate_wire.errors import UnreachableError
 
 # What Ctrl+P offers: the screens, what can be done here, the themes.
@@ -35,7 +32,7 @@ from tidegate_wire.errors import UnreachableError
 
 def palette_commands(app: MonitorApp) -> Iterator[SystemCommand]:
     """All of them, in the order in which they are listed before anything is typed."""
-    for place in PLACES:
+    for place in SCREENS:
         yield SystemCommand(f"Go to {place.title}", f"{place.about} (key {place.key})", partial(app.go_to, place.name))
     screen = app.monitor_screen
     if screen is not None:
@@ -58,13 +55,10 @@ def palette_commands(app: MonitorApp) -> Iterator[SystemCommand]:
 AGE_TICK_S = 1.0
 """How often ages are drawn anew when no picture comes: they are shown in seconds."""
 
-COPIED_SHOWN_CHARS: Final = 160
-"""Of what was copied: enough to know it by, without covering a small terminal."""
 
-_UNHELPFUL_KEYS: Final = frozenset(
-    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"123456789"}
-)
-"""Textual's own, which nobody needs to be told about here."""
+def _make_screen(entry: ScreenEntry, context: MonitorContext) -> MonitorScreen:
+    module = import_module(f"tidegate_tui.screens.{entry.name}")
+    return cast(MonitorScreen, getattr(module, entry.class_name)(context))
 
 
 def _wall_clock_ms() -> int:
@@ -82,14 +76,14 @@ class MonitorApp(App[None]):
     write: whether keys that change something in the cluster may do so.
     ascii_only: draw with ASCII alone.
     theme: one of `themes.THEMES` or of Textual's own.
-    first: the screen to begin with (`PLACES`' name).
+    first: the screen to begin with (`SCREENS`' name).
     now_ms: the monitor's clock.
     """
 
     TITLE = "Tidegate"
     CSS_PATH = "monitor.tcss"
     BINDINGS: ClassVar[list[BindingType]] = [
-        *[Binding(place.key, f"open('{place.name}')", place.title, show=False) for place in PLACES],
+        *[Binding(place.key, f"open('{place.name}')", place.title, show=False) for place in SCREENS],
         Binding("q", "quit", "Quit", tooltip="Leave the monitor; nothing else stops"),
         Binding("ctrl+q", "quit", "Quit", show=False),
     ]
@@ -120,8 +114,8 @@ class MonitorApp(App[None]):
             self.register_theme(own)
         self.theme = theme
         self.set_class(ascii_only, "-ascii")
-        for place in PLACES:
-            self.add_mode(place.name, partial(place.make, self.context))
+        for place in SCREENS:
+            self.add_mode(place.name, partial(_make_screen, place, self.context))
 
     def switch_mode(self, mode: str) -> AwaitMount:
         """Show another screen. Textual would style all anew, which only a screen left in another theme needs."""
@@ -182,67 +176,20 @@ class MonitorApp(App[None]):
         if screen is not None and self.is_running:
             screen.draw_frame(self.feed.picture)
 
-    async def open_screen(self, name: str) -> MonitorScreen:
-        """Switch to a screen and return it, mounted."""
-        await self.switch_mode(name)
-        while len(self.screen_stack) > 1:
-            await self.pop_screen()
-        return cast(MonitorScreen, self.screen_stack[0])
-
     async def action_open(self, name: str) -> None:
         """Switch to a screen; its own key again leads back from a closer look."""
         if self.current_mode == name:
-            await self.open_screen(name)
+            await open_screen(self, name)
         elif not isinstance(self.screen, ModalScreen):
             await self.switch_mode(name)
 
     def go_to(self, name: str) -> None:
         """Switch to a screen, from the palette."""
-        self.run_worker(self.open_screen(name), group="go-to", exclusive=True)
+        self.run_worker(open_screen(self, name), group="go-to", exclusive=True)
 
     def get_system_commands(self, screen: Screen[object]) -> Iterable[SystemCommand]:  # noqa: ARG002 # Textual's
         """What the palette (Ctrl+P) offers."""
         return palette_commands(self)
-
-    def show_help(self, screen: MonitorScreen) -> None:
-        """Show what a screen is and all its keys."""
-        keys: dict[str, list[str]] = {}
-        bindings = [active.binding for active in screen.active_bindings.values()]
-        for binding in sorted(bindings, key=lambda one: not one.show):
-            meaning = binding.tooltip or binding.description
-            if meaning and not meaning.startswith("Scroll ") and binding.key not in _UNHELPFUL_KEYS:
-                keys.setdefault(meaning, []).append(self.get_key_display(binding))
-        own = [(" ".join(dict.fromkeys(shown)), meaning) for meaning, shown in keys.items()]
-        digits = [(place.key, f"{place.title}: {place.about}") for place in PLACES]
-        self.push_screen(HelpDialog(f"{screen.title_word}: keys", screen.help_text, [*own, *digits]))
-
-    def refuse(self, why: str) -> None:
-        """Say why a key does nothing."""
-        self.notify(why, severity="warning", timeout=8, markup=False)
-
-    def copy_for_person(self, text: str | None, nothing: str) -> None:
-        """Copy through the terminal (OSC 52) and say so."""
-        if text is None:
-            self.refuse(nothing)
-            return
-        self.copy_to_clipboard(text)
-        first, *more = text.splitlines() or [""]
-        rest = f" and {number_of(len(more), 'more lines')}" if more else ""
-        self.notify(safe_text(first.replace("\t", "  "), COPIED_SHOWN_CHARS) + rest, title="Copied", markup=False)
-
-    def export_for_person(self, export: Export | None) -> None:
-        """Ask where to write a table, write it, say how many rows."""
-        if export is None:
-            self.refuse("This screen has no table to export.")
-            return
-        moment = datetime.fromtimestamp(self.context.now_ms() / 1000, UTC)
-        name = f"{export.name}-{moment:%Y%m%d-%H%M%S}.jsonl"
-        proposed = name if self.is_web else str(Path.cwd() / name)
-        self.push_screen(ExportDialog(export, proposed), self._exported)
-
-    def _exported(self, done: str | None) -> None:
-        if done is not None:
-            self.notify(done, title="Exported", timeout=10, markup=False)
 
 
 SIZE: Final = (120, 34)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import io
 import json
-from collections.abc import Coroutine, Iterable, Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from pathlib import PurePath
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
@@ -17,15 +17,10 @@ from textual.screen import ModalScreen
 from textual.widgets import Input, OptionList, Static
 from textual.widgets.option_list import Option
 
-from tidegate_tui import units
 from tidegate_tui.export import Export, export_text, rows_in_words, write_export
-from tidegate_tui.model import GroupView, PartitionView, TailFrom
 from tidegate_tui.text import safe_text
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.uplink.commands import ALL, EXPIRES_S, Command
-
-if TYPE_CHECKING:
-    from tidegate_tui.app import MonitorApp
+from tidegate_wire.uplink.commands import EXPIRES_S, Command
 
 # A short list to choose from, over the screen.
 
@@ -252,123 +247,3 @@ class CommandDialog(ModalScreen[Command | None]):
             except (ValueError, RecursionError) as error:
                 raise ValueError(f"The command begins as JSON, and is none: {error}") from error
         return Command(edge=edge, device=device, id="draft", payload=payload.encode(), expires_s=int(expires))
-
-
-# What changes something in the cluster: only with `--write`, and only after its name was typed in.
-
-SEND_COMMAND: Final = Binding("m", "command", "Send", tooltip="Send a command to a device (needs --write)")
-
-
-def ask_to_command(app: MonitorApp, edge: str = "", device: str = "") -> None:
-    """Send a command, after asking; `edge` and `device` are proposed."""
-    if _may_write(app, "send a command"):
-        app.run_worker(_command(app, edge, device), group="change")
-
-
-def ask_to_reset(app: MonitorApp, group: GroupView) -> None:
-    """Have a group read a stream from its start or its end, after asking."""
-    if not _may_write(app, f"reset the offsets of group {safe_text(group.name, 60)}"):
-        return
-    if group.members:
-        app.refuse(
-            f"Group {safe_text(group.name, 60)} has {units.number_of(len(group.members), 'members')}. "
-            "Stop its consumers first: offsets move only while nobody reads."
-        )
-        return
-    app.run_worker(_reset(app, group), group="change", exclusive=True)
-
-
-def ask_to_move_leader(app: MonitorApp, partition: PartitionView) -> None:
-    """Have another node in step lead a partition, after asking."""
-    name = f"{partition.stream}-{partition.partition}"
-    if not _may_write(app, f"move the leader of {safe_text(name, 60)}"):
-        return
-    others = [node for node in partition.in_step if node != partition.leader]
-    if not others:
-        app.refuse(f"No other replica of {safe_text(name, 60)} is in step, so none may lead.")
-        return
-    app.run_worker(_move_leader(app, partition, others), group="change", exclusive=True)
-
-
-def _may_write(app: MonitorApp, what: str) -> bool:
-    if app.context.write:
-        return True
-    app.refuse(f"This monitor only looks. To {what}, start it with --write.")
-    return False
-
-
-async def _command(app: MonitorApp, edge: str, device: str) -> None:
-    draft = await app.push_screen_wait(CommandDialog({one.name for one in app.feed.picture.edges}, edge, device))
-    if draft is None:
-        return
-    payload = draft.payload.decode()
-    who, name = ("Every device", draft.edge) if draft.device == ALL else (f"Device {draft.device}", draft.device)
-    what = (
-        f"{safe_text(who)} at {draft.edge} will get {safe_text(payload)}\n"
-        f"It waits for up to {units.span(draft.expires_s)}, and can't be called back."
-    )
-    if await app.push_screen_wait(ConfirmDialog("Send a command", what, name)):
-        await _report(app, app.feed.send_command(draft.edge, draft.device, payload, draft.expires_s))
-
-
-async def _reset(app: MonitorApp, group: GroupView) -> None:
-    streams = sorted({partition.stream for partition in group.partitions})
-    choices = [(stream, to) for stream in streams for to in TailFrom]
-    if not choices:
-        app.refuse(f"Group {safe_text(group.name, 60)} has no offsets to reset.")
-        return
-    words = {
-        TailFrom.EARLIEST: "start: it reads every event again",
-        TailFrom.LATEST: "end: it skips what it has not read",
-    }
-    chosen = await app.push_screen_wait(
-        ChoiceScreen(
-            "Reset offsets",
-            [Content(f"{safe_text(stream, 60)} to its {words[to]}") for stream, to in choices],
-            "Enter chooses, Esc leaves everything as it is",
-        )
-    )
-    if chosen is None:
-        return
-    stream, to = choices[chosen]
-    agreed = await app.push_screen_wait(
-        ConfirmDialog(
-            "Reset offsets",
-            f"Group {safe_text(group.name, 60)} will read {safe_text(stream, 60)} from its {words[to]}.",
-            group.name,
-        )
-    )
-    if agreed:
-        await _report(app, app.feed.reset_offsets(group.name, stream, to))
-
-
-async def _move_leader(app: MonitorApp, partition: PartitionView, others: list[int]) -> None:
-    name = f"{partition.stream}-{partition.partition}"
-    chosen = await app.push_screen_wait(
-        ChoiceScreen(
-            f"Who shall lead {safe_text(name, 40)}?",
-            [Content(f"node {node}") for node in others],
-            f"Now: {'nobody' if partition.leader is None else f'node {partition.leader}'}. "
-            "Enter chooses, Esc leaves everything as it is",
-        )
-    )
-    if chosen is None:
-        return
-    agreed = await app.push_screen_wait(
-        ConfirmDialog(
-            "Move the leader",
-            f"Node {others[chosen]} will lead {safe_text(name, 60)}. Producers find it by themselves.",
-            name,
-        )
-    )
-    if agreed:
-        await _report(app, app.feed.move_leader(partition.stream, partition.partition, others[chosen]))
-
-
-async def _report(app: MonitorApp, change: Coroutine[object, object, str]) -> None:
-    try:
-        done = await change
-    except TidegateError as error:
-        app.notify(safe_text(str(error)), title="Refused", severity="error", timeout=12, markup=False)
-    else:
-        app.notify(safe_text(done), title="Done", timeout=12, markup=False)

@@ -139,10 +139,10 @@ def _make_app(wanted: _Wanted) -> MonitorApp:
     from tidegate_tui.app import MonitorApp  # noqa: PLC0415 # `tidegate --help` must not load Textual
     from tidegate_tui.feed import KafkaFeed  # noqa: PLC0415 # as above
     from tidegate_tui.model import TailFrom  # noqa: PLC0415 # as above
-    from tidegate_tui.screens import PLACES  # noqa: PLC0415 # as above
+    from tidegate_tui.navigation import SCREENS  # noqa: PLC0415 # as above
 
     _silence_logs()
-    names = [place.name for place in PLACES]
+    names = [place.name for place in SCREENS]
     if wanted.screen not in names:
         raise ConfigError(f"--screen: there is no {wanted.screen!r}", hint=f"the screens are {', '.join(names)}")
     feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), login=wanted.login.resolve())

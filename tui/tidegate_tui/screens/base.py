@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, ClassVar, cast
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import ClassVar, Final, cast
 
 from textual import on
 from textual.app import ComposeResult
@@ -20,16 +22,16 @@ from textual.events import Resize, ScreenResume
 from textual.screen import Screen
 from textual.widgets import Static
 
+from tidegate_tui.context import MonitorContext
+from tidegate_tui.dialogs import ExportDialog, HelpDialog
 from tidegate_tui.export import Export
 from tidegate_tui.model import LinkState, Picture, Source
-from tidegate_tui.screens import MonitorContext
+from tidegate_tui.navigation import SCREENS, open_screen
 from tidegate_tui.text import safe_text
+from tidegate_tui.units import number_of
 from tidegate_tui.widgets.bars import FreshnessLine, KeyBar, MonitorHeader, link_banner
 from tidegate_tui.widgets.rows import Column, Row
 from tidegate_tui.widgets.table import LiveTable, TablePane, row_text, table_export
-
-if TYPE_CHECKING:
-    from tidegate_tui.app import MonitorApp
 
 WIDTH_MIN = 80
 HEIGHT_MIN = 24
@@ -38,9 +40,17 @@ HEIGHT_MIN = 24
 HEIGHT_ROOMY = 30
 """From this height on pictures may be large."""
 
+COPIED_SHOWN_CHARS: Final = 160
+"""Of what was copied: enough to know it by, without covering a small terminal."""
+
+_UNHELPFUL_KEYS: Final = frozenset(
+    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"123456789"}
+)
+"""Textual's own, which nobody needs to be told about here."""
+
 
 class MonitorScreen(Screen[None]):
-    """One screen of the monitor; made by `screens.PLACES` with the app's context."""
+    """One screen of the monitor; made by `navigation.SCREENS` with the app's context."""
 
     title_word: ClassVar[str] = ""
     """Its name in the header and the help."""
@@ -96,13 +106,12 @@ class MonitorScreen(Screen[None]):
         """Called after `frozen` changed, for screens that have more to hold than the picture."""
 
     async def open_screen(self, name: str) -> MonitorScreen:
-        """Switch to another screen (`PLACES`' name) and return it, mounted."""
-        return await self.monitor_app.open_screen(name)
+        """Switch to another screen (`SCREENS`' name) and return it, mounted."""
+        return cast(MonitorScreen, await open_screen(self.app, name))
 
-    @property
-    def monitor_app(self) -> MonitorApp:
-        """The app, typed."""
-        return cast("MonitorApp", self.app)
+    def refuse(self, why: str) -> None:
+        """Tell the user why a key did nothing."""
+        self.notify(why, severity="warning", timeout=8, markup=False)
 
     # ------------------------------------------------------------------ shared
 
@@ -145,7 +154,7 @@ class MonitorScreen(Screen[None]):
         """Draw what is around the body: link, banner, ages."""
         if not self.is_mounted:
             return
-        self.query_one(MonitorHeader).show(newest, self)
+        self.query_one(MonitorHeader).show(newest, self.title_word, frozen=self.frozen)
         self.query_one(FreshnessLine).show(self.shown, frozen=self.frozen)
         banner = self.query_one("#banner", Static)
         banner.display = newest.link.state is LinkState.LOST
@@ -198,20 +207,49 @@ class MonitorScreen(Screen[None]):
         self.receive(self.context.feed.picture)
 
     def action_help(self) -> None:
-        """Show what this screen is and all its keys."""
-        self.monitor_app.show_help(self)
+        """Show the screen's help text and all its keys."""
+        keys: dict[str, list[str]] = {}
+        bindings = [active.binding for active in self.active_bindings.values()]
+        for binding in sorted(bindings, key=lambda one: not one.show):
+            meaning = binding.tooltip or binding.description
+            if meaning and not meaning.startswith("Scroll ") and binding.key not in _UNHELPFUL_KEYS:
+                keys.setdefault(meaning, []).append(self.app.get_key_display(binding))
+        own = [(" ".join(dict.fromkeys(shown)), meaning) for meaning, shown in keys.items()]
+        digits = [(entry.key, f"{entry.title}: {entry.about}") for entry in SCREENS]
+        self.app.push_screen(HelpDialog(f"{self.title_word}: keys", self.help_text, [*own, *digits]))
 
     def action_copy(self) -> None:
-        """Copy what is selected through the terminal (OSC 52)."""
-        self.monitor_app.copy_for_person(self.selection_text(), "Nothing is selected to copy.")
+        """Copy the selection."""
+        self.copy(self.selection_text(), "Nothing is selected to copy.")
 
     def action_copy_command(self) -> None:
-        """Copy a command that shows what is selected."""
-        self.monitor_app.copy_for_person(self.selection_command(), "There is no command that shows this.")
+        """Copy a shell command that shows the selection."""
+        self.copy(self.selection_command(), "There is no command that shows this.")
+
+    def copy(self, text: str | None, refusal: str) -> None:
+        """Copy text through the terminal (OSC 52) and confirm it. Without text, show `refusal`."""
+        if text is None:
+            self.refuse(refusal)
+            return
+        self.app.copy_to_clipboard(text)
+        first, *more = text.splitlines() or [""]
+        rest = f" and {number_of(len(more), 'more lines')}" if more else ""
+        self.notify(safe_text(first.replace("\t", "  "), COPIED_SHOWN_CHARS) + rest, title="Copied", markup=False)
 
     def action_export(self) -> None:
-        """Ask where to, and write the table there."""
-        self.monitor_app.export_for_person(self.export())
+        """Ask for a file name, and write the table to that file."""
+        export = self.export()
+        if export is None:
+            self.refuse("This screen has no table to export.")
+            return
+        moment = datetime.fromtimestamp(self.context.now_ms() / 1000, UTC)
+        name = f"{export.name}-{moment:%Y%m%d-%H%M%S}.jsonl"
+        proposed = name if self.app.is_web else str(Path.cwd() / name)
+        self.app.push_screen(ExportDialog(export, proposed), self._exported)
+
+    def _exported(self, done: str | None) -> None:
+        if done is not None:
+            self.notify(done, title="Exported", timeout=10, markup=False)
 
 
 # A screen that is one table.

@@ -9,9 +9,10 @@ from textual.binding import BindingType
 from textual.content import Content
 
 from tidegate_tui import units
-from tidegate_tui.dialogs import SEND_COMMAND, HelpDialog, ask_to_command
+from tidegate_tui.dialogs import HelpDialog
 from tidegate_tui.model import CommandView, Health, Picture, Source
 from tidegate_tui.screens.base import TableScreen
+from tidegate_tui.screens.changes import SEND_COMMAND, ask_to_command
 from tidegate_tui.signs import Signs, Tone, health_tone
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, LateCells, Row
@@ -76,7 +77,7 @@ class CommandsScreen(TableScreen):
     def action_command(self) -> None:
         """Send one; to whom the selected one went is proposed."""
         command = self._selected()
-        ask_to_command(self.monitor_app, *(() if command is None else (command.edge, command.device)))
+        ask_to_command(self, *(() if command is None else (command.edge, command.device)))
 
     def _selected(self) -> CommandView | None:
         row = self.table.selected

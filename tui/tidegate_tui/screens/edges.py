@@ -12,11 +12,11 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
-from tidegate_tui.dialogs import SEND_COMMAND, ask_to_command
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import device_command, edge_command
 from tidegate_tui.model import DeviceView, EdgeView, Health, Picture, Source
-from tidegate_tui.screens import MonitorContext
 from tidegate_tui.screens.base import DetailScreen, TableScreen
+from tidegate_tui.screens.changes import SEND_COMMAND, ask_to_command
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.panels import HistoryChart, facts
@@ -328,7 +328,7 @@ class EdgeDetailScreen(DetailScreen):
     def action_command(self) -> None:
         """Send one to the selected device."""
         row = self.query_one("#devices", TablePane).table.selected
-        ask_to_command(self.monitor_app, self._edge, "" if row is None else row.key)
+        ask_to_command(self, self._edge, "" if row is None else row.key)
 
     def _title(self, edge: EdgeView, now_ms: int) -> Content:
         health = _health(edge)

@@ -11,11 +11,11 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
-from tidegate_tui.dialogs import ask_to_reset
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import group_command
 from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView, Picture, Source
-from tidegate_tui.screens import MonitorContext
 from tidegate_tui.screens.base import DetailScreen, TableScreen
+from tidegate_tui.screens.changes import ask_to_reset
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.panels import HistoryChart, facts
@@ -86,7 +86,7 @@ class GroupsScreen(TableScreen):
         """Move the selected group's offsets."""
         group = self._selected()
         if group is not None:
-            ask_to_reset(self.monitor_app, group)
+            ask_to_reset(self, group)
 
     def selection_command(self) -> str | None:
         """The group, by Kafka's own tool."""
@@ -152,7 +152,7 @@ class GroupDetailScreen(DetailScreen):
         """Move the group's offsets."""
         group = self._find(self.shown)
         if group is not None:
-            ask_to_reset(self.monitor_app, group)
+            ask_to_reset(self, group)
 
     def selection_command(self) -> str | None:
         """The group, by Kafka's own tool."""

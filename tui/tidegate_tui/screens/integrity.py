@@ -12,10 +12,10 @@ from textual.widgets import Static
 
 from tidegate.damage import Damage
 from tidegate_tui import units
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.filter import quoted
 from tidegate_tui.export import Export, losses_command
 from tidegate_tui.model import SEVERITY, Freshness, Health, IntegrityRow, LossView, Picture, Source
-from tidegate_tui.screens import MonitorContext
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text

@@ -10,11 +10,11 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
-from tidegate_tui.dialogs import ask_to_move_leader
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import partition_command, stream_command
 from tidegate_tui.model import Health, PartitionView, Picture, Source, StreamView
-from tidegate_tui.screens import MonitorContext
 from tidegate_tui.screens.base import DetailScreen, TableScreen
+from tidegate_tui.screens.changes import ask_to_move_leader
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.panels import HistoryChart
@@ -151,7 +151,7 @@ class StreamDetailScreen(DetailScreen):
         """Have another node lead the selected partition."""
         partition = self._selected()
         if partition is not None:
-            ask_to_move_leader(self.monitor_app, partition)
+            ask_to_move_leader(self, partition)
 
     def selection_command(self) -> str | None:
         """The last records of the selected partition."""

@@ -17,6 +17,7 @@ from textual.worker import Worker
 
 from tidegate.event import Event
 from tidegate_tui import units
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceScreen
 from tidegate_tui.events.fields import numeric_paths, parsed
 from tidegate_tui.events.filter import FilterError
@@ -24,7 +25,6 @@ from tidegate_tui.events.plot import FieldSeries
 from tidegate_tui.events.tail_state import COLUMNS, TailState, export_rows
 from tidegate_tui.export import Export, event_command, tail_command
 from tidegate_tui.model import Freshness, Health, LinkState, Picture, Source, StreamView, TailFrom
-from tidegate_tui.screens import MonitorContext
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
 from tidegate_tui.text import fitted, plain, safe_text

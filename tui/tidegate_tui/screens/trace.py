@@ -13,10 +13,10 @@ from textual.widgets import Static
 from textual.worker import Worker
 
 from tidegate.event import Event
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.timeline import outstanding, stations, timeline_lines
 from tidegate_tui.export import Export, event_command
 from tidegate_tui.model import Picture, Source, Trace
-from tidegate_tui.screens import MonitorContext
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.signs import Tone, tone_style
 from tidegate_tui.text import plain, safe_text

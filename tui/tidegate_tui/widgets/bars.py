@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from textual import events
 from textual.app import ComposeResult
@@ -14,13 +14,11 @@ from textual.widget import Widget
 from textual.widgets import Static
 
 from tidegate_tui import units
+from tidegate_tui.context import MonitorContext
 from tidegate_tui.model import Freshness, Health, Link, LinkState, Picture, Source
-from tidegate_tui.screens import PLACES, MonitorContext, Place
+from tidegate_tui.navigation import SCREENS, ScreenEntry
 from tidegate_tui.signs import health_tone, tone_style
 from tidegate_tui.text import safe_text
-
-if TYPE_CHECKING:
-    from tidegate_tui.screens.base import MonitorScreen
 
 # Header and freshness: which cluster this is, whether the monitor still hears it, and how old each number is.
 
@@ -30,7 +28,7 @@ _LINK_HEALTH = {LinkState.CONNECTED: Health.OK, LinkState.CONNECTING: Health.UNK
 class ScreenTab(Static):
     """One screen's name; a click goes there."""
 
-    def __init__(self, place: Place, terminal_width: int) -> None:
+    def __init__(self, place: ScreenEntry, terminal_width: int) -> None:
         self._place = place
         self._label = self._label_for(terminal_width)
         super().__init__(self._label, id=f"tab-{place.name}")
@@ -42,7 +40,7 @@ class ScreenTab(Static):
             self.update(label)
 
     def _label_for(self, terminal_width: int) -> Content:
-        is_tight = terminal_width < sum(len(f" {place.key} {place.title}") for place in PLACES)
+        is_tight = terminal_width < sum(len(f" {place.key} {place.title}") for place in SCREENS)
         return Content.assemble((self._place.key, "bold $accent"), "" if is_tight else " ", self._place.title)
 
     async def on_click(self, event: events.Click) -> None:
@@ -66,7 +64,7 @@ class MonitorHeader(Widget):
             yield Static(id="header-name")
             yield Static(id="header-link")
         with Horizontal(id="header-tabs"):
-            for place in PLACES:
+            for place in SCREENS:
                 yield ScreenTab(place, self.app.size.width)
 
     def on_resize(self, event: events.Resize) -> None:
@@ -74,20 +72,20 @@ class MonitorHeader(Widget):
         for tab in self.query(ScreenTab):
             tab.fit(event.size.width)
 
-    def show(self, picture: Picture, screen: MonitorScreen) -> None:
+    def show(self, picture: Picture, title: str, *, frozen: bool) -> None:
         """Draw the link's state and mark the screen's own tab."""
         link = picture.link
         cluster = safe_text(link.cluster_id, 24)
         name = Content.assemble((" TIDEGATE ", "bold $background on $accent"), "  ", (cluster, "$foreground-muted"))
-        line = self._link(link, frozen=screen.frozen)
+        line = self._link(link, frozen=frozen)
         if not name.is_same(self._name_drawn):
             self._name_drawn = name
             self.query_one("#header-name", Static).update(name)
         if not line.is_same(self._link_drawn):
             self._link_drawn = line
             self.query_one("#header-link", Static).update(line, layout=False)
-        for place in PLACES:
-            self.query_one(f"#tab-{place.name}").set_class(place.title == screen.title_word, "-active")
+        for place in SCREENS:
+            self.query_one(f"#tab-{place.name}").set_class(place.title == title, "-active")
 
     def _link(self, link: Link, *, frozen: bool) -> Content:
         health = _LINK_HEALTH[link.state]

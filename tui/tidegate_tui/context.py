@@ -1,0 +1,23 @@
+"""Defines what every screen is given: the source of its data, its permissions and its drawing characters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tidegate_tui.model import Feed
+from tidegate_tui.signs import Signs
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MonitorContext:
+    """Given to each screen when it is made."""
+
+    feed: Feed
+    core: str
+    """The addresses of the core as a person typed them, for commands to copy."""
+    write: bool
+    """Whether it may change anything in the cluster."""
+    signs: Signs
+    now_ms: Callable[[], int]
+    """The monitor's clock, ms since the Unix epoch; ages on the screen are measured against it."""
