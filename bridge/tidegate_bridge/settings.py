@@ -139,6 +139,13 @@ class BridgeSettings(BaseModel):
     window_batches_max: int = Field(
         default=32, ge=1, le=1_000, description="How many batches an edge is told to have in flight at most."
     )
+    partition_batches_max: int | None = Field(
+        default=None,
+        ge=1,
+        le=5,
+        description="How many batches of one partition an edge may have in flight. Unset: 5 with the built-in core, "
+        "and 1 with any other cluster. With more than 1, a restart of Apache Kafka can cause duplicates.",
+    )
     in_flight_bytes_max: int = Field(
         default=64 * 1024 * 1024,
         ge=1_024,

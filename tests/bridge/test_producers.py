@@ -11,10 +11,9 @@ from hypothesis import strategies as st
 
 from tests.bridge.conftest import Stage
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import fetched_records
 from tidegate_bridge.uplink.producers import Producers, ProducerTable
 from tidegate_wire.identifiers import LeaderEpoch, Offset
-from tidegate_wire.records import BatchError, RecordBatchBuilder, stamp
+from tidegate_wire.records import BatchError, RecordBatchBuilder, read_fetched_records, stamp
 
 
 def _batch(base_offset: int, entries: list[tuple[bytes | None, bytes | None]]) -> bytes:
@@ -31,10 +30,10 @@ def _entry(producer_id: int, edge: str) -> tuple[bytes, bytes]:
 
 
 def _learn(table, batches):
-    records, after = fetched_records(batches)
-    for record in records:
+    read = read_fetched_records(batches, 0)
+    for record in read.records:
         table.learn_record(record.key, record.value)
-    return after
+    return read.next_offset or None
 
 
 def test_the_table_learns_from_batches_and_says_where_to_read_on() -> None:

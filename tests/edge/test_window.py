@@ -548,3 +548,13 @@ def test_an_event_that_alone_is_too_large_for_the_core_is_refused() -> None:
     assert notice.event == "uplink.batch_refused"
     reason = "message_too_large: a test (the bridge's batch_bytes_max, or the topic's max.message.bytes)"
     assert settle == Settle(cut=batch.cut, refused={batch.number: reason})
+
+
+@pytest.mark.parametrize("batches_max", [1, 5])
+def test_a_stream_has_no_more_unsettled_batches_than_the_cluster_recognises_after_a_restart(batches_max: int) -> None:
+    script = Script()
+    script.welcome(script.connect(), producer_id=10, partition_batches_max=batches_max)
+    script.window.producer_taken(script.now_ms)
+    first, outputs = script.cut(script.rows(100_000)[0], left=100_000)
+    outputs += script.ack(first)  # It is stored, but after a power cut the edge would send it again.
+    assert any(isinstance(output, CutWanted) for output in outputs) == (batches_max > 1)

@@ -12,23 +12,26 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
 import structlog
 from kio.static.primitive import i32Timedelta
 
+from tidegate_bridge.commands.clock import CommandClock
 from tidegate_bridge.commands.ledger import COMMANDS_KEPT_MS, OUTCOMES_KEPT_MS, CommandLedger, Stage
+from tidegate_bridge.commands.notifications import PAUSE_MAX_MS, Notifications
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import fetched_records
+from tidegate_bridge.kafka.internal_streams import SkipLog
 from tidegate_bridge.status.edge_roster import EDGES_MAX
+from tidegate_runtime.boot_clock import BootClock
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import BatchError, Record, RecordBatchBuilder, read_records
+from tidegate_wire.records import Record, RecordBatchBuilder, read_fetched_records, read_records
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, RING, Outcome, Poll, Status, commands_stream
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -49,8 +52,10 @@ POLLS_BYTES_MAX: Final = 32 * 1024 * 1024
 TICK_S: Final = 0.5
 REFUSED_PAUSE_S: Final = 10.0
 FORGET_INTERVAL_MS: Final = 6 * 3_600_000
-RING_PAUSE_FIRST_MS: Final = 1_000
-RING_PAUSE_MAX_MS: Final = 60_000
+FRESH_MS: Final = FETCH_WAIT_MS + 1_000
+"""A record is fresh if the reader was at the stream's end less than this long ago."""
+
+_STEADY: Final = BootClock()
 
 _log = structlog.get_logger()
 
@@ -68,6 +73,10 @@ class _Cursor:
         self.is_at_end = False
         self.restored_ms = 0
         """The latest that a leader has told."""
+        self.appended_ms: int | None = None
+        """The core's timestamp of the last read's records, if the core has appended them just now."""
+        self.skips = SkipLog(stream)
+        self._at_end_ms: int | None = None
         self._client = client
         self._partition = partition
         self._last: Record | None = None
@@ -77,7 +86,7 @@ class _Cursor:
         try:
             return await self._read(wait_ms)
         except TidegateError:
-            self._checked_on = None
+            self._checked_on = self._at_end_ms = None
             self._client.forget_leader(self.stream, self._partition)
             raise
 
@@ -90,6 +99,7 @@ class _Cursor:
         return records
 
     async def _read(self, wait_ms: int) -> list[Record]:
+        was_at_end_ms, self._at_end_ms, self.appended_ms = self._at_end_ms, None, None
         connection = await self._client.leader(self.stream, self._partition)
         last = None
         if connection is not self._checked_on:
@@ -108,24 +118,18 @@ class _Cursor:
             return []
         if fetched.error_code is not ErrorCode.none:
             raise refused(f"topic {self.stream}", fetched.error_code)
-        try:
-            records, after = fetched_records(fetched.records)
-        except BatchError as error:
-            raise refused(f"topic {self.stream}", ErrorCode.unknown_server_error, str(error)) from error
-        if last is not None and last not in records:
+        read = read_fetched_records(fetched.records, start)
+        if last is not None and last not in read.records:
             raise _RewoundError(self.stream)
-        records = [record for record in records if record.offset >= self.position]
+        self.skips.batches(one for one in read.skipped if one.last_offset >= self.position)
+        records = [record for record in read.records if record.offset >= self.position]
         self._checked_on, self._last = connection, records[-1] if records else self._last
-        self.position = max(self.position, after or self.position)
-        self.is_at_end = after is None or self.position >= fetched.high_watermark
+        self.position = max(self.position, read.next_offset)
+        self.is_at_end = read.next_offset == start or self.position >= fetched.high_watermark
+        self._at_end_ms = _STEADY.now_ms() if self.is_at_end else None
+        if records and was_at_end_ms is not None and _STEADY.now_ms() - was_at_end_ms < FRESH_MS:
+            self.appended_ms = read.append_time_ms
         return records
-
-
-@dataclass(slots=True)
-class _Bell:
-    due_ms: int = 0
-    pause_ms: int = 0
-    """0 before the first ring."""
 
 
 class Downlink:
@@ -146,9 +150,11 @@ class Downlink:
         self._send = send
         self._ledger: CommandLedger | None = None
         self._polls: dict[str, Poll] = {}
+        self._poll_bytes: dict[str, int] = {}
         self._polls_bytes = 0
+        self._clock = CommandClock()
         self._read_s = 0.0
-        self._bells: dict[str, _Bell] = {}
+        self._notifications = Notifications()
         self._deaf: set[str] = set()
         """Edges that know no commands."""
         self._troubles: dict[str, str] = {}
@@ -162,14 +168,14 @@ class Downlink:
         """An edge was welcomed."""
         if knows_commands:
             self._deaf.discard(edge)
-            if edge in self._bells:
-                self._bells[edge] = _Bell()
+            if edge in self._notifications:
+                self._notifications.add(edge)
                 self._wake.set()
         elif len(self._deaf) < EDGES_MAX:
             self._deaf.add(edge)
 
     def put(self, edge: str, payload: bytes) -> bool:
-        """Take a poll; False if too many wait.
+        """Take a poll, which replaces the same edge's waiting one. Return False if too many polls wait.
 
         Raises:
             UplinkMessageError: it is none, or speaks for another edge.
@@ -179,7 +185,8 @@ class Downlink:
             raise UplinkMessageError("poll: it names another edge than its topic does")
         if self._polls_bytes >= POLLS_BYTES_MAX:
             return False
-        self._polls_bytes += len(payload)
+        self._polls_bytes += len(payload) - self._poll_bytes.get(edge, 0)
+        self._poll_bytes[edge] = len(payload)
         self._polls[edge] = poll
         self._wake.set()
         return True
@@ -252,76 +259,77 @@ class Downlink:
             except TidegateError as error:
                 await self._failed(cursor.stream, error)
                 continue
+            if cursor.appended_ms is not None:
+                self._clock.appended(cursor.appended_ms, FRESH_MS)
             for record in records:
-                if record.value is not None and record.timestamp_ms > _now_ms() - COMMANDS_KEPT_MS:
-                    self._bells[ledger.add_command(cursor.stream, record)] = _Bell()
+                if record.value is not None and record.timestamp_ms > self._clock.now_ms() - COMMANDS_KEPT_MS:
+                    self._notifications.add(ledger.add_command(cursor.stream, record))
                     self._wake.set()
 
     async def _serve(self, ledger: CommandLedger, client: KafkaClient) -> None:
         cursor = _Cursor(client, OUTCOMES_STREAM, 0)
-        forgot_ms = _now_ms()
+        forgot_ms = _STEADY.now_ms()
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(TICK_S if self._bells else None):
+                async with asyncio.timeout(TICK_S if self._notifications else None):
                     await self._wake.wait()
             self._wake.clear()
             try:
                 await self._round(ledger, client, cursor)
             except TidegateError as error:
                 await self._failed(OUTCOMES_STREAM, error)
-            if _now_ms() - forgot_ms > FORGET_INTERVAL_MS:
-                ledger.forget_old(forgot_ms := _now_ms())
+            if _STEADY.now_ms() - forgot_ms > FORGET_INTERVAL_MS:
+                forgot_ms = _STEADY.now_ms()
+                ledger.forget_old(self._clock.now_ms())
 
     async def _round(self, ledger: CommandLedger, client: KafkaClient, cursor: _Cursor) -> None:
         if cursor.is_at_end:  # a ring in vain costs little
             self._ring(ledger)
-        now_ms = _now_ms()  # before the read: what was sent by this time is known after it
+        now_ms = self._clock.now_ms()  # before the read: what was sent by this time is known after it
         if cursor.is_at_end and not self._polls and time.monotonic() < self._read_s + TICK_S:
             return  # to be free for the poll that the ring brings
         await _catch_up(ledger, cursor)
         self._read_s = time.monotonic()
-        polls, self._polls, self._polls_bytes = self._polls, {}, 0
+        polls, self._polls, self._poll_bytes, self._polls_bytes = self._polls, {}, {}, 0
         prepared = {edge: ledger.prepare(edge, poll, now_ms) for edge, poll in polls.items()}
         outcomes = [outcome for own, _ in prepared.values() for outcome in own] + ledger.overdue(now_ms)
         if outcomes:
             for batch in _batches(outcomes, now_ms):
                 offset = await client.produce(OUTCOMES_STREAM, 0, batch)
-                _note(ledger, cursor.pass_over(batch, offset))
+                _note(ledger, cursor, cursor.pass_over(batch, offset))
             self.written.update(outcome.status for outcome in outcomes)
             if cursor.position <= offset:
                 await _catch_up(ledger, cursor)
             if cursor.position <= offset:
                 raise CoreUnreachable(f"{OUTCOMES_STREAM} does not show yet what was written")
         for edge, (_, commands) in prepared.items():
-            self._send(edge, ledger.reply(edge, polls[edge], commands, _now_ms()).encode())
+            self._send(edge, ledger.reply(edge, polls[edge], commands, self._clock.now_ms()).encode())
         self._ring(ledger)
 
     def _ring(self, ledger: CommandLedger) -> None:
-        """Once for whatever is open, lest the edge have lost it; then only while it owes a word."""
-        now_ms = _now_ms()
-        for edge, bell in [item for item in self._bells.items() if item[1].due_ms <= now_ms]:
+        """Notify each edge with open commands once, and again for as long as its poll is overdue."""
+        for edge, is_first in self._notifications.due(_STEADY.now_ms()):
             expected_ms = ledger.expected_by_ms(edge)
             if expected_ms is None:
-                del self._bells[edge]
-                continue
-            if edge not in self._deaf and (not bell.pause_ms or expected_ms + RING_PAUSE_MAX_MS < now_ms):
+                self._notifications.remove(edge)
+            elif edge not in self._deaf and (is_first or expected_ms + PAUSE_MAX_MS < self._clock.now_ms()):
                 self._send(edge, RING)
-            bell.pause_ms = min(RING_PAUSE_MAX_MS, 2 * bell.pause_ms or RING_PAUSE_FIRST_MS)
-            bell.due_ms = now_ms + bell.pause_ms
 
 
 async def _catch_up(ledger: CommandLedger, cursor: _Cursor) -> None:
     while True:
-        _note(ledger, await cursor.read())
+        _note(ledger, cursor, await cursor.read())
         ledger.restored_ms = cursor.restored_ms
         if cursor.is_at_end:
             return
 
 
-def _note(ledger: CommandLedger, records: Sequence[Record]) -> None:
+def _note(ledger: CommandLedger, cursor: _Cursor, records: Sequence[Record]) -> None:
     for record in records:
-        with suppress(UplinkMessageError):  # somebody else's record
+        try:
             ledger.add_outcome(Outcome.decode(record.value or b""), record.timestamp_ms)
+        except UplinkMessageError as error:
+            cursor.skips.record(record, str(error))
 
 
 def _batches(outcomes: Sequence[Outcome], now_ms: int) -> Iterator[bytes]:
@@ -332,7 +340,3 @@ def _batches(outcomes: Sequence[Outcome], now_ms: int) -> Iterator[bytes]:
             builder = RecordBatchBuilder()
         builder.append(now_ms, outcome.edge.encode(), outcome.encode())
     yield builder.build()
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -38,7 +38,17 @@ class Stage(IntEnum):
 
 
 _OPEN: Final = f"stage < {Stage.ENDED}"
-_OF_EDGE: Final = f"FROM commands INDEXED BY open WHERE edge = ? AND {_OPEN}"
+_WAITING: Final = f"FROM commands INDEXED BY waiting WHERE edge = ? AND stage < {Stage.AT_EDGE}"
+_HELD: Final = f"FROM commands INDEXED BY held WHERE edge = ? AND stage = {Stage.AT_EDGE}"
+_EXPIRING: Final = f"FROM commands INDEXED BY expiring WHERE edge = ? AND stage = {Stage.AT_EDGE}"
+"""Each query has an index of its own, and `counts` has the totals, so that no poll scans an edge's commands."""
+_COUNT_NEW: Final = """
+INSERT INTO counts VALUES (new.stage, new.edge, 1) ON CONFLICT (stage, edge) DO UPDATE SET count = count + 1;
+"""
+_UNCOUNT_OLD: Final = """
+UPDATE counts SET count = count - 1 WHERE stage = old.stage AND edge = old.edge;
+DELETE FROM counts WHERE stage = old.stage AND edge = old.edge AND count = 0;
+"""
 _SCHEMA: Final = f"""
 PRAGMA journal_mode = OFF;
 PRAGMA cache_size = -16384;
@@ -46,7 +56,14 @@ CREATE TABLE commands (
     number INTEGER PRIMARY KEY, edge, id, device, channel, time_ms, expires_ms, stage, refusal, fields,
     UNIQUE (edge, id)
 );
-CREATE INDEX open ON commands (edge, channel, number, stage, expires_ms) WHERE {_OPEN};
+CREATE INDEX waiting ON commands (edge, channel, number, stage, expires_ms) WHERE stage < {Stage.AT_EDGE};
+CREATE INDEX held ON commands (edge, channel, number) WHERE stage = {Stage.AT_EDGE};
+CREATE INDEX expiring ON commands (edge, expires_ms) WHERE stage = {Stage.AT_EDGE};
+CREATE TABLE counts (stage, edge, count, PRIMARY KEY (stage, edge)) WITHOUT ROWID;
+CREATE TRIGGER added AFTER INSERT ON commands BEGIN {_COUNT_NEW} END;
+CREATE TRIGGER moved AFTER UPDATE OF stage ON commands WHEN new.stage != old.stage
+    BEGIN {_COUNT_NEW} {_UNCOUNT_OLD} END;
+CREATE TRIGGER forgotten AFTER DELETE ON commands BEGIN {_UNCOUNT_OLD} END;
 CREATE INDEX new ON commands (expires_ms) WHERE stage = {Stage.NEW};
 CREATE TABLE outcomes (edge, id, device, status, final, claim, time_ms, PRIMARY KEY (edge, id, device, status))
     WITHOUT ROWID;
@@ -102,13 +119,14 @@ class CommandLedger:
 
     def count_open(self) -> dict[Stage, int]:
         """Commands that have not ended."""
-        counts = dict(self._db.execute(f"SELECT stage, count(*) FROM commands WHERE {_OPEN} GROUP BY stage"))
+        counts = dict(self._db.execute(f"SELECT stage, sum(count) FROM counts WHERE {_OPEN} GROUP BY stage"))
         return {stage: counts.get(stage, 0) for stage in Stage if stage is not Stage.ENDED}
 
     def expected_by_ms(self, edge: str) -> int | None:
         """When the edge should have polled: 0 if commands wait for it, else when one expires there; None: never."""
-        query = f"SELECT min(expires_ms * (stage = {Stage.AT_EDGE})) {_OF_EDGE}"
-        time_ms: int | None = self._db.execute(query, (edge,)).fetchone()[0]
+        if self._count(edge, Stage.NEW) or self._count(edge, Stage.SENT):
+            return 0
+        time_ms: int | None = self._db.execute(f"SELECT min(expires_ms) {_EXPIRING}", (edge,)).fetchone()[0]
         return time_ms
 
     def overdue(self, now_ms: int) -> list[Outcome]:
@@ -164,18 +182,22 @@ class CommandLedger:
             known=tuple((*key, status) for key in asked if (status := self._status(edge, *key)) is not None),
             granted=granted,
             restored_ms=self.restored_ms,
-            held=self._db.execute(f"SELECT count(*) {_OF_EDGE} AND stage = {Stage.AT_EDGE}", (edge,)).fetchone()[0],
+            held=self._count(edge, Stage.AT_EDGE),
         )
 
     def _wanted(self, edge: str, again_after: str | None, now_ms: int) -> sqlite3.Cursor:
         """By channel and then as written: an order that is the same at every bridge."""
         after = self._db.execute("SELECT channel, number FROM commands WHERE edge = ? AND id = ?", (edge, again_after))
-        stages = f"stage {'<' if again_after is None else '='} {Stage.AT_EDGE}"
+        rows = _WAITING if again_after is None else _HELD
         return self._db.execute(
-            f"SELECT id, stage, fields {_OF_EDGE} AND {stages} AND (stage > {Stage.NEW} OR expires_ms > ?)"
+            f"SELECT id, stage, fields {rows} AND (stage > {Stage.NEW} OR expires_ms > ?)"
             " AND (channel, number) > (?, ?) ORDER BY channel, number",
             (edge, now_ms, *(after.fetchone() or ("", 0))),
         )
+
+    def _count(self, edge: str, stage: Stage) -> int:
+        row = self._db.execute("SELECT count FROM counts WHERE stage = ? AND edge = ?", (stage.value, edge)).fetchone()
+        return int(row[0]) if row else 0
 
     def _set_stage(self, edge: str, name: str) -> None:
         self._db.execute(_SET_STAGE, (edge, name))

@@ -100,6 +100,9 @@ OVERDUE_S: Final = 1.0
 RECONNECT: Final = Backoff(first_ms=50, longest_ms=5_000)
 TOPIC_POLL: Final = Backoff(first_ms=20, longest_ms=500)
 
+_RESTORED: Final = "tidegate.restored.ms"
+"""A node setting that only the built-in core has."""
+
 R = TypeVar("R")
 
 
@@ -127,6 +130,8 @@ class KafkaClient:
         self._request_timeout_ms = request_timeout_ms
         self._chance = chance
         self._view = ClusterView()
+        self._kind: tuple[str, bool] | None = None
+        """A cluster id, and whether that cluster is the built-in core."""
         self._pool = ConnectionPool(self._connect, lambda failures: RECONNECT.delay_ms(failures, chance) / 1000)
         self._watch: asyncio.Task[None] | None = None
         self._wanted_topics: set[str] = set()
@@ -218,11 +223,14 @@ class KafkaClient:
             self._view.update(metadata)
             return metadata
 
-    async def ensure_topics(self, specs: Mapping[str, api.TopicSpec]) -> dict[str, int | CoreRefused]:
+    async def ensure_topics(
+        self, specs: Mapping[str, api.TopicSpec], may_create: Callable[[str], bool] = lambda _topic: True
+    ) -> dict[str, int | CoreRefused]:
         """Look up topics, and create those that are missing.
 
         Returns:
-            For each topic its number of partitions, or why it can't be had.
+            For each topic its number of partitions, or why it can't be had. A missing topic for which `may_create`
+            returns False is left out.
 
         Raises:
             CoreUnreachable: the core does not answer, or new partitions got no leader in time.
@@ -233,6 +241,8 @@ class KafkaClient:
             for name, spec in specs.items()
             if name not in topics or topics[name].error_code is ErrorCode.unknown_topic_or_partition
         }
+        withheld = {name for name in missing if not may_create(name)}
+        missing = {name: spec for name, spec in missing.items() if name not in withheld}
         not_made: dict[str, int | CoreRefused] = {}
         if missing:
             for name, refusal in (await self._create_topics(missing)).items():
@@ -241,7 +251,7 @@ class KafkaClient:
             created = missing.keys() - not_made.keys()
             topics = topics | await self._wait_for_leaders(created)
         found: dict[str, int | CoreRefused] = {}
-        for name in specs.keys() - not_made.keys():
+        for name in specs.keys() - not_made.keys() - withheld:
             topic = topics[name]
             if topic.leaders:
                 found[name] = len(topic.leaders)
@@ -269,7 +279,29 @@ class KafkaClient:
             CoreUnreachable: no answer.
         """
         node = self._view.node_at(connection.address)
-        return await node_setting(connection.call, node, "tidegate.restored.ms") or 0
+        return await node_setting(connection.call, node, _RESTORED) or 0
+
+    async def is_built_in_core(self) -> bool:
+        """Return whether the cluster is Tidegate's own core. One that hides its nodes' settings counts as another.
+
+        Raises:
+            CoreUnreachable: no node answered.
+        """
+        cluster_id = self.cluster_id
+        if self._kind is not None and self._kind[0] == cluster_id:
+            return self._kind[1]
+        last_error: TidegateError = CoreUnreachable("the cluster has not named any of its nodes yet")
+        for address in self._candidates():
+            if (node := self._view.node_at(address)) is None:
+                continue
+            try:
+                is_built_in = await node_setting(partial(self._call, address), node, _RESTORED) is not None
+            except TidegateError as error:
+                last_error = error
+            else:
+                self._kind = cluster_id, is_built_in
+                return is_built_in
+        raise last_error
 
     async def _look_at_limits(self, topics: Sequence[str]) -> None:
         await self.limits.look_at_topics(self._call_any, topics)

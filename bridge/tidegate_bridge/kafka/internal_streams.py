@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
 import structlog
 
-from tidegate_bridge.errors import Backoff, Chance, CoreRefused, CoreUnreachable
+from tidegate_bridge.errors import Backoff, Chance, CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import (
-    BatchError,
-    Record,
-    RecordBatchBuilder,
-    TornBatch,
-    check_batch,
-    iter_batches,
-    read_records,
-)
+from tidegate_wire.records import Record, RecordBatchBuilder, Skipped, read_fetched_records
 from tidegate_wire.uplink.event import partition_for
 
 KEYS_MAX: Final = 10_000
@@ -34,6 +27,10 @@ BATCH_BYTES_MAX: Final = 512 * 1024
 
 TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact"})
 RETRY: Final = Backoff(first_ms=100, longest_ms=5_000)
+
+SKIPS_LOGGED_MAX: Final = 20
+SKIPS_INTERVAL_S: Final = 60.0
+"""A reader logs at most so many skips in each interval. The next line that it logs gives the total."""
 
 _log = structlog.get_logger()
 
@@ -104,13 +101,43 @@ class CompactedWriter:
             await self._client.produce(self._stream, partition, builder.build())
 
 
+class SkipLog:
+    """Logs what the reader of one stream skips because it can't read it."""
+
+    def __init__(self, stream: str) -> None:
+        self._stream = stream
+        self._total = 0
+        self._lines = 0
+        self._since_s = -math.inf
+
+    def batches(self, skipped: Iterable[Skipped]) -> None:
+        """Report batches whose records can't be read."""
+        for one in skipped:
+            self.report(*one)
+
+    def record(self, record: Record, reason: str, event: str = "records_skipped") -> None:
+        """Report a record whose key or value can't be read."""
+        self.report(record.offset, record.offset, reason, event)
+
+    def report(self, first_offset: int, last_offset: int, reason: str, event: str = "records_skipped") -> None:
+        """Report a range of offsets."""
+        self._total += last_offset - first_offset + 1
+        if (now_s := time.monotonic()) - self._since_s >= SKIPS_INTERVAL_S:
+            self._lines, self._since_s = 0, now_s
+        if self._lines < SKIPS_LOGGED_MAX:
+            self._lines += 1
+            offsets = {"offset": first_offset, "last_offset": last_offset}
+            _log.warning(event, stream=self._stream, **offsets, reason=reason[:500], skipped_total=self._total)
+
+
 class StreamReader:
-    """Reads a stream from its beginning, and creates it where it is missing."""
+    """Reads a stream from its beginning, and creates it where it is missing. It skips and logs unreadable batches."""
 
     def __init__(self, client: KafkaClient, stream: str, spec: TopicSpec) -> None:
         self._client = client
         self._stream = stream
         self._spec = spec
+        self.skips = SkipLog(stream)
         self._positions: dict[int, Offset] = {}
 
     async def partitions(self) -> int:
@@ -140,32 +167,11 @@ class StreamReader:
                 if fetched.error_code is ErrorCode.offset_out_of_range:
                     self._positions[partition] = offset = await self._client.earliest_offset(self._stream, partition)
                     continue
-                try:
-                    records, after = fetched_records(fetched.records)
-                except BatchError as error:
-                    raise CoreUnreachable(f"{self._stream} can't be read: {error}") from error
-                if after is None or after <= offset:
+                read = read_fetched_records(fetched.records, offset)
+                if read.next_offset <= offset:
                     break
-                self._positions[partition] = offset = after
-                yield records
+                self.skips.batches(read.skipped)
+                self._positions[partition] = offset = read.next_offset
+                yield read.records
                 if offset >= fetched.high_watermark:
                     break
-
-
-def fetched_records(batches: bytes | memoryview) -> tuple[list[Record], Offset | None]:
-    """The records of a Fetch, and the offset after its last whole batch; None if there was none.
-
-    Raises:
-        BatchError: the core sent something else than record batches.
-    """
-    records: list[Record] = []
-    after: Offset | None = None
-    try:
-        for view in iter_batches(batches):
-            header = check_batch(view)
-            after = Offset(header.last_offset + 1)
-            if not header.is_control:
-                records += read_records(view)
-    except TornBatch:
-        pass  # a Fetch response may end inside a batch
-    return records, after

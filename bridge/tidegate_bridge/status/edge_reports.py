@@ -10,7 +10,6 @@ import asyncio
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from itertools import chain
 from typing import Final
 
@@ -121,7 +120,7 @@ class EdgeReports:
                 _log.warning("edge_twin", edge=edge, reason=f"another edge has this id: {address} and {twin}")
 
     def _call_if_watched(self, edges: Iterable[str]) -> None:
-        now_s = time.time()
+        now_s = time.monotonic()
         for edge in edges:
             if for_ms := self.roster.watched_for_ms(edge, now_s):
                 self._call(edge, Call(watched_for_ms=for_ms))
@@ -137,12 +136,12 @@ class EdgeReports:
         async for records in self._watches.read_on():
             for record in records:
                 # What was there at the start is as old as its writer's clock says.
-                since_s = time.time() if self._has_read_watches else min(time.time(), record.timestamp_ms / 1000)
+                age_s = 0.0 if self._has_read_watches else max(0.0, time.time() - record.timestamp_ms / 1000)
                 try:
-                    self.roster.watch(Watch.decode(record.value or b""), since_s)
+                    self.roster.watch(Watch.decode(record.value or b""), time.monotonic() - age_s)
                     is_asked = True
                 except UplinkMessageError as error:
-                    _log.warning("watch_unreadable", offset=record.offset, reason=str(error))
+                    self._watches.skips.record(record, str(error), "watch_unreadable")
         self._has_read_watches = True
         if is_asked:
             self._call_if_watched(edge for edge, state in self.roster.edges.items() if state.can_be_called)
@@ -154,16 +153,20 @@ class EdgeReports:
             for record in records:
                 last[record.key].append(record)
             for record in chain.from_iterable(last.values()):
-                with suppress(UplinkMessageError):  # somebody else's record
+                try:
                     self._read_edge(record)
+                except UplinkMessageError as error:
+                    self._edges.skips.record(record, str(error))
 
     def _read_edge(self, record: Record) -> None:
         edge = (record.key or b"").decode(errors="replace")
         if not is_edge_id(edge):
-            return
+            raise UplinkMessageError("the key is not an edge id")
         self.roster.set_removed(edge, is_removed=record.value is None)
-        if record.value is None or (presence := StatusReport.decode(record.value, with_devices=False)).edge != edge:
+        if record.value is None:
             return
+        if (presence := StatusReport.decode(record.value, with_devices=False)).edge != edge:
+            raise UplinkMessageError("the status report names another edge than its key does")
         self.roster.note_written(presence, record.timestamp_ms / 1000)
         if self._is_behind_broker:
             self._note(presence, record.timestamp_ms / 1000)

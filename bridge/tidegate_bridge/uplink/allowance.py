@@ -18,12 +18,17 @@ class Allowance:
         self._used: OrderedDict[str, tuple[float, float]] = OrderedDict()
         """For each edge, how many tokens were missing from its bucket, and when."""
 
-    def take(self, edge: str, now_s: float, count: int = 1) -> bool:
-        """Take `count` tokens. Return False, and take none, if the edge has fewer. `now_s` is monotonic."""
-        used, then_s = self._used.pop(edge, (0.0, now_s))
-        used = max(0.0, used - (now_s - then_s) * self._per_s)
-        is_allowed = used + count <= self._burst
-        self._used[edge] = (used + count if is_allowed else used, now_s)
+    def wait_s(self, edge: str, now_s: float) -> float:
+        """Return how long the edge must wait for its next token, or 0 if it has one. `now_s` is monotonic."""
+        return max(0.0, (self._missing(edge, now_s) + 1 - self._burst) / self._per_s)
+
+    def take(self, edge: str, now_s: float) -> None:
+        """Take one token."""
+        self._used[edge] = (self._missing(edge, now_s) + 1, now_s)
+        self._used.move_to_end(edge)
         if len(self._used) > EDGES_MAX:
             self._used.popitem(last=False)
-        return is_allowed
+
+    def _missing(self, edge: str, now_s: float) -> float:
+        used, then_s = self._used.get(edge, (0.0, now_s))
+        return max(0.0, used - (now_s - then_s) * self._per_s)

@@ -1,7 +1,7 @@
-"""The door between what was received and what is sent: whose producer id, which stream, which partition.
+"""Authorizes a batch before it is produced: checks its producer id, stream and partition.
 
-Nearly always all of it is known, and a batch goes through at once. Where something has to be asked of the core first, a
-batch waits, and every later batch of that producer id waits behind it, so that none overtakes.
+Usually the bridge knows all three, and the batch passes at once. If the bridge must ask the core first, the batch
+waits. The edge's later batches with that producer id wait too, so that they stay in order.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ import structlog
 from tidegate_bridge.errors import Backoff, Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
-from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_partition, check_stream, refuse
+from tidegate_bridge.uplink.batch_checks import STREAM_NOT_ALLOWED, CheckedBatch, check_partition, check_stream, refuse
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.messages import AckError
@@ -38,7 +39,7 @@ class Admission:
         self,
         client: KafkaClient,
         producers: Producers,
-        policy: StreamPolicy,
+        streams: StreamFinder,
         submit: Submit,
         *,
         retry_ms: int,
@@ -46,24 +47,25 @@ class Admission:
     ) -> None:
         self._client = client
         self._producers = producers
-        self._policy = policy
+        self._streams = streams
+        self._policy = streams.policy
         self._submit = submit
         self._retry_ms = retry_ms
         self._chance = chance
-        self._queues: dict[int, deque[tuple[CheckedBatch, Settled]]] = {}
+        self._queues: dict[tuple[str, int], deque[tuple[CheckedBatch, Settled]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def admit(self, batch: CheckedBatch, settled: Settled) -> None:
         """Check the batch and pass it on, now or when what is missing is known."""
-        producer_id = batch.header.producer_id
-        queue = self._queues.get(producer_id)
+        key = batch.edge, batch.header.producer_id
+        queue = self._queues.get(key)
         if queue is not None:
             queue.append((batch, settled))
         elif self._is_known(batch):
             self._decide(batch, settled)
         else:
-            self._queues[producer_id] = deque([(batch, settled)])
-            task = asyncio.create_task(self._work(producer_id))
+            self._queues[key] = deque([(batch, settled)])
+            task = asyncio.create_task(self._work(key))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
@@ -102,47 +104,45 @@ class Admission:
             return error
         return check_partition(batch, self._client.partition_count(batch.stream) or 0)
 
-    async def _work(self, producer_id: int) -> None:
-        queue = self._queues[producer_id]
+    async def _work(self, key: tuple[str, int]) -> None:
+        queue = self._queues[key]
         while queue:
             failure = None if self._is_known(queue[0][0]) else await self._ask(queue[0][0])
             if failure is None:
                 self._decide(*queue.popleft())
+                continue
+            if not failure.retriable:
+                queue.popleft()[1](None, failure)
                 continue
             # The core does not answer: the edge is to send all of them again, those behind the first too.
             given_up = list(queue)
             queue.clear()
             for _, settled in given_up:
                 settled(None, failure)
-        del self._queues[producer_id]
+        del self._queues[key]
 
     async def _ask(self, batch: CheckedBatch) -> AckError | None:
-        """Ask the core for what is missing; an error if it does not say within the time for tries."""
+        """Ask the core for what is missing; return an error if it does not answer in time, or the stream is refused."""
         failures = 0
         failure = AckError(code=ErrorCode.network_exception.name, reason="the core does not answer", retriable=True)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._retry_ms / 1000):
                 while True:
                     try:
-                        await self._learn(batch)
+                        return await self._learn(batch)
                     except TidegateError as error:
                         code = error.code if isinstance(error, CoreRefused) else ErrorCode.network_exception
                         failure = AckError(code=code.name, reason=str(error), retriable=True)
                         failures += 1
                         await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
-                    else:
-                        return None
         return failure
 
-    async def _learn(self, batch: CheckedBatch) -> None:
+    async def _learn(self, batch: CheckedBatch) -> AckError | None:
         if self._producers.owner(batch.header.producer_id) is None:
             await self._producers.read_to_end()
-        if self._producers.owner(batch.header.producer_id) is not None:
-            await self._find_stream(batch.stream)
-
-    async def _find_stream(self, stream: str) -> None:
-        if self._policy.refusal(stream) is not None:
-            return
-        found = (await self._client.ensure_topics({stream: self._policy.spec(stream)}))[stream]
+        if self._producers.owner(batch.header.producer_id) != batch.edge:
+            return None
+        found = (await self._streams.find(batch.edge, [batch.stream]))[batch.stream]
         if isinstance(found, CoreRefused):
             raise found
+        return refuse(STREAM_NOT_ALLOWED, found) if isinstance(found, str) else None

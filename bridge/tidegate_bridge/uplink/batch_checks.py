@@ -57,6 +57,7 @@ class StreamPolicy:
 
 
 MALFORMED: Final = "malformed_batch"
+STREAM_NOT_ALLOWED: Final = "stream_not_allowed"
 TOO_LARGE: Final = "message_too_large"
 
 TIMESTAMP_MS_MAX: Final = (2**63 - 1) // 1_000_000
@@ -162,7 +163,7 @@ def _check_header(header: BatchHeader) -> None:
 def check_stream(batch: CheckedBatch, policy: StreamPolicy) -> AckError | None:
     """Whether edges may write the stream."""
     reason = policy.refusal(batch.stream)
-    return None if reason is None else refuse("stream_not_allowed", reason)
+    return None if reason is None else refuse(STREAM_NOT_ALLOWED, reason)
 
 
 def check_partition(batch: CheckedBatch, partitions: int) -> AckError | None:

@@ -7,18 +7,20 @@ says hello again has forgotten the one before.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Final
 
 import structlog
 
-from tidegate_bridge.errors import Backoff, Chance, CoreRefused
-from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.errors import Backoff, Chance
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.uplink.batch_checks import StreamPolicy
+from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.uplink.allowance import Allowance
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.uplink.messages import Feature, Hello, StreamInfo, Welcome
+from tidegate_wire.uplink.messages import PARTITION_BATCHES_MAX, Feature, Hello, StreamInfo, Welcome
 from tidegate_wire.uplink.resumption import Reach
 
 EDGES_AT_ONCE_MAX: Final = 2_000
@@ -29,6 +31,10 @@ STREAMS_MAX: Final = 1_000
 
 ANSWER_MS: Final = 15_000
 """How long a hello is tried while the core does not answer; by then the edge says hello again."""
+
+PRODUCER_IDS_BURST: Final = 300
+PRODUCER_IDS_PER_S: Final = 0.1
+"""One edge's share of new producer ids. An edge needs one at each start, and one after each refused batch."""
 
 RETRY: Final = Backoff(first_ms=100, longest_ms=2_000)
 
@@ -45,21 +51,19 @@ class Handshakes:
         self,
         client: KafkaClient,
         producers: Producers,
-        policy: StreamPolicy,
+        streams: StreamFinder,
         answer: Answer,
         *,
-        bridge: str,
-        batch_bytes_max: int,
-        window_batches_max: int,
+        settings: BridgeSettings,
         chance: Chance,
     ) -> None:
         self._client = client
         self._producers = producers
-        self._policy = policy
+        self._streams = streams
         self._answer = answer
-        self._bridge = bridge
-        self._batch_bytes_max = batch_bytes_max
-        self._window_batches_max = window_batches_max
+        self._settings = settings
+        self._bridge = settings.name
+        self._producer_ids = Allowance(burst=PRODUCER_IDS_BURST, per_s=PRODUCER_IDS_PER_S)
         self._chance = chance
         self._newest: dict[str, Hello] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -83,6 +87,10 @@ class Handshakes:
     async def _work(self, edge: str) -> None:
         try:
             while (hello := self._newest.pop(edge, None)) is not None:
+                if hello.wants_producer_id and (wait_s := self._producer_ids.wait_s(edge, time.monotonic())):
+                    reason = f"the edge has used up its share of producer ids, and gets the next one in {wait_s:.1f} s"
+                    _log.warning("hello_delayed", edge=edge, reason=reason)
+                    await asyncio.sleep(wait_s)
                 await self._answer_hello(hello)
         finally:
             del self._tasks[edge]
@@ -119,22 +127,13 @@ class Handshakes:
         return None
 
     async def _welcome(self, hello: Hello) -> Welcome:
-        refused: dict[str, str] = {}
-        specs: dict[str, TopicSpec] = {}
-        for stream in dict.fromkeys(hello.streams[:STREAMS_MAX]):
-            reason = self._policy.refusal(stream)
-            if reason is None:
-                specs[stream] = self._policy.spec(stream)
-            else:
-                refused[stream] = reason
-        found = await self._client.ensure_topics(specs) if specs else {}
-        streams: list[StreamInfo] = []
-        for stream in specs:
-            result = found[stream]
-            if isinstance(result, CoreRefused):
-                refused[stream] = str(result)
-            else:
-                streams.append(StreamInfo(name=stream, partitions=result))
+        found = await self._streams.find(hello.edge, hello.streams[:STREAMS_MAX])
+        streams = [StreamInfo(name=name, partitions=count) for name, count in found.items() if isinstance(count, int)]
+        refused = {name: str(refusal) for name, refusal in found.items() if not isinstance(refusal, int)}
+        partition_batches_max = await self._partition_batches_max() if streams else 1
+        window_batches_max = self._settings.window_batches_max
+        if streams and partition_batches_max < PARTITION_BATCHES_MAX and Feature.PARTITION_WINDOW not in hello.features:
+            window_batches_max = min(window_batches_max, partition_batches_max)  # An older edge has only this limit.
         producer_id, producer_epoch = None, -1
         partitions = {info.name: info.partitions for info in streams}
         logs = {name: log for name, log in hello.logs.items() if name in partitions}
@@ -146,7 +145,8 @@ class Handshakes:
                 for name, log in logs.items()
             }
             producer_id, producer_epoch = await self._producers.give_out(hello.edge, reaches)
-        batch_bytes_max = self._batch_bytes_max
+            self._producer_ids.take(hello.edge, time.monotonic())
+        batch_bytes_max = self._settings.batch_bytes_max
         if Feature.PROBE not in hello.features:  # others learn a topic's limit by themselves, and for its stream alone
             batch_bytes_max = min(batch_bytes_max, self._client.limits.batch_bytes_max)
         return Welcome(
@@ -156,8 +156,15 @@ class Handshakes:
             streams=tuple(streams),
             refused_streams=refused,
             batch_bytes_max=batch_bytes_max,
-            window_batches_max=self._window_batches_max,
+            window_batches_max=window_batches_max,
+            partition_batches_max=partition_batches_max,
             bridge=self._bridge,
             cluster=self._client.cluster_id,
             behind=behind,
         )
+
+    async def _partition_batches_max(self) -> int:
+        """After a restart, Apache Kafka recognises only the last batch of a producer. The core recognises all."""
+        if self._settings.partition_batches_max is not None:
+            return self._settings.partition_batches_max
+        return PARTITION_BATCHES_MAX if await self._client.is_built_in_core() else 1

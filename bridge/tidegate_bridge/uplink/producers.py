@@ -8,15 +8,15 @@ The same records say how far each producer has got (`progress`).
 from __future__ import annotations
 
 import asyncio
-import json
 import random
+import sys
 import time
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-import structlog
 from kio.static.primitive import i64
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable
@@ -28,10 +28,14 @@ from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
 from tidegate_wire.identifiers import Offset, ProducerId
 from tidegate_wire.records import BatchError, BatchHeader, RecordBatchBuilder
 from tidegate_wire.uplink.event import PRODUCERS_STREAM, partition_for
+from tidegate_wire.uplink.json_fields import from_json, get
 from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
 
 PRODUCERS_MAX: Final = 1_000_000
 """Producer ids in the table, some 150 MB; 5,000 edges that start daily reach it in half a year. The oldest go first."""
+
+EDGE_PRODUCERS_MAX: Final = 2_000
+"""One edge's share of the table. When the table is full, edges with more than this lose their oldest ids first."""
 
 RETENTION_MS: Final = 180 * 24 * 60 * 60 * 1000
 """Half a year, as long as cores remember producers; an edge offline for longer has to take a new producer id."""
@@ -44,16 +48,16 @@ LOOK_S: Final = 0.5
 _LATEST: Final = i64(-1)
 """The timestamp that asks ListOffsets for a log's end."""
 
-_log = structlog.get_logger()
-
 
 class ProducerTable:
     """Producer id to edge, in the order in which ids were learned; no I/O."""
 
     def __init__(self, producers_max: int = PRODUCERS_MAX) -> None:
         self._producers_max = producers_max
-        self._owners: dict[int, str] = {}
-        self._names: dict[str, str] = {}
+        self._owners: OrderedDict[int, str] = OrderedDict()
+        self._ids: dict[str, deque[int]] = {}
+        """By edge, the oldest first."""
+        self._over_share: set[str] = set()
 
     def __len__(self) -> int:
         return len(self._owners)
@@ -66,21 +70,30 @@ class ProducerTable:
         """The id belongs to the edge. What was learned first stays: ids are given out once."""
         if producer_id in self._owners:
             return
-        self._owners[producer_id] = self._names.setdefault(edge, edge)
+        self._owners[producer_id] = sys.intern(edge)
+        own = self._ids.setdefault(edge, deque())
+        own.append(producer_id)
+        if len(own) > EDGE_PRODUCERS_MAX:
+            self._over_share.add(edge)
         if len(self._owners) > self._producers_max:
-            del self._owners[next(iter(self._owners))]
+            self._drop_oldest(next(iter(self._over_share or self._owners.values())))
 
-    def learn_record(self, key: bytes | None, value: bytes | None) -> None:
-        """Learn from a record of the topic; one that is none of ours is passed over."""
-        if key is None or value is None:
-            return
+    def learn_record(self, key: bytes | None, value: bytes | None) -> bool:
+        """Learn from a record of the topic. Return False if the record can't be read."""
+        if value is None:
+            return True
         try:
-            producer_id, edge = int(key), json.loads(value)["edge"]
-        except (ValueError, KeyError, TypeError, RecursionError):
-            _log.warning("producer_record_unreadable", key=key[:40].decode(errors="replace"))
-            return
-        if isinstance(edge, str):
-            self.learn(producer_id, edge)
+            self.learn(int(key or b""), get(from_json(value, "producer"), "edge", str))
+        except ValueError:
+            return False
+        return True
+
+    def _drop_oldest(self, edge: str) -> None:
+        del self._owners[self._ids[edge].popleft()]
+        if len(self._ids[edge]) <= EDGE_PRODUCERS_MAX:
+            self._over_share.discard(edge)
+        if not self._ids[edge]:
+            del self._ids[edge]
 
 
 class Producers:
@@ -218,6 +231,8 @@ class Producers:
             self._next_read = None
             async for records in self._reader.read_on():
                 for record in records:
-                    self._table.learn_record(record.key, record.value)
+                    if not self._table.learn_record(record.key, record.value):
+                        reason = "the key is not a producer id, or the value names no edge"
+                        self._reader.skips.record(record, reason, "producer_record_unreadable")
                     with suppress(ValueError):
                         self.progress.learn(int(record.key or b""), record.value or b"")

@@ -36,6 +36,7 @@ from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.record_pattern import record_pattern
+from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.metric import Distribution
@@ -133,9 +134,10 @@ class UplinkService:
             lambda edge, payload: publish(topic(edge, UplinkKind.COMMAND), payload),
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
+        streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
         self._producers = Producers(self.client)
         is_behind_broker = settings.broker is not None
-        self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS} | (
+        self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS, Feature.PARTITION_WINDOW} | (
             {Feature.ROLL_CALL} if is_behind_broker else set()
         )
         self._presences = EdgeReports(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
@@ -154,7 +156,7 @@ class UplinkService:
         self._admission = Admission(
             self.client,
             self._producers,
-            policy,
+            streams,
             self._dispatcher.submit,
             retry_ms=settings.retry_ms,
             chance=chance,
@@ -162,11 +164,9 @@ class UplinkService:
         self._hellos = Handshakes(
             self.client,
             self._producers,
-            policy,
+            streams,
             self._send_welcome,
-            bridge=settings.name,
-            batch_bytes_max=settings.batch_bytes_max,
-            window_batches_max=settings.window_batches_max,
+            settings=settings,
             chance=chance,
         )
         self._has_reported = False
@@ -350,8 +350,7 @@ class UplinkService:
         self._publish(topic(edge, UplinkKind.ACK), ack.encode())
 
     def _send_welcome(self, hello: Hello, welcome: Welcome) -> None:
-        now_s = time.time()
-        twin = self.roster.hello(hello.edge, hello.instance, hello.address, now_s) if hello.instance else ""
+        twin = self.roster.hello(hello.edge, hello.instance, hello.address, time.monotonic()) if hello.instance else ""
         if twin:
             self._log_once("edge_twin", hello.edge, "twin", f"another edge has this id: {hello.address} and {twin}")
         else:
@@ -359,7 +358,7 @@ class UplinkService:
         welcome = replace(
             welcome,
             features=tuple(sorted(self._features.intersection(hello.features))),
-            time_ms=int(now_s * 1000),
+            time_ms=time.time_ns() // 1_000_000,
             address=hello.address,
             twin_address=twin,
         )

@@ -383,7 +383,7 @@ class Window:
             return False
         if any(not flight.is_sent for cut in stream.cuts.values() for flight in cut.flights if flight.fate is None):
             return False
-        if stream.span >= min(SPAN_BATCHES_MAX, welcome.window_batches_max):
+        if stream.span >= min(SPAN_BATCHES_MAX, welcome.partition_batches_max, welcome.window_batches_max):
             return False
         active = sum(1 for other in self._streams.values() if other.cuts or other.uncut_rows > 0)
         return len(stream.cuts) < max(1, welcome.window_batches_max - (active - 1))

@@ -21,6 +21,9 @@ TWIN_MS: Final = 300_000
 
 __all__ = ["TWIN_MS", "Ack", "AckError", "Batch", "Feature", "Hello", "StreamInfo", "UplinkMessageError", "Welcome"]
 
+PARTITION_BATCHES_MAX: Final = 5
+"""How many batches of a producer a running Kafka log recognises when they are sent again."""
+
 _BATCH_PREFIX = struct.Struct(">BqiH")  # layout version, when it was sent, partition, length of the stream's name
 _BATCH_LAYOUT: Final = 2
 
@@ -36,6 +39,8 @@ class Feature(StrEnum):
     """A bridge behind a broker says on `topics.ROLL_CALL` when it comes or goes."""
     COMMANDS = "commands"
     """The edge may be rung, and may poll (`commands.Poll`)."""
+    PARTITION_WINDOW = "partition-window"
+    """The edge obeys `Welcome.partition_batches_max`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +110,8 @@ class Welcome:
     """Stream name to the reason it may not be written by this edge."""
     batch_bytes_max: int
     window_batches_max: int
+    partition_batches_max: int = PARTITION_BATCHES_MAX
+    """How many batches of one partition may be unacknowledged: as many as the cluster recognises after a restart."""
     bridge: str = ""
     cluster: str = ""
     """The core's own name (Kafka's cluster id): producer ids are good in one cluster only."""
@@ -144,6 +151,7 @@ class Welcome:
             refused_streams={str(k): str(v) for k, v in get(fields, "refused_streams", dict, {}).items()},
             batch_bytes_max=get(fields, "batch_bytes_max", int),
             window_batches_max=get(fields, "window_batches_max", int),
+            partition_batches_max=max(1, get(fields, "partition_batches_max", int, PARTITION_BATCHES_MAX)),
             bridge=get(fields, "bridge", str, ""),
             cluster=get(fields, "cluster", str, ""),
             features=tuple(strings(get(fields, "features", list, []), "features")),
