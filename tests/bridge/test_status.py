@@ -52,10 +52,10 @@ async def test_a_bridge_whose_status_is_not_taken_says_so_once_and_goes_on(
     core = await stage.core()
     ensure_topics = KafkaClient.ensure_topics
 
-    async def refuse_status(self: KafkaClient, specs: dict[str, TopicSpec]) -> object:
+    async def refuse_status(self: KafkaClient, specs: dict[str, TopicSpec], *more: object) -> object:
         if specs.keys() & {EDGES_STREAM, BATCHES_STREAM}:
             raise TidegateError("not for you")
-        return await ensure_topics(self, specs)
+        return await ensure_topics(self, specs, *more)
 
     monkeypatch.setattr(KafkaClient, "ensure_topics", refuse_status)
     with capture_logs() as logs:
