@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tidegate_broker.budget import Budget
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.stats import EndpointStats, Warnings
 from tidegate_broker.storage.journal import Journal
@@ -17,3 +18,4 @@ class Context:
     stats: EndpointStats
     journal: Journal
     warnings: Warnings
+    budget: Budget

@@ -7,17 +7,16 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndpointLimits:
-    """What one endpoint holds, waits for and takes at most.
-
-    The memory an endpoint can be made to hold is about `held_bytes_max`, plus `retained_bytes_max`, plus
-    `queued_bytes_total_max`, plus for each connection one packet of `packet_bytes_max`, one read of 64 KiB,
-    `outbound_bytes_max` and one group of `group_bytes_max` above it, plus for each session a will of `will_bytes_max`,
-    plus some 10 KiB for each of `subscriptions_max`, plus some 100 bytes for each of `qos2_total_max`, plus some 50 KiB
-    for each connection where an `Access` judges topics.
-    """
+    """The limits of one broker. `budget` derives the capacities of its memory pools from them."""
 
     connections_max: int = 1_000
     """Clients at once: the devices of a large site."""
+    user_connections_max: int | None = None
+    """Connections of one user name, which may have twice as many sessions. Devices often share an account."""
+    user_share: float = 1.0
+    """The part of all subscriptions and retained messages that one user name may hold."""
+    buffered_bytes_max: int = 33_554_432
+    """Bytes in the buffers of all connections, beyond one read for each. Above it, the largest holder is closed."""
     spare_sockets_max: int = 128
     """Sockets above that, for clients that are told that the server is busy, or take over their own connection."""
     connect_timeout_ms: int = 10_000
@@ -82,7 +81,7 @@ class EndpointLimits:
     """A connection that stays above `outbound_bytes_max` for so long is closed: its client does not read."""
     refusal_pause_ms: int = 5_000
     """How long an MQTT 3.1.1 client waits for its connection to be closed after it published what it may not: it has
-    not been told, and comes back with the same message."""
+    not been told, and comes back with the same message. Used only where the host can't record the message as lost."""
     linger_timeout_ms: int = 1_000
     """How long a connection that we close with a word is read on, so that the word is not lost to a reset: a client
     that is still sending learns why. It counts from the last bytes that came, up to `linger_ms_max`."""
@@ -90,8 +89,6 @@ class EndpointLimits:
     """Time for a slow client to answer all that stands before that word."""
     retain_available: bool = True
     """Without it MQTT 5 clients are told so; of others a retained message is taken as an ordinary one."""
-    retained_queued_max: int = 1_000_000
-    """Retained messages that wait for new subscribers, all together, some 250 bytes each. They fill no queue."""
     retained_messages_max: int = 10_000
     """Retained messages; a new topic beyond it is not retained, and is logged and counted."""
     retained_bytes_max: int = 16_777_216
@@ -104,5 +101,6 @@ class EndpointLimits:
         return cls(
             connections_max=connections_max,
             sessions_max=max(usual.sessions_max, 2 * connections_max),
+            buffered_bytes_max=max(usual.buffered_bytes_max, 32_768 * connections_max),
             subscriptions_max=max(usual.subscriptions_max, 10 * connections_max),
         )

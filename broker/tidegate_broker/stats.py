@@ -45,8 +45,6 @@ class EndpointStats:
     queued_now: int = 0
     """QoS 1 and 2 messages that subscribers have not acknowledged, sent or not."""
     queued_bytes: int = 0
-    retained_queued_now: int = 0
-    """Of those, the retained ones for new subscriptions; they are not in `queued_bytes`."""
     sessions_expired: int = 0
     sessions_evicted: int = 0
     """Sessions dropped for `sessions_max`, with their queues."""
@@ -79,6 +77,10 @@ class EndpointStats:
     """QoS 0 messages not sent to a subscriber that does not read."""
     queue_dropped: int = 0
     """QoS 1 and 2 messages not queued for a session whose queue is full."""
+    queue_discarded: int = 0
+    """Messages that were queued or in flight when their session ended, and that no other subscriber took over."""
+    buffer_evictions: int = 0
+    """Connections closed because of `buffered_bytes_max`."""
     queue_expired: int = 0
     """QoS 1 and 2 messages whose expiry passed while they waited."""
     retained_now: int = 0

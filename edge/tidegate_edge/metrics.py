@@ -191,8 +191,14 @@ def _of_endpoint(stats: EndpointStats) -> list[Reading]:
         "connect_timeout": stats.connect_timeouts,
         "takeover": stats.takeovers,
         "write_stall": stats.write_stalls,
+        "buffers_full": stats.buffer_evictions,
     }
-    drops = {"not_read": stats.qos0_dropped, "queue_full": stats.queue_dropped, "expired": stats.queue_expired}
+    drops = {
+        "not_read": stats.qos0_dropped,
+        "queue_full": stats.queue_dropped,
+        "expired": stats.queue_expired,
+        "session_ended": stats.queue_discarded,
+    }
     return [
         RECEIVED.of(stats.messages_received),
         RECEIVED_BYTES.of(stats.bytes_received),

@@ -257,6 +257,15 @@ class EdgeSettings(LogSettings, UplinkSettings):
     connections_max: int = Field(
         default=1_000, ge=1, le=100_000, description="Devices connected at once; more hear that the server is busy"
     )
+    user_connections_max: int | None = Field(
+        default=None, ge=1, description="The most connections of one user name. By default there is no such limit"
+    )
+    user_share_percent: int = Field(
+        default=100,
+        ge=1,
+        le=100,
+        description="The part of all subscriptions and retained messages that one user name may hold",
+    )
     message_bytes_max: int = Field(
         default=MESSAGE_BYTES_DEFAULT,
         ge=1,
@@ -345,7 +354,8 @@ class EdgeSettings(LogSettings, UplinkSettings):
             retain_available=self.retain_available,
             retained_messages_max=self.retained_messages_max,
             retained_bytes_max=self.retained_bytes_max,
-            retained_queued_max=max(usual.retained_queued_max, 2 * self.retained_messages_max),
+            user_connections_max=self.user_connections_max,
+            user_share=self.user_share_percent / 100,
         )
 
     @property

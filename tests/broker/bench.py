@@ -103,6 +103,13 @@ class Bench:
                     client.connection.tick(self.now_s)
             self.server.tick(self.now_s)
             self.server.flush()
+            self.work()
+
+    def work(self) -> None:
+        """Give turns to the connections that have yielded, until none is left."""
+        while self.server.yielded:
+            self.server.work(self.now_s)
+            self.server.flush()
 
     def take_group(self) -> Group:
         """The next group, as the endpoint takes it to append it."""
@@ -222,6 +229,7 @@ class Client:
         properties = Properties(subscription_identifiers=(identifier,)) if identifier else NO_PROPERTIES
         self.send(Subscribe(packet_id=9, subscriptions=(subscription,), properties=properties))
         self.bench.settle()
+        self.bench.work()
         suback, *rest = self.read()
         assert suback == Suback(packet_id=9, reason_codes=(ReasonCode(qos),))
         return rest

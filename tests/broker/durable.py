@@ -4,6 +4,7 @@ import sqlite3
 import weakref
 
 from tests.broker.bench import Bench
+from tidegate_broker.storage.clock import Boot
 from tidegate_broker.storage.host import MemoryHost
 from tidegate_edge.devices.broker_store import encode_note, fold, read_tables
 
@@ -26,18 +27,21 @@ class Disk(MemoryHost):
         self.notes = []
         return read_tables(self.database)
 
+    def row_count(self):
+        return sum(len(rows) for table, rows in self.tables().items() if table != "clock")
+
 
 class Site(Bench):
-    def __init__(self, limits=None, disk=None, now_s=1000.0):
+    def __init__(self, limits=None, disk=None, now_s=1000.0, boot=None):
         self.disk = disk or Disk()
         super().__init__(limits, host=self.disk)
         self.now_s = now_s
         self.appended = self.disk.events
-        self.server.restore(self.disk.tables(), now_s)
+        self.server.restore(self.disk.tables(), boot or Boot("first", round(1000 * now_s), 0), now_s)
 
-    def restart(self, after_s=1.0):
+    def restart(self, after_s=1.0, boot=None):
         """As kill -9 does: only what was committed is left."""
-        self.__init__(self.server.limits, self.disk, self.now_s + after_s)
+        self.__init__(self.server.limits, self.disk, self.now_s + after_s, boot)
 
     def keep(self):
         page = self.server.journal.take()

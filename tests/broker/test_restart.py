@@ -58,12 +58,12 @@ def test_a_session_that_has_ended_leaves_nothing_on_disk(end):
     reader.publish("local/a", b"x", 2)
     reader.drop()
     site.commit()
-    assert sum(map(len, site.disk.tables().values())) == 4
+    assert site.disk.row_count() == 4
     site.restart(after_s={"expiry": 3601, "clean start": 1, "clock set back": -1e6}[end])
     site.server.tick(site.now_s + (3601 if end == "clock set back" else 0))
     assert not site.connect("reader", version=V5, clean_start=end == "clean start").connack.session_present
     site.commit()
-    assert not any(site.disk.tables().values())
+    assert site.disk.row_count() == 0
     assert (site.stats.queued_bytes, site.stats.queued_now, site.stats.qos2_now) == (0, 0, 0)
 
 

@@ -29,6 +29,10 @@ from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.uplink.topics import FROM_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
 
+_SITE_CONNECTIONS_MAX: Final = 8
+"""Connections with one certificate name: the uplink, and a few of `doctor`."""
+_SITE_SHARE: Final = 0.05
+"""The part of all subscriptions and retained messages that one certificate name may hold."""
 _PACKET_SPARE_BYTES: Final = 64 * 1024
 """What a PUBLISH has around a batch: topic, MQTT 5 properties, the batch's prefix with the stream's name."""
 
@@ -48,7 +52,14 @@ class EndpointTransport:
         limits = EndpointLimits.for_connections(connections_max)
         self._endpoint = MqttEndpoint(
             self._append,
-            limits=replace(limits, packet_bytes_max=batch_bytes_max + _PACKET_SPARE_BYTES),
+            limits=replace(
+                limits,
+                packet_bytes_max=batch_bytes_max + _PACKET_SPARE_BYTES,
+                user_connections_max=_SITE_CONNECTIONS_MAX,
+                user_share=_SITE_SHARE,
+                # Every edge may be half-way through a batch on a slow link.
+                buffered_bytes_max=connections_max * batch_bytes_max,
+            ),
             access=None if tls is None else _EdgesAlone(self._gate),
         )
         self._tls = tls

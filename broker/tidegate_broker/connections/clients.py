@@ -48,6 +48,8 @@ class Clients(Generic[C]):
     on_subscribe: Callable[[str], None] | None
     connections: dict[str, C] = field(default_factory=dict)
     """The connections whose CONNECT was accepted, by client id."""
+    yielded: dict[C, None] = field(default_factory=dict)
+    """The connections that have more work than one turn allows, in the order in which they continue."""
     _taken_over_at_s: dict[str, float] = field(default_factory=dict)
 
     def make_room(self, connection: C, now_s: float) -> None:

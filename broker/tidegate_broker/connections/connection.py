@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 
 from tidegate_broker.access import Client, Login
+from tidegate_broker.budget import NOT_LOGGED_IN, READ_BYTES
 from tidegate_broker.connections.clients import Clients
 from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.negotiation import agree, check_will, choose_client_id, session_expiry_s
@@ -21,6 +22,7 @@ from tidegate_broker.connections.output import Link, Output, Outputs
 from tidegate_broker.connections.publisher import Publisher
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.session import Session
+from tidegate_broker.sessions.wills import will_message
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import PINGRESP, encode
@@ -92,6 +94,7 @@ class ServerConnection:
         self._journal, self._warnings = context.journal, context.warnings
         self._clients, self._ingress, self._broker = clients, ingress, ingress.broker
         self.client_id = ""
+        self.identity = NOT_LOGGED_IN
         self.peer = peer
         self.rules = rules
         """Which of the server's `rules` hold at its listener."""
@@ -106,6 +109,12 @@ class ServerConnection:
             topics=self._ingress.topics,
             skips_oversized=self._journal.is_durable,
         )
+        self._buffers = context.budget.buffers
+        self._buffered_bytes = 0
+        """What the connection is charged in `_buffers`."""
+        self._login_bytes = 0
+        self._unsent_bytes = 0
+        self._is_evicted = False
         self._refusal = ""
         self._is_paused = False
         self._waits_for_intake = False
@@ -134,6 +143,8 @@ class ServerConnection:
             may_come = state is _CONNECTED and not self._is_paused and self.output.writable
             if may_come and self._publisher.take_lone(data, now_s):
                 return
+            if state is not _CONNECTED:
+                self._login_bytes += len(data)
             self._decoder.append(data)
             self._advance(now_s)
 
@@ -141,6 +152,14 @@ class ServerConnection:
         """The socket is gone."""
         self.output.discard()
         self._finish("connection lost", now_s)
+        self.report_unsent(0, now_s)
+
+    def report_unsent(self, size_bytes: int, now_s: float) -> bool:
+        """Account for the bytes that the socket has not taken. Returns whether writing should pause."""
+        self._unsent_bytes = size_bytes
+        self._account(now_s)
+        is_scarce = size_bytes > READ_BYTES and self._buffers.used > self._buffers.capacity // 2
+        return is_scarce or size_bytes > self._limits.outbound_bytes_max
 
     def pause_writing(self, now_s: float) -> None:
         """The socket holds more than it should: read nothing more from this client, and send no more than we must."""
@@ -161,7 +180,10 @@ class ServerConnection:
         """End what took too long."""
         state = self.state
         if state is State.CONNECTED:
-            self._watch(now_s)
+            if self._session.scans and not self._is_paused:  # the queues may have room again
+                self._advance(now_s)
+            if self.state is State.CONNECTED:
+                self._watch(now_s)
         elif state is State.CLOSED:
             silent_at_s = self._last_received_s + self._limits.linger_timeout_ms / 1000
             if now_s > min(silent_at_s, self._deadline_s) and not self.output.is_held:
@@ -186,7 +208,7 @@ class ServerConnection:
             if not self._ingress.host.has_room and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
                 stats.keep_alive_timeouts += 1
                 self.disconnect(ReasonCode.SERVER_BUSY, "no room for what it publishes", now_s)
-        elif not self.output.is_held:
+        elif not self.output.is_held and self not in self._clients.yielded:
             silent_s = now_s - self._last_received_s
             if 0 < self._keep_alive_timeout_s < silent_s:
                 stats.keep_alive_timeouts += 1
@@ -245,6 +267,10 @@ class ServerConnection:
         self._waits_for_intake = False
         self._read_on(now_s)
 
+    def proceed(self, now_s: float) -> None:
+        """Continue the work that this connection interrupted to let the others run."""
+        self._read_on(now_s)
+
     def _on_release(self, now_s: float) -> None:
         if self.state is State.CONNECTED:
             self._session.send_queued(now_s)
@@ -264,7 +290,12 @@ class ServerConnection:
             return
         self._last_received_s = now_s
         self._advance(now_s)
-        if self._machine.may_come and self.output.writable and not self._waits_for_intake:
+        if (
+            self._machine.may_come
+            and self.output.writable
+            and not self._waits_for_intake
+            and self not in self._clients.yielded
+        ):
             self._is_paused = False
             self._link.resume_reading()
 
@@ -273,6 +304,42 @@ class ServerConnection:
         self._link.pause_reading()
 
     def _advance(self, now_s: float) -> None:
+        self._handle_buffered(now_s)
+        self._account(now_s)
+
+    def _account(self, now_s: float) -> None:
+        """Charge the connection's buffers to the budget, and close the largest holders if that overdraws it."""
+        size = self._decoder.compact() + self._unsent_bytes
+        if self._is_evicted:
+            size = 0
+        elif self._has_session:
+            size = max(0, size + self._publisher.held_bytes - READ_BYTES)
+        elif self._machine.state is not _CLOSED:
+            size = self._login_bytes
+        if size or self._buffered_bytes:
+            self._buffered_bytes = size
+            self._buffers.hold(self, size)
+            while isinstance(victim := self._buffers.victim(), ServerConnection):
+                victim._evict(now_s)
+
+    def _evict(self, now_s: float) -> None:
+        """Abort the socket. The session stays until `connection_lost`, because a message may be on its way to it."""
+        self._stats.buffer_evictions += 1
+        self._warnings.add(
+            "mqtt_buffers_full",
+            self.client_id,
+            now_s,
+            peer=self.peer,
+            held_bytes=self._buffered_bytes,
+            reason="the buffers of all connections are full, and this one held the most, so it was closed",
+        )
+        self._is_evicted, self._buffered_bytes = True, 0
+        self._buffers.hold(self, 0)
+        self._decoder.discard()
+        self.output.set_socket_full(is_full=True)
+        self._link.abort()
+
+    def _handle_buffered(self, now_s: float) -> None:
         """Handle what the decoder has, until it has no whole packet or the client must wait."""
         machine, output = self._machine, self.output
         try:
@@ -281,6 +348,8 @@ class ServerConnection:
                     output.flush()
                 if not output.writable or self._waits_for_intake:
                     self._pause()
+                    return
+                if machine.state is _CONNECTED and self._session.scans and self._feed_retained(now_s):
                     return
                 if self._decoder.is_drained:
                     return
@@ -293,6 +362,15 @@ class ServerConnection:
                 self._handle(packet, now_s)
         except MqttError as error:
             self._fail(error, now_s)
+
+    def _feed_retained(self, now_s: float) -> bool:
+        """Send retained messages before handling further packets. Returns whether the client must wait."""
+        if self._broker.retained.feed(self._session, now_s):
+            self._clients.yielded[self] = None
+        elif self.output.writable:
+            return False
+        self._pause()
+        return True
 
     def _take_run(self, now_s: float) -> bool:
         """The fast ways, for a run of plain PUBLISH or of PUBACK packets; returns whether anything has changed."""
@@ -363,7 +441,12 @@ class ServerConnection:
         agreement = agree(packet, client_id, expiry_s, self._limits)
         writes = self._journal.writes
         self._clients.make_room(self, now_s)
-        session, present = self._broker.open_session(client, self.rules, now_s, clean_start=packet.clean_start)
+        will_bytes = 0 if packet.will is None else will_message(client_id, packet.will).content_bytes
+        session, present = self._broker.open_session(
+            client, self.rules, now_s, clean_start=packet.clean_start, will_bytes=will_bytes
+        )
+        self.identity = session.identity
+        self._connect = replace(packet, properties=Properties())  # they may be large
         self._keep_alive_timeout_s = 1.5 * agreement.keep_alive_s
         output.send_window = agreement.send_window
         self._broker.wills.make_way(session, packet.will, now_s)
@@ -377,6 +460,8 @@ class ServerConnection:
             output.wait_for_journal()
         self._say(replace(agreement.connack, session_present=present and not packet.is_v31), self.version)
         session.send_queued(now_s)
+        if self._stats.shared_subscriptions_now:
+            self._broker.adopt_shared(session.subscriptions, now_s)
         log.debug("mqtt_connected", client_id=client_id, peer=self.peer, session_present=present)
         if self._clients.on_connect is not None:
             self._clients.on_connect(client_id)
@@ -386,12 +471,12 @@ class ServerConnection:
         if self._connect.is_bridge:  # what it brought must not go back to it, round and round
             wanted = (replace(one, no_local=True, retain_as_published=True) for one in packet.subscriptions)
             packet = replace(packet, subscriptions=tuple(wanted))
-        answers, due = broker.subscribe(self._session, packet)
+        answers = broker.subscribe(self._session, packet, now_s)
         if self.version is not _V5:
             answers = [ReasonCode.UNSPECIFIED_ERROR if answer.is_error else answer for answer in answers]
         self._confirm(Suback(packet_id=packet.packet_id, reason_codes=tuple(answers)))
-        for subscription in due:
-            broker.deliver_retained(self._session, subscription, now_s)
+        if self._stats.shared_subscriptions_now:
+            broker.adopt_shared({one.topic_filter for one in packet.subscriptions}, now_s)
         if self._clients.on_subscribe is not None:
             self._clients.on_subscribe(self.client_id)
 
@@ -468,6 +553,8 @@ class ServerConnection:
             return
         had_session = self._has_session
         self._machine.enter(State.CLOSED)
+        self._decoder.discard()
+        self._clients.yielded.pop(self, None)
         if had_session:
             self._publisher.close(now_s)
         self._close_link(now_s, linger=linger)

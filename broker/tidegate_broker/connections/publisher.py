@@ -6,6 +6,7 @@ waits for the disk: for the group that stores the message or, if the message sta
 
 from __future__ import annotations
 
+import sys
 from array import array
 from collections import deque
 from collections.abc import Sequence
@@ -14,13 +15,14 @@ from functools import partial
 from typing import Final, Protocol
 from zlib import crc32
 
+from tidegate_broker.budget import with_reserve
 from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.intake import Acks, Group
 from tidegate_broker.connections.output import Output
 from tidegate_broker.connections.retransmissions import WITNESSES, Verdict
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.session import Qos2, Session
-from tidegate_broker.storage.journal import Loss
+from tidegate_broker.storage.journal import FORBIDDEN, Loss
 from tidegate_wire.columns import decode_words, encode_words
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
@@ -33,6 +35,8 @@ _PUBACK: Final = b"\x40\x02"
 _PUBREC: Final = b"\x50\x02"
 _TOPIC_SHOWN_MAX: Final = 200
 """Characters of a topic in the log and in a loss record."""
+_FEW_QOS2: Final = 32
+"""A client with fewer unfinished QoS 2 exchanges may use the reserve above `qos2_total_max`."""
 _STALLED_MESSAGES_MAX: Final = 100
 """Unacknowledged messages up to which a client is read although others have filled the intake of a full host."""
 
@@ -74,6 +78,7 @@ class Publisher:
         self._unacknowledged = 0
         """QoS 1 messages received and not acknowledged."""
         self._aliases: dict[int, str] = {}
+        self._alias_bytes = 0
         self._refused_aliases: dict[int | None, Oversized] = {}
         """Those that stand for a topic above a limit, with the packet that set them."""
         self._window = self._ingress.repeats.open(self.client_id) if self._journal.is_durable else None
@@ -86,6 +91,11 @@ class Publisher:
             decoder.plain_topics = self._permitted
 
     # What the connection tells
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of its topic aliases, and of the messages that it holds back as possible duplicates."""
+        return self._alias_bytes + (sum(message.content_bytes for message in self._unjudged) if self._unjudged else 0)
 
     def must_wait(self, qos: int) -> bool:
         """Whether the next PUBLISH is to stay unread until something was appended."""
@@ -207,7 +217,7 @@ class Publisher:
         packet = oversized.head
         topic = self._resolve_alias(packet)
         if oversized.reason_code is ReasonCode.TOPIC_NAME_INVALID and packet.properties.topic_alias and packet.topic:
-            self._refused_aliases[packet.properties.topic_alias] = oversized
+            self._refused_aliases[packet.properties.topic_alias] = replace(oversized, head=Publish(topic=""))
         if not self._session.may_publish(topic):
             self._refuse_forbidden(packet, topic, now_s)
             return
@@ -406,7 +416,9 @@ class Publisher:
                 f"more than {limits.receive_maximum} messages without acknowledgement",
                 ReasonCode.RECEIVE_MAXIMUM_EXCEEDED,
             )
-        if qos == 2 and self._stats.qos2_now >= limits.qos2_total_max:
+        if qos == 2 and self._stats.qos2_now >= (
+            with_reserve(limits.qos2_total_max) if self._session.qos2_count < _FEW_QOS2 else limits.qos2_total_max
+        ):
             raise ProtocolViolationError(
                 f"{limits.qos2_total_max} QoS 2 messages of all clients wait for PUBREL", ReasonCode.QUOTA_EXCEEDED
             )
@@ -420,8 +432,10 @@ class Publisher:
         return not is_the_brokers(topic)
 
     def _refuse_forbidden(self, packet: Publish, topic: str, now_s: float) -> None:
-        """An MQTT 5 client is told. MQTT 3.1.1 has no word for it, and a PUBACK would say that the message is kept: so
-        the connection ends (MQTT 3.1.1, section 3.3.5), but not for the broker's own topics, of which nothing is kept.
+        """Refuse a message on a forbidden topic. An MQTT 5 client gets a reason code.
+
+        MQTT 3.1.1 can only close the connection, and the client would then resend the message for ever. So, as with an
+        oversized message, the second attempt is acknowledged and recorded as lost.
         """
         self.stop_waiting(now_s)
         self._stats.publishes_refused += 1
@@ -437,8 +451,14 @@ class Publisher:
             self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
         elif packet.qos and is_the_brokers(topic):
             self._answer(_ack(packet.qos, packet.packet_id), None, self._journal.writes)
-        elif packet.qos:
+        elif packet.qos and not self._journal.is_durable:
             self._connection.refuse("published what it may not", until_s=now_s + self._limits.refusal_pause_ms / 1000)
+        elif packet.qos and not self._ingress.is_second_try(topic[:_TOPIC_SHOWN_MAX], dup=packet.dup):
+            self._connection.refuse("published what it may not", until_s=now_s)
+        elif packet.qos:
+            writes = self._journal.writes
+            self._journal.lose(Loss(self.client_id, topic[:_TOPIC_SHOWN_MAX], FORBIDDEN, 1, len(packet.payload)))
+            self._answer(_ack(packet.qos, packet.packet_id), None, writes)
 
     def _refuse(self, packet: Publish, reason: ReasonCode) -> None:
         answer = (Puback if packet.qos == 1 else Pubrec)(packet_id=packet.packet_id, reason_code=reason)
@@ -455,6 +475,7 @@ class Publisher:
                 ReasonCode.TOPIC_ALIAS_INVALID,
             )
         if packet.topic:
+            self._alias_bytes += sys.getsizeof(packet.topic) - sys.getsizeof(self._aliases.get(alias, ""))
             self._aliases[alias] = packet.topic
             self._refused_aliases.pop(alias, None)
         elif alias not in self._aliases:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Set
 
 from tidegate_broker.access import Access, Login
+from tidegate_broker.budget import Budget
 from tidegate_broker.connections.clients import Clients
 from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.ingress import Ingress
@@ -16,7 +17,9 @@ from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.output import Link, Outputs
 from tidegate_broker.context import Context
 from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.sessions.retained import WORK_PER_TURN
 from tidegate_broker.stats import EndpointStats, Warnings
+from tidegate_broker.storage.clock import Boot
 from tidegate_broker.storage.host import Host
 from tidegate_broker.storage.journal import Journal, Kept
 from tidegate_runtime.tls.certificates import Certificate
@@ -51,7 +54,8 @@ class Server:
         self.rules = rules
         self.warnings = Warnings()
         self.journal = Journal(is_durable=host.is_durable)
-        self._context = context = Context(limits, stats, self.journal, self.warnings)
+        self.budget = Budget(limits)
+        self._context = context = Context(limits, stats, self.journal, self.warnings, self.budget)
         self.ingress = Ingress(context, host, rules)
         self.intake, self.broker = self.ingress.intake, self.ingress.broker
         self.outputs = Outputs(host)
@@ -59,10 +63,12 @@ class Server:
             context, rules, judge_login, make_client_id, on_connect, on_disconnect, on_subscribe
         )
         self.connections = self._clients.connections
+        self.yielded = self._clients.yielded
         self._had_room = True
 
-    def restore(self, kept: Kept, now_s: float) -> None:
+    def restore(self, kept: Kept, boot: Boot, now_s: float) -> None:
         """Begin with what the host has kept of the pages and receipts of a server before this one."""
+        self.journal.clock.restore(kept["clock"], boot, now_s)
         self.ingress.repeats.restore(kept["repeats"])
         self.broker.restore(kept, now_s)
 
@@ -84,6 +90,9 @@ class Server:
 
     def tick(self, now_s: float) -> None:
         """Do what is due, and go on without a host that has run out of room."""
+        self.journal.clock.now_s = now_s
+        if self.journal.clock.is_due:
+            self.journal.save_clock()
         self.broker.tick(now_s)
         has_room = self.host.has_room
         if self._had_room and not has_room:
@@ -92,6 +101,13 @@ class Server:
         if not self.host.can_keep:
             self.outputs.release(self.journal.page, now_s)
         self.ingress.tick(now_s)
+
+    def work(self, now_s: float) -> None:
+        """Give a turn to the connection that yielded first. The listener calls this while `yielded` is not empty."""
+        if self.yielded:
+            connection = next(iter(self.yielded))
+            del self.yielded[connection]
+            connection.proceed(now_s)
 
     def kept(self, page: int, now_s: float) -> None:
         """A page of the journal is on disk: send what waited for it."""
@@ -132,3 +148,5 @@ class Server:
     def flush(self) -> None:
         """End a turn: every connection writes what it gathered, once."""
         self.outputs.flush()
+        self.budget.buffers.gathered = 0
+        self.broker.retained.work_left = WORK_PER_TURN

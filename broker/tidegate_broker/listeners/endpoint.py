@@ -19,16 +19,20 @@ from typing import Final
 import structlog
 
 from tidegate_broker.access import Access, Login
+from tidegate_broker.budget import READ_BYTES
 from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.listeners.refusal import explain_refusal
-from tidegate_broker.sessions.session import Delivery, Receipt, Session
+from tidegate_broker.sessions.delivery import Delivery
+from tidegate_broker.sessions.session import Receipt, Session
 from tidegate_broker.stats import EndpointStats
+from tidegate_broker.storage.clock import Boot
 from tidegate_broker.storage.host import Append, Host, MemoryHost, PublishRefused
 from tidegate_broker.storage.journal import Kept, Page
 from tidegate_runtime.address import Address
+from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.acceptor import TlsAcceptor
 from tidegate_runtime.tls.identity import ServerTls, peer_certificate
@@ -38,8 +42,6 @@ from tidegate_wire.mqtt.messages import ReceivedMessage
 
 log = structlog.get_logger()
 
-_READ_BYTES_MAX: Final = 65_536
-"""Bytes of one read: some 600 messages of 100 bytes, enough that the system call does not count."""
 _TICK_S: Final = 0.25
 """How often timeouts are looked at; the shortest that anyone sets is a keep-alive of 1 s, which ends after 1.5 s."""
 _RIDE_WAIT_S: Final = 1.0
@@ -88,6 +90,7 @@ class MqttEndpoint:
         self._page_since_s: float | None = None
         """When the first message, and the first change, came that the host was not given yet."""
         self._is_round_open = False
+        self._is_work_scheduled = False
         self._closing = False
         self._all_gone = asyncio.Event()
         self._all_gone.set()
@@ -95,7 +98,7 @@ class MqttEndpoint:
         self._listeners: list[asyncio.Server] = []
         self._acceptors: list[TlsAcceptor] = []
         self._tick_handle: asyncio.TimerHandle | None = None
-        self._read_buffer = bytearray(_READ_BYTES_MAX)
+        self._read_buffer = bytearray(READ_BYTES)
         self._poller = _Poller(partial(self._end_turn, at_once=True))
         self._logins: dict[ServerConnection, asyncio.Task[None]] = {}
         """Clients that `access` looks at, until it has decided or they are gone."""
@@ -113,9 +116,9 @@ class MqttEndpoint:
 
     def restore(self, kept: Kept) -> None:
         """Begin with what the host has kept for an endpoint before this one."""
-        now_s = asyncio.get_running_loop().time()
-        self._server.journal.unix_offset_s = time.time() - now_s
-        self._server.restore(kept, now_s)
+        clock = BootClock()
+        boot = Boot(clock.boot_id, clock.now_ms(), time.time_ns() // 1_000_000)
+        self._server.restore(kept, boot, asyncio.get_running_loop().time())
 
     def retain(self, messages: Iterable[ReceivedMessage]) -> None:
         """Begin with these messages retained."""
@@ -139,7 +142,7 @@ class MqttEndpoint:
         if websocket:
             from tidegate_broker.listeners.websocket import WebSocket  # noqa: PLC0415 - most sites start without its library
 
-            make = partial(WebSocket, make, memoryview(bytearray(_READ_BYTES_MAX)))
+            make = partial(WebSocket, make, memoryview(bytearray(READ_BYTES)))
         if tls is not None:
             make = TlsAcceptor(
                 tls.server_context(),
@@ -214,6 +217,7 @@ class MqttEndpoint:
             self._server.ingress.shed_waiting(loop.time())
         await _finish(self._appending, deadline_s)  # only now: a client whose append fails has its will published
         self._server.ingress.write_down_shed()
+        self._server.journal.save_clock()
         self._start()
         await _finish(self._keeping, loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else 0.0))
         with contextlib.suppress(TimeoutError):
@@ -240,9 +244,17 @@ class MqttEndpoint:
     def _end_turn(self, *, at_once: bool = False) -> None:
         server = self._server
         server.flush()
+        if server.yielded and not self._is_work_scheduled:
+            self._is_work_scheduled = True
+            asyncio.get_running_loop().call_soon(self._work)
         is_starting = self._start_handle is not None and not self._start_at_s
         if not is_starting and not (server.intake.is_empty and server.journal.is_empty):
             self._schedule(at_once=at_once)
+
+    def _work(self) -> None:
+        self._is_work_scheduled = False
+        self._server.work(asyncio.get_running_loop().time())
+        self._end_turn()
 
     def _end_read(self, loop: asyncio.AbstractEventLoop) -> None:
         """The first socket of a round of the loop ends its turn at once; the others share one, so that a subscriber of
@@ -264,8 +276,9 @@ class MqttEndpoint:
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         now_s = loop.time()
         self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
-        self._server.journal.unix_offset_s = time.time() - now_s
         for protocol in list(self._protocols):
+            if protocol.is_backed_up:
+                protocol.report_unsent()
             protocol.connection.tick(now_s)
         self._server.tick(now_s)
         self._end_turn()
@@ -439,7 +452,7 @@ class _Poller:
             if protocol is None:  # paused or closed by what another has sent
                 continue
             try:
-                if data := os.read(descriptor, _READ_BYTES_MAX):
+                if data := os.read(descriptor, READ_BYTES):
                     protocol.connection.receive(data, now_s)
                 else:
                     protocol.close()
@@ -466,6 +479,9 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         self._is_plain = is_plain
         self._polled: int | None = None
         """Its descriptor, while the poller reads it."""
+        self.is_backed_up = False
+        """Whether the socket has left so much unsent that it counts against the budget."""
+        self._is_full = False
         self._rules = rules
         self._loop = loop
         self._view = memoryview(endpoint._read_buffer)
@@ -486,7 +502,7 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         if not self._endpoint._connected(self):
             transport.abort()
             return
-        transport.set_write_buffer_limits(high=limits.outbound_bytes_max)
+        transport.set_write_buffer_limits(high=min(READ_BYTES, limits.outbound_bytes_max))
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
@@ -508,13 +524,24 @@ class _ClientProtocol(asyncio.BufferedProtocol):
             self._polled = None
 
     def pause_writing(self) -> None:
-        self.connection.pause_writing(self._loop.time())
+        self.is_backed_up = True
+
+    def report_unsent(self) -> None:
+        assert self._transport is not None
+        now_s = self._loop.time()
+        if self.connection.report_unsent(self._transport.get_write_buffer_size(), now_s) and not self._is_full:
+            self._is_full = True
+            self.connection.pause_writing(now_s)
 
     def resume_writing(self) -> None:
-        self.connection.resume_writing(self._loop.time())
-        self._endpoint._end_turn()
+        was_full, self._is_full, self.is_backed_up = self._is_full, False, False
+        self.connection.report_unsent(0, self._loop.time())
+        if was_full:
+            self.connection.resume_writing(self._loop.time())
+            self._endpoint._end_turn()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - Protocol's signature
+        self.is_backed_up = False
         self._leave_poller()
         self._endpoint._disconnected(self)
         self.connection.connection_lost(self._loop.time())
@@ -525,6 +552,8 @@ class _ClientProtocol(asyncio.BufferedProtocol):
     def write(self, data: bytes) -> None:
         assert self._transport is not None
         self._transport.write(data)
+        if self.is_backed_up:
+            self.report_unsent()
 
     def close(self) -> None:
         assert self._transport is not None

@@ -28,6 +28,7 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
         self._inside = make()
         self._buffer = buffer
         self._frames = WSConnection(ConnectionType.SERVER)
+        self._is_backed_up = False
         self._socket: asyncio.Transport
 
     # The socket's protocol
@@ -58,10 +59,12 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
 
     def pause_writing(self) -> None:
         """Tell the protocol inside."""
+        self._is_backed_up = True
         self._inside.pause_writing()
 
     def resume_writing(self) -> None:
         """Tell the protocol inside."""
+        self._is_backed_up = False
         self._inside.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -83,7 +86,7 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
                     self._reject("ask for the sub-protocol mqtt")
                 else:
                     self._send(events.AcceptConnection(subprotocol=name))
-            case events.Ping() if self._frames.state is ConnectionState.OPEN:
+            case events.Ping() if self._frames.state is ConnectionState.OPEN and not self._is_backed_up:
                 self._send(event.response())
             case events.TextMessage():
                 self._say_goodbye(CloseReason.UNSUPPORTED_DATA)
@@ -137,6 +140,10 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """As the socket does."""
         self._socket.set_write_buffer_limits(high, low)
+
+    def get_write_buffer_size(self) -> int:
+        """As the socket does."""
+        return self._socket.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """As the socket does."""

@@ -9,29 +9,28 @@ and after a restart it is sent with the same packet id.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from itertools import compress
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from tidegate_broker.access import Access, Client
+from tidegate_broker.budget import with_reserve
 from tidegate_broker.context import Context
+from tidegate_broker.sessions.delivery import Delivery
 from tidegate_broker.sessions.subscriptions import Grant
 from tidegate_broker.storage.journal import Row
-from tidegate_wire.mqtt.encode import TopicAliases, encode, publish_parts
+from tidegate_wire.mqtt.encode import TopicAliases, encode
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import PACKET_ID_MAX, ProtocolVersion, Pubrel, Will
 from tidegate_wire.mqtt.primitives import PACKET_BYTES_MAX
-from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 
-QUEUED_OVERHEAD_BYTES: Final = 300
-"""What a queued message takes in memory beside topic and payload (measured: 290)."""
-
+_GATHERED_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Once this much was copied for subscribers in one turn, further copies are written at once."""
 _V5: Final = ProtocolVersion.V5
 _DUP: Final = 0x08
-_U32_MAX: Final = 0xFFFF_FFFF
 _RELEASED: Final = (None,) * 9
 """The row of a delivery whose PUBREC came."""
 
@@ -72,48 +71,12 @@ class Qos2(Enum):
     """PUBREC is sent; a PUBLISH with this packet id is a repetition."""
 
 
-class Delivery:
-    """A message on its way to subscribers. Those with the same subscription options share one, and its encoding."""
+class Scan(NamedTuple):
+    """How far a new subscription has got through the retained messages."""
 
-    __slots__ = ("_parts", "expires_at_s", "identifiers", "message", "page", "qos", "retain", "size_bytes")
-
-    def __init__(
-        self, message: ReceivedMessage, qos: int, retain: bool, identifiers: tuple[int, ...], expires_at_s: float | None
-    ) -> None:
-        self.message = message
-        self.qos = qos
-        self.retain = retain
-        self.identifiers = identifiers
-        self.expires_at_s = expires_at_s
-        self.size_bytes = message.content_bytes + QUEUED_OVERHEAD_BYTES
-        """What it counts against the limits of a queue; 0 for a retained message, which is in memory anyway."""
-        self.page = 0
-        """Of the journal, on which it was queued."""
-        self._parts: tuple[ProtocolVersion, bytes, bytes] | None = None
-
-    def parts(self, version: ProtocolVersion, now_s: float) -> tuple[ProtocolVersion, bytes, bytes]:
-        """The version, and its PUBLISH in the two parts between which a packet id stands."""
-        parts = self._parts
-        if parts is not None and parts[0] is version and self.expires_at_s is None:
-            return parts
-        message, properties = self.message, NO_PROPERTIES
-        if version is _V5 and (self.identifiers or self.expires_at_s is not None or message.has_properties):
-            expiry_s = None if self.expires_at_s is None else max(1, round(self.expires_at_s - now_s))
-            properties = Properties(
-                payload_format_indicator=message.payload_format_indicator,
-                message_expiry_interval_s=expiry_s and min(expiry_s, _U32_MAX),
-                content_type=message.content_type,
-                response_topic=message.response_topic,
-                correlation_data=message.correlation_data,
-                subscription_identifiers=self.identifiers,
-                user_properties=message.user_properties,
-            )
-        first_byte = 0x30 | self.qos << 1 | self.retain
-        head, tail = publish_parts(
-            message.topic, message.payload, first_byte=first_byte, properties=properties, version=version
-        )
-        parts = self._parts = version, head, tail
-        return parts
+    start: str
+    serial_max: int | None
+    """Later messages reached the client when they were published. None if it may have missed some."""
 
 
 class Session:
@@ -127,6 +90,16 @@ class Session:
         self.rules = rules
         self.access = access
         self.subscriptions: dict[str, Grant] = {}
+        self.identity = context.budget.identity(client)
+        self.memory_bytes = 0
+        """What the session itself is charged."""
+        self.filter_bytes = 0
+        """What its subscriptions are charged."""
+        self.scans: OrderedDict[str, Scan] = OrderedDict()
+        """By topic filter, the subscriptions that are still owed retained messages."""
+        self.may_hold_shared = False
+        """Whether a message of a shared subscription may be queued or in flight."""
+        self._buffers = context.budget.buffers
         self.expiry_interval_s = 0
         self.is_kept = False
         """Whether it is in the journal."""
@@ -191,12 +164,14 @@ class Session:
     def detach(self, ends_at_s: float) -> None:
         """The connection is gone, and the session stays."""
         self.output = self._aliases = None
+        self.scans.update([(topic_filter, Scan(scan.start, None)) for topic_filter, scan in self.scans.items()])
         if self._receipts:
             self._withdraw_handed()
         self._write(ends_at_s, max((number for number, _ in self._inflight.values()), default=-1))
 
-    def discard(self) -> None:
-        """Give back what queue and packet ids hold: the session ends."""
+    def discard(self) -> int:
+        """End the session. Returns how many undelivered messages were dropped with it."""
+        dropped = len(self.deliveries()) - len(self._receipts)
         self.output = None
         for packet_id in list(self._qos2):
             self.set_qos2(packet_id, None)
@@ -207,6 +182,38 @@ class Session:
         if self.is_kept:
             self._journal.delete(("sessions", self.number))
         self.is_kept = False
+        return dropped
+
+    def deliveries(self) -> list[Delivery]:
+        """The messages that are in flight or queued, oldest first."""
+        return [delivery for _, delivery in (*self._inflight.values(), *self._queue) if delivery is not None]
+
+    def hand_over(self, is_taken: Callable[[Delivery], bool]) -> None:
+        """Offer the messages of shared subscriptions to `is_taken`, and drop those that it takes.
+
+        A QoS 2 message that was already sent must not go to another client [MQTT-4.8.2-5].
+        """
+        for packet_id, (number, delivery) in list(self._inflight.items()):
+            if delivery is not None and delivery.share and delivery.qos == 1 and is_taken(delivery):
+                del self._inflight[packet_id]
+                self._drop(number, delivery)
+        queue, self._queue = self._queue, deque()
+        for number, delivery in queue:
+            if delivery.share and is_taken(delivery):
+                self._drop(number, delivery)
+            else:
+                self._queue.append((number, delivery))
+        self.may_hold_shared = any(delivery.share for delivery in self.deliveries())
+
+    def set_scan(self, topic_filter: str, scan: Scan | None, *, is_stored: bool = True) -> None:
+        """Begin or advance the scan of a subscription, or end it with None."""
+        key, is_new = ("retained_scans", self.number, topic_filter), topic_filter not in self.scans
+        if scan is not None:
+            self.scans[topic_filter] = scan
+            if self.is_kept and is_stored:
+                self._journal.put(key, (scan.start,), is_new=is_new)
+        elif self.scans.pop(topic_filter, None) is not None and self.is_kept:
+            self._journal.delete(key)
 
     def restore_delivery(self, row: Row, last_sent: int | None) -> None:
         """Take up a row of `deliveries`. Without `last_sent` the client was connected, and may have had a window."""
@@ -222,6 +229,7 @@ class Session:
         self._stats.queued_bytes += delivery.size_bytes
         self._stats.queued_now += 1
         self._qos0_queued += not qos
+        self._retained_queued += delivery.retain
         was_sent = len(self._inflight) < self._limits.inflight_max if last_sent is None else number <= last_sent
         if qos and was_sent and not self._queue and packet_id not in self._inflight:
             self._inflight[packet_id] = (number, delivery)
@@ -232,7 +240,8 @@ class Session:
 
     def _write(self, ends_at_s: float | None, last_sent: int | None) -> None:
         if self.is_kept:
-            row = (*self.client, self.rules, self.expiry_interval_s, self._journal.unix_ms(ends_at_s), last_sent)
+            ends_ms = self._journal.clock.to_stored_ms(ends_at_s)
+            row = (*self.client, self.rules, self.expiry_interval_s, ends_ms, last_sent)
             self._journal.put(("sessions", self.number), row)
 
     # What the client sends at QoS 2
@@ -283,19 +292,46 @@ class Session:
         """Messages that wait, sent ones not counted."""
         return len(self._queue)
 
-    def deliver_qos0(
-        self, packets: Sequence[bytes], payloads_bytes: Sequence[int], *, is_retained: bool = False
-    ) -> None:
-        """Send encoded PUBLISH packets if the client takes them, or drop them; retained ones it has just asked for."""
+    @property
+    def takes_retained(self) -> bool:
+        """Whether a scan may send another message. Scans leave half of the session's room to live messages."""
+        output = self.output
+        if output is None or not output.writable or self._to_resend:
+            return False
+        if self._stats.queued_bytes >= self._connected_total_max:
+            return False
+        waiting = self._retained_queued
+        return not waiting or (waiting < output.send_window and self._bytes < self._assured_bytes // 2)
+
+    def deliver_retained(self, delivery: Delivery, now_s: float) -> None:
+        """Send a retained message to a new subscription. Check `takes_retained` first."""
+        assert self.output is not None
+        if delivery.qos:
+            self._enqueue([delivery], delivery.size_bytes)
+            self.send_queued(now_s)
+        else:
+            packet = b"".join(delivery.parts(self.output.version, now_s)[1:])
+            self.deliver_qos0([packet], [len(delivery.message.payload)])
+
+    def has_room_for(self, delivery: Delivery) -> bool:
+        """Whether `deliver` would accept a message."""
+        return self._limit_met(1, delivery.size_bytes) is None
+
+    def deliver_qos0(self, packets: Sequence[bytes], payloads_bytes: Sequence[int]) -> None:
+        """Send encoded PUBLISH packets if the client's socket takes them, or drop them."""
         output = self.output
         assert output is not None
-        if not output.writable and not is_retained:
+        if not output.writable:
             self._stats.qos0_dropped += len(packets)
             return
         if output.packet_bytes_max < PACKET_BYTES_MAX:
             fits = [len(packet) <= output.packet_bytes_max for packet in packets]
             packets, payloads_bytes = list(compress(packets, fits)), list(compress(payloads_bytes, fits))
-        output.send(b"".join(packets if self._aliases is None else map(self._aliases.apply, packets)))
+        data = b"".join(packets if self._aliases is None else map(self._aliases.apply, packets))
+        output.send(data)
+        self._buffers.gathered += len(data)
+        if self._buffers.gathered > _GATHERED_BYTES_MAX:
+            output.flush()
         self._stats.messages_delivered += len(packets)
         self._stats.payload_bytes_delivered += sum(payloads_bytes)
 
@@ -313,7 +349,7 @@ class Session:
                 return False
             delivery = Delivery(message, 1, False, (), None)
             size = delivery.size_bytes
-            if self._bytes + size > self._assured_bytes:
+            if self._bytes + size > self._assured_bytes or stats.queued_bytes > self._limits.queued_bytes_total_max:
                 return False
             if self.is_kept:
                 self._keep(number, delivery)
@@ -468,18 +504,21 @@ class Session:
                 self._stats.payload_bytes_delivered += len(delivery.message.payload)
         return parts
 
+    @property
+    def _connected_total_max(self) -> int:
+        """How far connected sessions with short queues may fill all queues, so that offline ones can't starve them."""
+        total_max = self._limits.queued_bytes_total_max
+        return max(with_reserve(total_max), total_max + 8 * self._limits.outbound_bytes_max)
+
     def _limit_met(self, count: int, size: int) -> str | None:
         """The limit that leaves no room for so many messages more, as an edge's settings call it."""
         limits, stats = self._limits, self._stats
-        if not size:
-            is_full = stats.retained_queued_now + count > limits.retained_queued_max
-            return "retained messages that wait for all subscribers" if is_full else None
-        if max(0, len(self._queue) - self._retained_queued) + count > limits.queued_messages_max:
+        if len(self._queue) + count > limits.queued_messages_max:
             return "queue_messages_max"
         if self._bytes + size > limits.queued_bytes_max and (self._bytes or count > 1):
             return "queue_bytes_max"
-        has_share = self.output is not None and self._bytes + size <= limits.outbound_bytes_max
-        if stats.queued_bytes + size > limits.queued_bytes_total_max and not has_share:  # the absent starve nobody
+        is_modest = self.output is not None and self._bytes + size <= limits.outbound_bytes_max
+        if stats.queued_bytes + size > (self._connected_total_max if is_modest else limits.queued_bytes_total_max):
             return "queue_total_bytes_max"
         return None
 
@@ -488,15 +527,13 @@ class Session:
         self._bytes += size
         stats.queued_bytes += size
         stats.queued_now += len(deliveries)
-        if not size:
-            self._retained_queued += len(deliveries)
-            stats.retained_queued_now += len(deliveries)
         number = self._next_number
         for delivery in deliveries:
             while number % PACKET_ID_MAX + 1 in self._inflight:
                 number += 1
             self._queue.append((number, delivery))
             self._qos0_queued += not delivery.qos
+            self._retained_queued += delivery.retain
             if self.is_kept:
                 self._keep(number, delivery)
             number += 1
@@ -520,6 +557,4 @@ class Session:
             stats.queued_bytes -= size
             stats.queued_now -= 1
             self._qos0_queued -= not delivery.qos
-            if not size:
-                self._retained_queued -= 1
-                stats.retained_queued_now -= 1
+            self._retained_queued -= delivery.retain

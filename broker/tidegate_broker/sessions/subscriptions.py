@@ -6,12 +6,12 @@ identifiers (MQTT 5, section 3.3.4). In a shared subscription, one member gets t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 
 from tidegate_wire.mqtt.packets import Subscription
-from tidegate_wire.mqtt.topics import TopicTree, split_shared
+from tidegate_wire.mqtt.topics import SHARE_PREFIX, TopicTree, split_shared
 
 _CACHED_ROUTES_MAX: Final = 8_192
 """Routes remembered by topic, as many as topic names are; a change of subscriptions forgets them all."""
@@ -50,6 +50,10 @@ class Grant:
         return cls(subscription.qos, subscription.no_local, subscription.retain_as_published, identifiers)
 
 
+def _is_exact(topic_filter: str) -> bool:
+    return not ("+" in topic_filter or "#" in topic_filter or topic_filter.startswith(SHARE_PREFIX))
+
+
 def _merged(grants: Iterable[Grant]) -> Grant | None:
     """One grant for all that match; None for none."""
     listed = list(grants)
@@ -78,20 +82,21 @@ class Target(Generic[S]):
 class ShareGroup(Generic[S]):
     """The members of one `$share/{group}/{filter}`, in turn."""
 
+    name: str
+    """The whole filter."""
     members: dict[S, Grant] = field(default_factory=dict)
     _turn: int = -1
     """Position of the member that had the last message."""
 
-    def next(self, listeners: Set[S]) -> tuple[S, Grant]:
+    def next(self, listeners: Sequence[S]) -> tuple[S, Grant]:
         """The member whose turn it is, of those in `listeners`; one without a connection only where none has one."""
-        members = [member for member in self.members.items() if member[0] in listeners]
-        for _ in members:
-            self._turn = (self._turn + 1) % len(members)
-            if members[self._turn][0].is_connected:
+        for _ in listeners:
+            self._turn = (self._turn + 1) % len(listeners)
+            if listeners[self._turn].is_connected:
                 break
         else:
-            self._turn = (self._turn + 1) % len(members)
-        return members[self._turn]
+            self._turn = (self._turn + 1) % len(listeners)
+        return listeners[self._turn], self.members[listeners[self._turn]]
 
 
 @dataclass(slots=True)
@@ -99,7 +104,7 @@ class Route(Generic[S]):
     """Where a topic's messages go."""
 
     targets: list[Target[S]]
-    groups: list[tuple[ShareGroup[S], Set[S]]]
+    groups: list[tuple[ShareGroup[S], Sequence[S]]]
     """With the members that may hear the topic, one at least."""
 
 
@@ -107,6 +112,8 @@ class Subscriptions(Generic[S]):
     """The subscriptions of every session of an endpoint."""
 
     def __init__(self) -> None:
+        self._exact: dict[str, dict[S, Grant]] = {}
+        """Filters without wildcards, which need no tree."""
         self._plain: TopicTree[dict[S, Grant]] = TopicTree()
         self._shared: TopicTree[dict[str, ShareGroup[S]]] = TopicTree()
         self._size = 0
@@ -118,19 +125,19 @@ class Subscriptions(Generic[S]):
 
     def add(self, subscriber: S, topic_filter: str, grant: Grant) -> bool:
         """Add a subscription, or change it; True if it is new."""
-        self.forget_routes()
+        self._forget_routes_of(topic_filter)
         shared = split_shared(topic_filter)
-        if shared is None:
-            members = self._plain.get(topic_filter)
-            if members is None:
-                members = {}
-                self._plain.set(topic_filter, members)
+        if _is_exact(topic_filter):
+            members = self._exact.setdefault(topic_filter, {})
+        elif shared is None:
+            members = self._plain.get(topic_filter) or {}
+            self._plain.set(topic_filter, members)
         else:
             groups = self._shared.get(shared.topic_filter)
             if groups is None:
                 groups = {}
                 self._shared.set(shared.topic_filter, groups)
-            members = groups.setdefault(shared.group, ShareGroup()).members
+            members = groups.setdefault(shared.group, ShareGroup(topic_filter)).members
         is_new = subscriber not in members
         self._size += is_new
         members[subscriber] = grant
@@ -138,14 +145,14 @@ class Subscriptions(Generic[S]):
 
     def remove(self, subscriber: S, topic_filter: str) -> bool:
         """Remove a subscription; False if there was none."""
-        self.forget_routes()
+        self._forget_routes_of(topic_filter)
         shared = split_shared(topic_filter)
         if shared is None:
-            members = self._plain.get(topic_filter)
+            members = self._exact.get(topic_filter) or self._plain.get(topic_filter)
             if members is None or members.pop(subscriber, None) is None:
                 return False
             self._size -= 1
-            if not members:
+            if not members and self._exact.pop(topic_filter, None) is None:
                 self._plain.remove(topic_filter)
             return True
         groups = self._shared.get(shared.topic_filter)
@@ -174,9 +181,20 @@ class Subscriptions(Generic[S]):
         self._routes.clear()
         self._routed_targets = 0
 
+    def group(self, topic_filter: str) -> ShareGroup[S] | None:
+        """The members of a shared subscription, or None for any other filter."""
+        shared = split_shared(topic_filter)
+        return None if shared is None else (self._shared.get(shared.topic_filter) or {}).get(shared.group)
+
+    def _forget_routes_of(self, topic_filter: str) -> None:
+        if _is_exact(topic_filter):
+            self._routes.pop(topic_filter, None)
+        else:
+            self.forget_routes()
+
     def _find(self, topic: str) -> Route[S]:
         grants: dict[S, list[Grant]] = {}
-        for members in self._plain.matching(topic):
+        for members in (self._exact.get(topic, {}), *self._plain.matching(topic)):
             for subscriber, grant in members.items():
                 if subscriber.may_hear(topic):
                     grants.setdefault(subscriber, []).append(grant)
@@ -186,10 +204,10 @@ class Subscriptions(Generic[S]):
             assert merged is not None
             own = _merged(single for single in matching if not single.no_local)
             targets.append(Target(subscriber, merged, own))
-        groups: list[tuple[ShareGroup[S], Set[S]]] = []
+        groups: list[tuple[ShareGroup[S], Sequence[S]]] = []
         for by_name in self._shared.matching(topic):
             for group in by_name.values():
-                listeners = {member for member in group.members if member.may_hear(topic)}
+                listeners = [member for member in group.members if member.may_hear(topic)]
                 if listeners:
                     groups.append((group, listeners))
         return Route(targets, groups)

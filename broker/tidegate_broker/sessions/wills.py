@@ -6,6 +6,7 @@ died in the meantime is reported, and a live one is not. `make_way` handles prog
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -42,19 +43,21 @@ class Wills:
         self._rules = rules
         self._publish = publish
         self._pending: dict[str, _Pending] = {}
+        self._next_due_s = -math.inf
         self._awaited: dict[str, dict[str, _Pending]] = {}
         """By topic and client id, those of the clients that were connected when the server went."""
 
     def restore(self, rows: Iterable[Row], now_s: float) -> None:
         """Begin with what was kept."""
+        self._next_due_s = -math.inf
         for client_id, username, rules, wait_s, due_ms, retain, interval_s, *columns in rows:
             message, _ = self._journal.message(columns, retain=bool(retain))
-            due_s = self._journal.time_s(due_ms)
+            due_s = self._journal.clock.from_stored_ms(due_ms)
             self._pending[client_id] = _Pending(
                 replace(message, message_expiry_interval_s=interval_s),
                 Client(client_id, username),
                 rules if rules in self._rules else "",
-                now_s + wait_s if due_s is None else min(due_s, now_s + wait_s),  # the clock may have gone back
+                now_s + wait_s if due_s is None else min(due_s, now_s + wait_s),
                 has_failed=due_s is not None,
             )
             if due_s is None:
@@ -89,6 +92,7 @@ class Wills:
         message, delay_s = will_message(session.client_id, will), _delay_s(session, will)
         self._pending[session.client_id] = _Pending(message, session.client, session.rules, now_s + delay_s, True)
         if delay_s:
+            self._next_due_s = min(self._next_due_s, now_s + delay_s)
             self._write(session, message, delay_s, now_s + delay_s)
         else:
             self._execute(session.client_id, now_s)
@@ -107,8 +111,11 @@ class Wills:
         """Publish those that are due."""
         if not self._pending:
             self._awaited.clear()
+        if now_s < self._next_due_s:
+            return
         for client_id in [client_id for client_id, pending in self._pending.items() if pending.due_s <= now_s]:
             self._execute(client_id, now_s)
+        self._next_due_s = min((pending.due_s for pending in self._pending.values()), default=math.inf)
 
     def _execute(self, client_id: str, now_s: float) -> None:
         pending = self._pending.pop(client_id)
@@ -121,7 +128,7 @@ class Wills:
 
     def _write(self, session: Session, message: ReceivedMessage, wait_s: float, due_s: float | None) -> None:
         journal = self._journal
-        terms = (wait_s, journal.unix_ms(due_s), message.retain, message.message_expiry_interval_s)
+        terms = (wait_s, journal.clock.to_stored_ms(due_s), message.retain, message.message_expiry_interval_s)
         row = (session.client.username, session.rules, *terms, *journal.message_row(message, None))
         journal.put(("wills", session.client_id), row, is_new=due_s is None)
 

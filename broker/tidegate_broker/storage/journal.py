@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from tidegate_broker.storage.clock import StoredClock
 from tidegate_wire.mqtt.messages import ReceivedMessage
 
 Row = tuple[Any, ...]
@@ -28,12 +29,15 @@ TABLES: Final[dict[str, tuple[str, str]]] = {
     "subscriptions": ("session, topic_filter", "qos, no_local, retain_as_published, identifier"),
     "deliveries": ("session, number", f"granted_qos, retain, identifiers, {_MESSAGE}"),
     "qos2_received": ("session, packet_id", "is_stored, crc"),
+    "retained_scans": ("session, topic_filter", "start"),
+    "clock": ("id", "boot_id, base_ms, saved_ms"),
     "repeats": ("device", "start, went_on, began, is_doubted, position, entries"),
 }
-"""Key, and the other columns. A change takes the place of its row; but see `repeats.merge_rows`."""
+"""Key, and the other columns. A change takes the place of its row; but see `retransmissions.merge_rows`."""
 
 NO_ROOM: Final = "backlog full: no room for a message of QoS 0 or a will"
-"""The reason of every loss that is not one of size."""
+FORBIDDEN: Final = "the client may not publish on this topic"
+"""With `NO_ROOM`, the reasons of the losses that are not caused by size."""
 LOSSES_MAX: Final = 100
 """Devices and topics that one page tells apart; further losses are counted without them."""
 
@@ -92,8 +96,7 @@ class Journal:
         """Whether the page that fills is to be kept without waiting for events to ride with."""
         self.writes = 0
         """Rises with each change: whoever compares it knows whether a step changed anything."""
-        self.unix_offset_s = 0.0
-        """Unix time less the monotonic time that the broker is given."""
+        self.clock = StoredClock()
         self._changes: Changes = {}
         self._added: set[Row] = set()
         self._losses = Losses()
@@ -134,6 +137,8 @@ class Journal:
 
     def take(self) -> Page:
         """The page that fills; the next one begins."""
+        if self._changes:
+            self.save_clock()
         page = Page(self.page, self._changes, self._losses.take())
         self._changes = {}
         self._added.clear()
@@ -141,18 +146,16 @@ class Journal:
         self.is_awaited = False
         return page
 
-    def unix_ms(self, time_s: float | None) -> int | None:
-        """A time of the broker, as it is kept."""
-        return None if time_s is None else round(1000 * (time_s + self.unix_offset_s))
-
-    def time_s(self, unix_ms: int | None) -> float | None:
-        """A time that was kept, as the broker counts."""
-        return None if unix_ms is None else unix_ms / 1000 - self.unix_offset_s
+    def save_clock(self) -> None:
+        """Write the clock's reading, if a stored deadline depends on it."""
+        if self.clock.is_needed:
+            self.put(("clock", 0), self.clock.save())
 
     def message_row(self, message: ReceivedMessage, expires_at_s: float | None) -> Row:
         """The columns of a message."""
         properties = _properties_json(message) if message.has_properties else None
-        return message.topic, message.client_id, message.qos, message.payload, self.unix_ms(expires_at_s), properties
+        expires_ms = self.clock.to_stored_ms(expires_at_s)
+        return message.topic, message.client_id, message.qos, message.payload, expires_ms, properties
 
     def message(self, row: Sequence[Any], *, retain: bool) -> tuple[ReceivedMessage, float | None]:
         """The message that `message_row` was given, and when it expires."""
@@ -162,7 +165,7 @@ class Journal:
             fields["user_properties"] = tuple((name, value) for name, value in fields["user_properties"])
         if "correlation_data" in fields:
             fields["correlation_data"] = bytes.fromhex(fields["correlation_data"])
-        return ReceivedMessage(device, topic, payload, qos, retain, **fields), self.time_s(expires_ms)
+        return ReceivedMessage(device, topic, payload, qos, retain, **fields), self.clock.from_stored_ms(expires_ms)
 
 
 def _properties_json(message: ReceivedMessage) -> str:

@@ -1,8 +1,8 @@
-"""The endpoint's `Host`: events go into the event log, and the broker's state into tables beside them.
+"""Implements the broker's `Host` at an edge: stores events in the event log, and the broker's state beside them.
 
-Each table that a transaction touches costs the card a page. So changes are first written as notes, which ride on the
-events' own page, and are folded into the tables now and then and at each start. What came and went in between, such as
-a message that its subscriber acknowledged, never reaches them.
+Each table that a transaction touches costs the SD card a page write. So changes are first appended as notes, which
+share the events' page. The notes are folded into the tables from time to time and at each start. Short-lived state,
+such as a message that its subscriber has acknowledged, never reaches the tables.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from tidegate_edge.commands.downlink import Downlink
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
+from tidegate_edge.event_log.state import LossReason
 from tidegate_edge.event_log.transaction import Transaction, committed_notes
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
 from tidegate_wire.mqtt import ReceivedMessage
@@ -50,6 +51,9 @@ _SHAPES: Final = {
     for table, (key, columns) in TABLES.items()
 }
 """The lengths of key and row of a change that sets a row, and of one that removes it."""
+_NEWER_TABLES: Final = ("clock", "retained_scans")
+"""Earlier versions skip a whole note that names a table they don't know, so these get a note of their own."""
+_LOSS_KINDS: Final[dict[str, LossReason]] = {journal.NO_ROOM: "backlog_full", journal.FORBIDDEN: "refused"}
 _SELECT_WINDOW: Final = "SELECT * FROM repeats WHERE device = ?"
 
 NOTES_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -171,9 +175,12 @@ class BrokerStore:
 
     async def keep(self, page: Page) -> None:
         """See `Host`."""
-        note, self._unkept = self._note([*page.changes.items(), *self._unkept.items()]), {}
+        changes, self._unkept = [*page.changes.items(), *self._unkept.items()], {}
+        notes = [
+            self._note([one for one in changes if (one[0][0] in _NEWER_TABLES) == is_new]) for is_new in (False, True)
+        ]
         others: list[Change[object]] = [self._loss_record(loss) for loss in page.losses]
-        await self._log.change(_KeepPage(note, [*others, _Fold(self._log)] if self._is_fold_due() else others))
+        await self._log.change(_KeepPage(notes, [*others, _Fold(self._log)] if self._is_fold_due() else others))
         async with self._pages_in_order:
             await self._downlink.flush_urgent()  # answers are acknowledged with the page
 
@@ -219,7 +226,7 @@ class BrokerStore:
             size_bytes=loss.size_bytes,
             reason=loss.reason,
             count=loss.messages,
-            why="backlog_full" if loss.reason == journal.NO_ROOM else "too_large",
+            why=_LOSS_KINDS.get(loss.reason, "too_large"),
         )
 
 
@@ -252,13 +259,13 @@ class _PlainUnpickler(pickle.Unpickler):
 
 
 class _KeepPage(Change[None]):
-    def __init__(self, note: bytes, others: Sequence[Change[object]]) -> None:
-        self._note = note
+    def __init__(self, notes: Sequence[bytes], others: Sequence[Change[object]]) -> None:
+        self._notes = notes
         self._others = others
 
     def apply(self, transaction: Transaction) -> None:
-        if self._note:
-            transaction.add_note(self._note)
+        for note in filter(None, self._notes):
+            transaction.add_note(note)
         for change in self._others:
             change.apply(transaction)
 
@@ -335,9 +342,13 @@ def _write(connection: sqlite3.Connection, changes: Changes) -> None:
 
 
 def read_tables(connection: sqlite3.Connection) -> Kept:
-    """All rows, as of the last fold."""
+    """Read all rows as of the last fold. A payload that several sessions have queued is held in memory once."""
+    payloads: dict[bytes, bytes] = {}
     return {
-        table: connection.execute(f"SELECT {key}, {columns} FROM {table} ORDER BY {key}").fetchall()
+        table: [
+            tuple([payloads.setdefault(value, value) if isinstance(value, bytes) else value for value in row])
+            for row in connection.execute(f"SELECT {key}, {columns} FROM {table} ORDER BY {key}")
+        ]
         for table, (key, columns) in TABLES.items()
     }
 

@@ -45,9 +45,6 @@ def test_examples_of_the_specification(topic_filter: str, topic: str, expected: 
     stored: TopicTree[str] = TopicTree()
     stored.set(topic_filter, "x")
     assert stored.matching(topic) == (["x"] if expected else [])
-    named: TopicTree[str] = TopicTree()
-    named.set(topic, "x")
-    assert named.matched_by(topic_filter) == (["x"] if expected else [])
     assert matches(topic_filter, topic) is expected
 
 
@@ -57,14 +54,6 @@ def test_the_filters_of_a_tree_that_match_a_name(stored: set[str], topic: str) -
     for topic_filter in stored:
         tree.set(topic_filter, topic_filter)
     assert sorted(tree.matching(topic)) == sorted(one for one in stored if matches(one, topic))
-
-
-@given(st.sets(names), filters)
-def test_the_names_of_a_tree_that_a_filter_matches(stored: set[str], topic_filter: str) -> None:
-    tree: TopicTree[str] = TopicTree()
-    for name in stored:
-        tree.set(name, name)
-    assert sorted(tree.matched_by(topic_filter)) == sorted(one for one in stored if matches(topic_filter, one))
 
 
 @given(st.lists(st.tuples(st.booleans(), names)))

@@ -127,6 +127,16 @@ class Decoder:
             self._buffer = data
         self._offset = 0
 
+    def compact(self) -> int:
+        """Free the bytes that are decoded, if they are the larger part. Returns how many bytes are still held."""
+        if 2 * self._offset > len(self._buffer):
+            self._buffer, self._offset = self._buffer[self._offset :], 0
+        return len(self._buffer) + len(self._partial)
+
+    def discard(self) -> None:
+        """Free all buffered bytes, because the connection is closed."""
+        self._buffer, self._offset, self._partial, self._missing, self._skipped = b"", 0, bytearray(), 0, None
+
     @property
     def buffered_bytes(self) -> int:
         """Bytes taken in that no packet was made of yet."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError, ReasonCode
@@ -210,36 +210,8 @@ class TopicTree(Generic[V]):
                 found.append(child.value)
         return found
 
-    def matched_by(self, topic_filter: str) -> list[V]:
-        """The values of the stored topic names that a filter matches."""
-        nodes = [self._root]
-        for depth, level in enumerate(topic_filter.split("/")):
-            if level == "#":
-                return [value for node in nodes for value in _below(node, hide=depth == 0)]
-            if level == "+":
-                nodes = [
-                    child
-                    for node in nodes
-                    for name, child in node.children.items()
-                    if depth > 0 or not name.startswith("$")
-                ]
-            else:
-                nodes = [child for node in nodes if (child := node.children.get(level)) is not None]
-        return [node.value for node in nodes if node.value is not None]
 
-
-def _below(root: _Node[V], *, hide: bool) -> Iterator[V]:
-    """The values of `root` and all nodes under it; `hide` leaves out children whose name begins with $."""
-    if root.value is not None:
-        yield root.value
-    waiting = [child for name, child in root.children.items() if not (hide and name.startswith("$"))]
-    while waiting:
-        node = waiting.pop()
-        if node.value is not None:
-            yield node.value
-        waiting.extend(node.children.values())
-
-
+_PERMITTED_BYTES_MAX: Final = 12_288
 PERMITTED_TOPICS_MAX: Final = 256
 """Topics that a connection remembers to be permitted, some 150 bytes each; devices have a few."""
 
@@ -247,11 +219,12 @@ PERMITTED_TOPICS_MAX: Final = 256
 class PermittedTopics:
     """The topics on which one client may publish, for a decoder to take its plain PUBLISH packets by."""
 
-    __slots__ = ("_may_publish", "_names", "known")
+    __slots__ = ("_known_bytes", "_may_publish", "_names", "known")
 
     def __init__(self, names: TopicNames, may_publish: Callable[[str], bool]) -> None:
         self._names = names
         self._may_publish = may_publish
+        self._known_bytes = 0
         self.known: dict[bytes, str] = {}
         """As `TopicNames.known`; empty it when the rules have changed."""
 
@@ -268,7 +241,9 @@ class PermittedTopics:
                 raise ProtocolViolationError(f"{name!r} is not for this client", ReasonCode.NOT_AUTHORIZED)
             if is_the_brokers(name):
                 return name
-            if len(self.known) >= PERMITTED_TOPICS_MAX:
+            if len(self.known) >= PERMITTED_TOPICS_MAX or self._known_bytes > _PERMITTED_BYTES_MAX:
                 self.known.clear()
+                self._known_bytes = 0
+            self._known_bytes += len(raw)
             self.known[raw] = name
         return name

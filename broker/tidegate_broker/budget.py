@@ -1,0 +1,155 @@
+"""Accounts for the memory that clients make the broker hold, and gives each identity a bounded share of it.
+
+An identity is a client id, or a user name if `user_share` is below 1. All capacities derive from `EndpointLimits`.
+Queues and the intake change with every message, so they count their bytes in `EndpointStats` directly.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from typing import Final, Protocol
+
+from tidegate_broker.access import Client
+from tidegate_broker.limits import EndpointLimits
+from tidegate_wire.mqtt.messages import ReceivedMessage
+
+ENTRY_BYTES: Final = 400
+"""The memory of a retained message or a subscription, without its text."""
+TREE_LEVEL_BYTES: Final = 300
+"""The memory of one node in the tree of wildcard filters."""
+SESSION_BYTES: Final = 2_000
+"""The memory of an empty session."""
+READ_BYTES: Final = 65_536
+"""The size of one read from a socket. A client that has logged in may always have this much buffered."""
+NOT_LOGGED_IN: Final = ""
+"""The identity of all connections that have not logged in yet."""
+
+_RESERVE_DIVISOR: Final = 8
+_SMALL_DIVISOR: Final = 256
+_LOGIN_BYTES_MAX: Final = 8 * 1024 * 1024
+
+
+def with_reserve(capacity: int) -> int:
+    """A capacity plus the reserve above it, which only clients that hold little may use."""
+    return capacity + capacity // _RESERVE_DIVISOR
+
+
+def retained_memory_bytes(message: ReceivedMessage) -> int:
+    """The memory that a retained message takes."""
+    return ENTRY_BYTES + message.content_bytes + _extra_bytes(message.topic)
+
+
+def filter_memory_bytes(topic_filter: str) -> int:
+    """The memory that a subscription takes at most. Only filters with wildcards or a share name have tree nodes."""
+    size = ENTRY_BYTES + len(topic_filter) + _extra_bytes(topic_filter)
+    if "+" in topic_filter or "#" in topic_filter or topic_filter.startswith("$share/"):
+        return 2 * size + TREE_LEVEL_BYTES * topic_filter.count("/")
+    return size
+
+
+def session_memory_bytes(client: Client, will_bytes: int) -> int:
+    """The memory that a session takes without its subscriptions and its queue."""
+    return SESSION_BYTES + sys.getsizeof(client.username) + will_bytes
+
+
+def _extra_bytes(text: str) -> int:
+    """Python stores up to four bytes for each character of a string that is not ASCII."""
+    return 0 if text.isascii() else sys.getsizeof(text) - len(text)
+
+
+class Pool:
+    """One resource that all clients share.
+
+    No identity gets more than `share` of the capacity. When the pool is full, identities that hold very little can
+    still draw on a reserve, so a greedy client does not lock the others out.
+    """
+
+    def __init__(self, name: str, capacity: int, share: float) -> None:
+        self.name = name
+        self.capacity = capacity
+        self.used = 0
+        self._share = share
+        self._held: dict[str, int] = {}
+
+    def refusal(self, identity: str, amount: int) -> str | None:
+        """Name the limit that keeps an identity from taking `amount` more, or return None if there is room."""
+        held, capacity = self._held.get(identity, 0) + amount, self.capacity
+        if self.used + amount > (with_reserve(capacity) if held <= capacity // _SMALL_DIVISOR else capacity):
+            return f"{self.name} is {capacity}"
+        if self._share < 1 and held > capacity * self._share:
+            return f"{self.name} is {capacity}, and one user may hold {self._share:.0%} of that"
+        return None
+
+    def charge(self, identity: str, amount: int) -> None:
+        """Add to what an identity holds. A negative amount gives it back."""
+        self.used += amount
+        if held := self._held.pop(identity, 0) + amount:
+            self._held[identity] = held
+
+
+class BufferHolder(Protocol):
+    """A connection that has bytes in its buffers."""
+
+    identity: str
+
+
+class Buffers:
+    """The bytes of half-received packets, and the bytes that sockets have not taken yet."""
+
+    def __init__(self, capacity: int, login_capacity: int) -> None:
+        self.capacity = capacity
+        self.used = 0
+        self.gathered = 0
+        """Bytes of QoS 0 messages that were copied for subscribers in this turn."""
+        self._login_capacity = login_capacity
+        self._by_identity: Counter[str] = Counter()
+        self._held: dict[BufferHolder, tuple[str, int]] = {}
+
+    def hold(self, holder: BufferHolder, size_bytes: int) -> None:
+        """Record how much a connection holds now."""
+        identity, before = self._held.pop(holder, (NOT_LOGGED_IN, 0))
+        self.used += size_bytes - before
+        self._by_identity[identity] -= before
+        if not self._by_identity[identity]:
+            del self._by_identity[identity]
+        if size_bytes:
+            self._held[holder] = (holder.identity, size_bytes)
+            self._by_identity[holder.identity] += size_bytes
+
+    def victim(self) -> BufferHolder | None:
+        """If the buffers are over their limit, return the largest connection of the identity that holds the most."""
+        if self._by_identity[NOT_LOGGED_IN] > self._login_capacity:
+            identity = NOT_LOGGED_IN
+        elif self.used > self.capacity:
+            identity = self._by_identity.most_common(1)[0][0]
+        else:
+            return None
+        sizes = {holder: size for holder, (owner, size) in self._held.items() if owner == identity}
+        return max(sizes, key=sizes.__getitem__)
+
+
+class Budget:
+    """All pools of one broker."""
+
+    def __init__(self, limits: EndpointLimits) -> None:
+        self._is_by_user = limits.user_share < 1
+        share, entries = limits.user_share, limits.retained_messages_max + limits.subscriptions_max
+        self.retained_messages = Pool("retained_messages_max", limits.retained_messages_max, share)
+        self.retained_bytes = Pool("retained_bytes_max", limits.retained_bytes_max, share)
+        self.subscriptions = Pool("the limit of subscriptions", limits.subscriptions_max, share)
+        self.topic_memory = Pool(
+            "the memory for retained messages and subscriptions",
+            limits.retained_bytes_max + ENTRY_BYTES * entries,
+            share,
+        )
+        self.session_memory = Pool(
+            "the memory for sessions and wills",
+            (SESSION_BYTES + 100) * limits.sessions_max + limits.will_bytes_max * limits.connections_max,
+            1.0,
+        )
+        self.buffers = Buffers(max(limits.buffered_bytes_max, 8 * limits.packet_bytes_max), _LOGIN_BYTES_MAX)
+
+    def identity(self, client: Client) -> str:
+        """The name under which a client is charged. No client id can look like a user, because none contains NUL."""
+        return "\0" + client.username if self._is_by_user and client.username else client.client_id

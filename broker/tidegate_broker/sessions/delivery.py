@@ -1,0 +1,62 @@
+"""Represents a message that is queued for subscribers or in flight to them, and encodes it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate_wire.mqtt.encode import publish_parts
+from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.packets import ProtocolVersion
+from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
+
+QUEUED_OVERHEAD_BYTES: Final = 300
+"""What a queued message takes in memory beside topic and payload (measured: 290)."""
+
+_V5: Final = ProtocolVersion.V5
+_U32_MAX: Final = 0xFFFF_FFFF
+
+
+class Delivery:
+    """A message on its way to subscribers. Those with the same subscription options share one, and its encoding."""
+
+    __slots__ = ("_parts", "expires_at_s", "identifiers", "message", "page", "qos", "retain", "share", "size_bytes")
+
+    def __init__(
+        self, message: ReceivedMessage, qos: int, retain: bool, identifiers: tuple[int, ...], expires_at_s: float | None
+    ) -> None:
+        self.message = message
+        self.qos = qos
+        self.retain = retain
+        self.identifiers = identifiers
+        self.expires_at_s = expires_at_s
+        self.size_bytes = message.content_bytes + QUEUED_OVERHEAD_BYTES
+        """What it counts against the limits of a queue."""
+        self.share = ""
+        """The filter of the shared subscription that it came through, if any."""
+        self.page = 0
+        """Of the journal, on which it was queued."""
+        self._parts: tuple[ProtocolVersion, bytes, bytes] | None = None
+
+    def parts(self, version: ProtocolVersion, now_s: float) -> tuple[ProtocolVersion, bytes, bytes]:
+        """The version, and its PUBLISH in the two parts between which a packet id stands."""
+        parts = self._parts
+        if parts is not None and parts[0] is version and self.expires_at_s is None:
+            return parts
+        message, properties = self.message, NO_PROPERTIES
+        if version is _V5 and (self.identifiers or self.expires_at_s is not None or message.has_properties):
+            expiry_s = None if self.expires_at_s is None else max(1, round(self.expires_at_s - now_s))
+            properties = Properties(
+                payload_format_indicator=message.payload_format_indicator,
+                message_expiry_interval_s=expiry_s and min(expiry_s, _U32_MAX),
+                content_type=message.content_type,
+                response_topic=message.response_topic,
+                correlation_data=message.correlation_data,
+                subscription_identifiers=self.identifiers,
+                user_properties=message.user_properties,
+            )
+        first_byte = 0x30 | self.qos << 1 | self.retain
+        head, tail = publish_parts(
+            message.topic, message.payload, first_byte=first_byte, properties=properties, version=version
+        )
+        parts = self._parts = version, head, tail
+        return parts
