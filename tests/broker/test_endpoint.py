@@ -348,6 +348,14 @@ async def test_sockets_above_the_spare_ones_are_closed() -> None:
         assert served.endpoint.stats.connections_refused == 1
 
 
+async def test_sockets_that_send_nothing_do_not_lock_a_client_out() -> None:
+    async with serve(Log().append, EndpointLimits(connections_max=2, spare_sockets_max=0)) as served:
+        oldest, _ = await served.socket(), await served.socket()
+        await until(lambda: served.endpoint.stats.connections_now == 2, "both are accepted")
+        await (await served.connect("a")).ping()
+        assert await oldest.read_to_end() == []
+
+
 async def test_a_client_that_takes_over_in_a_loop_leaves_one_connection() -> None:
     log = Log()
     async with serve(log.append) as served:

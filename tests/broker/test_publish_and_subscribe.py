@@ -551,6 +551,7 @@ def test_a_shared_subscription_goes_round_and_leaves_out_who_is_away() -> None:
     assert sorted(payload for payloads in received for payload in payloads) == [bytes((n,)) for n in range(1, 10)]
     assert len(outside.payloads()) == 9
     members[0].drop()
+    assert sorted(members[1].payloads() + members[2].payloads()) == received[0], "it had acknowledged nothing"
     publisher.send(*(Publish(topic="t/1", payload=bytes((n,)), qos=1, packet_id=n) for n in range(1, 5)))
     bench.append_all()
     assert [len(member.payloads()) for member in members] == [0, 2, 2]

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
 import secrets
-import select
 import socket
 import time
 from collections import deque
@@ -24,6 +22,7 @@ from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
 from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.listeners.poller import Poller
 from tidegate_broker.listeners.refusal import explain_refusal
 from tidegate_broker.sessions.delivery import Delivery
 from tidegate_broker.sessions.session import Receipt, Session
@@ -39,6 +38,7 @@ from tidegate_runtime.tls.identity import ServerTls, peer_certificate
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.messages import ReceivedMessage
+from tidegate_wire.mqtt.states import State
 
 log = structlog.get_logger()
 
@@ -95,11 +95,13 @@ class MqttEndpoint:
         self._all_gone = asyncio.Event()
         self._all_gone.set()
         self._protocols: set[_ClientProtocol] = set()
+        self._newcomers: dict[_ClientProtocol, None] = {}
+        """The sockets that may not have sent CONNECT yet, oldest first."""
         self._listeners: list[asyncio.Server] = []
         self._acceptors: list[TlsAcceptor] = []
         self._tick_handle: asyncio.TimerHandle | None = None
         self._read_buffer = bytearray(READ_BYTES)
-        self._poller = _Poller(partial(self._end_turn, at_once=True))
+        self._poller = Poller(partial(self._end_turn, at_once=True))
         self._logins: dict[ServerConnection, asyncio.Task[None]] = {}
         """Clients that `access` looks at, until it has decided or they are gone."""
         self._server = Server(
@@ -368,17 +370,31 @@ class MqttEndpoint:
 
     def _connected(self, protocol: _ClientProtocol) -> bool:
         """Take a new connection, unless there are too many."""
-        if len(self._protocols) >= self._limits.connections_max + self._limits.spare_sockets_max:
+        if (
+            len(self._protocols) >= self._limits.connections_max + self._limits.spare_sockets_max
+            and not self._drop_silent()
+        ):
             self.stats.connections_refused += 1
             reason = f"server busy: connections_max is {self._limits.connections_max}"
             now_s = asyncio.get_running_loop().time()
             self._server.warnings.add("mqtt_server_busy", "", now_s, peer=protocol.connection.peer, reason=reason)
             return False
         self._protocols.add(protocol)
+        self._newcomers[protocol] = None
         self._all_gone.clear()
         self.stats.connections_accepted += 1
         self.stats.connections_now = len(self._protocols)
         return True
+
+    def _drop_silent(self) -> bool:
+        """Close the oldest socket that has not sent CONNECT, so that such sockets can't lock clients out."""
+        while self._newcomers:
+            del self._newcomers[oldest := next(iter(self._newcomers))]
+            if oldest.connection.state is State.AWAITING_CONNECT:
+                self.stats.connect_timeouts += 1
+                oldest.abort()
+                return True
+        return False
 
     def _judge_login(self, connection: ServerConnection, login: Login) -> None:
         self._logins[connection] = asyncio.get_running_loop().create_task(self._log_in(connection, login))
@@ -403,6 +419,7 @@ class MqttEndpoint:
 
     def _disconnected(self, protocol: _ClientProtocol) -> None:
         self._protocols.discard(protocol)
+        self._newcomers.pop(protocol, None)
         login = self._logins.pop(protocol.connection, None)
         if login is not None:
             login.cancel()
@@ -420,56 +437,10 @@ async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> Non
     await asyncio.gather(*pending, return_exceptions=True)
 
 
-class _Poller:
-    """Reads all plain sockets that are ready in one callback of the loop, and in one turn. asyncio's way from a socket
-    to its protocol costs more than passing on the one message that a device has sent.
-    """
-
-    def __init__(self, end_turn: Callable[[], None]) -> None:
-        self._end_turn = end_turn
-        self._watched: dict[int, _ClientProtocol] = {}
-        self._epoll: select.epoll
-        """Open while any is watched."""
-
-    def watch(self, descriptor: int, protocol: _ClientProtocol, loop: asyncio.AbstractEventLoop) -> None:
-        if not self._watched:
-            self._epoll = select.epoll()
-            loop.add_reader(self._epoll.fileno(), self._read, loop)
-        self._epoll.register(descriptor, select.EPOLLIN)
-        self._watched[descriptor] = protocol
-
-    def forget(self, descriptor: int, loop: asyncio.AbstractEventLoop) -> None:
-        del self._watched[descriptor]
-        self._epoll.unregister(descriptor)
-        if not self._watched:
-            loop.remove_reader(self._epoll.fileno())
-            self._epoll.close()
-
-    def _read(self, loop: asyncio.AbstractEventLoop) -> None:
-        now_s, watched = loop.time(), self._watched
-        for descriptor, _ in self._epoll.poll(0, len(watched)):
-            protocol = watched.get(descriptor)
-            if protocol is None:  # paused or closed by what another has sent
-                continue
-            try:
-                if data := os.read(descriptor, READ_BYTES):
-                    protocol.connection.receive(data, now_s)
-                else:
-                    protocol.close()
-            except BlockingIOError:
-                pass
-            except OSError:
-                protocol.abort()
-            except Exception as error:  # a fault of ours costs one connection, as in asyncio
-                loop.call_exception_handler({"message": "an MQTT connection failed", "exception": error})
-                protocol.abort()
-        self._end_turn()
-
-
 class _ClientProtocol(asyncio.BufferedProtocol):
     """One socket. All of them read into one buffer: what was read is handled before anyone reads again.
 
-    A plain one, without TLS or WebSocket, goes over to the `_Poller` with its first read, and again after each pause.
+    A plain one, without TLS or WebSocket, goes over to the `Poller` with its first read, and again after each pause.
     """
 
     connection: ServerConnection
