@@ -49,11 +49,14 @@ class EdgeStatus:
             lambda: (shutil.disk_usage(self._settings.data_dir), self._certificate_ends_ms())
         )
         age_ms = await self._log.backlog_age_ms()
+        complete_ms, oldest_ms = await self._log.complete_times_ms()
         report, wear = self.offline(session), self._log.wear
         return replace(
             report,
             online=True,
             oldest_event_time_ms=None if age_ms is None else report.time_ms - age_ms,
+            complete_ms=complete_ms,
+            streams=tuple(replace(stream, complete_ms=oldest_ms.get(stream.name)) for stream in report.streams),
             disk_free_bytes=disk.free,
             disk_total_bytes=disk.total,
             disk_written_bytes_day=round(wear.bytes_per_day),

@@ -65,7 +65,7 @@ class CompleteTimes:
         if self._streams is None:
             new = statuses.keys() - streams.keys()
             streams |= {name: _Stream(streams[_UNREPORTED].complete_ms) for name in new}
-        edge_ms = report.time_ms - COMMIT_MARGIN_MS
+        edge_ms = report.time_ms - COMMIT_MARGIN_MS if report.complete_ms is None else report.complete_ms
         edge_ms = min(edge_ms, written_ms)
         for name, stream in streams.items():
             status, proven = statuses.get(name), []
@@ -73,6 +73,8 @@ class CompleteTimes:
                 stream.awaited.clear()
             if status is None:
                 proven = [edge_ms] if statuses or report.backlog_events == 0 else []
+            elif report.complete_ms is not None:
+                proven = [edge_ms if status.complete_ms is None else min(edge_ms, status.complete_ms)]
             else:
                 stream.awaited = _thinned([*stream.awaited, (status.stored, edge_ms)])
                 proven = [time_ms for stored, time_ms in stream.awaited if stored <= status.freed]

@@ -43,6 +43,7 @@ class EventLog:
         self.clock: Callable[[], str] = str
         """Gives the header `edge-clock` of events that are appended; empty for none."""
         self._backlog_clock = committer.backlog_clock
+        self._appending_ms: list[int] = []  # receive times of the groups that are not committed yet
         self._edge = edge
         self._directory = directory
         self._lock = lock
@@ -101,7 +102,28 @@ class EventLog:
         if clock := self.clock():
             singly = [event for one in events for event in (one.one_by_one() if isinstance(one, EventBurst) else [one])]
             events = [event._replace(headers=((HEADER_CLOCK, clock), *(event.headers or ()))) for event in singly]
-        await self._writer.append(Group(events, note, count_events(events)))
+        received_ms = [one.event_time_ms if isinstance(one, EventBurst) else one.receive_time_ms for one in events[:1]]
+        self._appending_ms += received_ms
+        try:
+            await self._writer.append(Group(events, note, count_events(events)))
+        finally:
+            for time_ms in received_ms:
+                self._appending_ms.remove(time_ms)
+
+    async def complete_times_ms(self) -> tuple[int, dict[str, int]]:
+        """A time before which every received event was stored, and when each stream's oldest event was received.
+
+        Raises:
+            EventLogFailed: the log can't be read.
+        """
+        now_ms = time.time_ns() // 1_000_000
+        stored_ms = min([now_ms, *self._appending_ms])
+        oldest = await self._oldest_arrivals()
+        # The age on the steady clock gives the earlier time if the wall clock was set back since the event came.
+        return stored_ms, {
+            name: min(one[1], now_ms - self._backlog_clock.age_ms(self.stats, name, *one))
+            for name, one in oldest.items()
+        }
 
     async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:
         """Read tables that changes have made, as of the last commit.
@@ -170,13 +192,17 @@ class EventLog:
         Raises:
             EventLogFailed: the log can't be read.
         """
+        oldest = await self._oldest_arrivals()
+        return max((self._backlog_clock.age_ms(self.stats, name, *one) for name, one in oldest.items()), default=None)
+
+    async def _oldest_arrivals(self) -> dict[str, tuple[int, int]]:
+        """The sequence and receive time of the oldest event of each stream that has one."""
         oldest = {
             name: await self.read(name, 0, runs.UNLIMITED, _first_arrival, rows_max=1, bytes_max=1)
             for name, stream in self.stats.streams.items()
             if stream.events
         }
-        ages_ms = (self._backlog_clock.age_ms(self.stats, name, *one) for name, one in oldest.items() if one)
-        return max(ages_ms, default=None)
+        return {name: one for name, one in oldest.items() if one}
 
     @property
     def commits(self) -> CommitStats:

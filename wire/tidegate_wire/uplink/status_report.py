@@ -33,6 +33,8 @@ class StreamStatus:
     """Events stored since the log was made: the last sequence, since the first is 1."""
     freed: int
     """How many of them are not in the log any more: with the core, or written down as lost."""
+    complete_ms: int | None = None
+    """If events wait: every event of this stream that was received before this time has left the log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,6 +109,8 @@ class StatusReport:
     """Of the wanted settings that it runs with; 0: none."""
     settings_trouble: str = ""
     """Why it did not keep the last ones that it was sent."""
+    complete_ms: int | None = None
+    """Every event received before this time has left the log, except in streams with an earlier `complete_ms`."""
     streams: tuple[StreamStatus, ...] = ()
     devices: tuple[DeviceStatus, ...] = ()
     """The most recently heard first, as many as fit."""
@@ -170,6 +174,7 @@ class StatusReport:
             twin_address=get(fields, "twin_address", str, ""),
             settings_version=get(fields, "settings_version", int, 0),
             settings_trouble=get(fields, "settings_trouble", str, ""),
+            complete_ms=get_optional(fields, "complete_ms", int),
             streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
             devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
         )
@@ -182,7 +187,10 @@ def _list(fields: dict[str, Any], key: str) -> Sequence[Any]:
 
 def _stream(fields: Any) -> StreamStatus:
     return StreamStatus(
-        name=get(fields, "name", str), stored=get(fields, "stored", int), freed=get(fields, "freed", int)
+        name=get(fields, "name", str),
+        stored=get(fields, "stored", int),
+        freed=get(fields, "freed", int),
+        complete_ms=get_optional(fields, "complete_ms", int),
     )
 
 

@@ -1,0 +1,97 @@
+"""The time up to which an edge's events are complete."""
+
+from __future__ import annotations
+
+import random
+import time
+from datetime import UTC, datetime
+
+import pytest
+
+from tests.sdk.streams import Core
+from tidegate import CompletenessTracker, Consumer, StreamPartition
+from tidegate.complete_times import COMMIT_MARGIN_MS, CompleteTimes
+from tidegate_wire.uplink.status_report import StatusReport, StreamStatus, Watch
+
+NEVER = 2**62
+
+
+def report(time_ms, *streams, is_old=False, **fields):
+    return StatusReport(
+        edge="north",
+        online=True,
+        time_ms=time_ms,
+        complete_ms=None if is_old else time_ms,
+        streams=tuple(StreamStatus(name=n, stored=s, freed=f, complete_ms=ms) for n, s, f, ms in streams),
+        **fields,
+    )
+
+
+@pytest.mark.parametrize(("streams", "expected"), [(["a"], 900), (["a", "b"], 400), (["unused"], 900), (None, 400)])
+def test_only_the_backlog_of_the_chosen_streams_holds_the_time_back(streams, expected) -> None:
+    times = CompleteTimes(streams)
+    times.note(report(900, ("a", 5, 5, None), ("b", 5, 2, 400)), NEVER)
+    assert times.in_core() == {"north": expected}
+
+
+def test_a_last_will_a_fast_clock_and_a_duplicate_edge_id_do_not_advance_the_time() -> None:
+    times = CompleteTimes(["a"])
+    times.note(StatusReport(edge="north", online=False), 100)
+    assert times.in_core() == {"north": None}
+    times.note(report(NEVER), 200)
+    times.note(report(300, twin_address="10.0.0.2"), 300)
+    assert times.in_core() == {"north": 200}
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("seed", range(10))
+def test_no_event_arrives_before_a_time_that_was_called_complete(seed: int, *, is_old: bool) -> None:
+    chance, times, now_ms, is_online = random.Random(seed), CompleteTimes(["a", "b"]), 100_000, True
+    backlogs, stored = {"a": [], "b": []}, {"a": 0, "b": 0}
+    logs = {StreamPartition(stream, number): [] for stream in "ab" for number in range(3)}
+    offsets = dict.fromkeys(logs, 0)
+
+    def send_report():
+        oldest = {s: None if is_old else next(iter(backlogs[s]), None) for s in "ab"}
+        streams = [(s, stored[s], stored[s] - len(backlogs[s]), oldest[s]) for s in "ab"]
+        times.note(report(now_ms, *streams, is_old=is_old), now_ms)
+        times.checkpoint({partition: len(log) for partition, log in logs.items()})
+
+    for _ in range(600):
+        now_ms += chance.randrange(1, 20_000)
+        stream, partition = chance.choice("ab"), chance.choice(list(logs))
+        backlogs[stream].append(now_ms)
+        stored[stream] += 1
+        is_online ^= chance.random() < 0.03
+        if is_online:
+            for _ in range(min(chance.randrange(6), len(backlogs[partition.stream]))):
+                logs[partition].append(backlogs[partition.stream].pop(0))
+            send_report()
+        offsets[partition] = chance.randint(offsets[partition], len(logs[partition]))
+        unread = [*backlogs["a"], *backlogs["b"], *(ms for p, log in logs.items() for ms in log[offsets[p] :])]
+        assert (times.at(offsets).get("north") or 0) <= min(unread, default=NEVER)
+    backlogs, now_ms = {"a": [], "b": []}, now_ms + 60_000
+    send_report()
+    assert times.at({p: len(log) for p, log in logs.items()}) == {"north": now_ms - is_old * COMMIT_MARGIN_MS}
+
+
+async def test_the_tracker_waits_for_the_reader_and_asks_an_idle_edge_for_a_report(core: Core) -> None:
+    stream, time_ms = core.new_stream(), 1000 * (int(time.time()) - 7200)
+    core.produce(stream, 8)
+    producer = core.producer()
+    producer.produce("tidegate.watches", Watch(for_ms=0).encode(), partition=0)
+    producer.produce("tidegate.edges", b"[" * 100_000, b"south")
+    producer.produce("tidegate.edges", report(time_ms, (stream, 8, 8, None)).encode(), b"north")
+    assert producer.flush(20) == 0
+    complete = {"north": datetime.fromtimestamp(time_ms / 1000, UTC)}
+    async with (
+        CompletenessTracker(stream, core=core.address) as tracker,
+        Consumer(stream, core=core.address, until_end=True) as consumer,
+    ):
+        await anext(consumer)
+        assert await tracker.complete_up_to() == complete
+        assert await tracker.complete_up_to(consumer.next_offsets) == {"north": None}
+        assert len([event async for event in consumer]) == 7
+        assert await tracker.complete_up_to(consumer.next_offsets) == complete
+    async with Consumer("tidegate.watches", core=core.address, start={0: 1}) as watches:
+        assert Watch.decode((await anext(watches)).payload).edges == ("north",)
