@@ -116,6 +116,11 @@ def is_passing(error: KafkaError) -> bool:
     return not error.fatal() and (error.retriable() or error.code() in _UNREACHABLE)
 
 
+def is_unreadable(error: KafkaError) -> bool:
+    """Whether a record batch is damaged, too large, or in a format that librdkafka does not know."""
+    return error.code() in _DAMAGED or error.code() == KafkaError._NOT_IMPLEMENTED
+
+
 def is_rebalance(error: KafkaError) -> bool:
     """Whether a commit came between two generations of its group: the member has its partitions still."""
     return error.code() == KafkaError.REBALANCE_IN_PROGRESS

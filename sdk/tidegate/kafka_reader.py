@@ -24,6 +24,7 @@ from tidegate.event import Event, StreamPartition, to_event
 from tidegate.kafka_settings import Position, ReaderOptions
 from tidegate.offset_lookup import OffsetLookup
 from tidegate.stream_hint import streams_hint
+from tidegate.unreadable import OWN_RECORD_BYTES_MAX, OWN_STREAMS, BatchInspector, Unreadable
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -83,6 +84,8 @@ class KafkaReader:
         self._core_down = True  # until it answered once; that it never did is an error, not a warning
         self._partitions_checked_s = 0.0
         self._held: set[StreamPartition] = set()  # their messages are dropped until `begin`
+        self._inspector = BatchInspector(options)
+        self._failed: dict[StreamPartition, tuple[int, str]] = {}  # offset and reason of batches that can't be read
         self._rebalanced_s: float | None = None
         self._configuration = kafka_settings.configuration(options)
         self._identity = kafka_errors.Client(
@@ -140,7 +143,7 @@ class KafkaReader:
                 except KafkaException as error:
                     self._client.poll(0)
                     is_last_try = time.monotonic() >= end_s
-                    if not self.stop.is_set() and not _sets_security(self._options.client_options):
+                    if not self.stop.is_set() and not kafka_settings.sets_security(self._options.client_options):
                         kafka_errors.raise_if_misconfigured(self._identity, self._failure, is_last_try=is_last_try)
                     if self._failure is not None:
                         raise KafkaException(self._failure) from error
@@ -206,7 +209,8 @@ class KafkaReader:
                 messages = (first, *self._client.consume(events_max - 1, 0)) if events_max > 1 else (first,)
             if self._failure is not None:
                 raise KafkaException(self._failure)
-            events = self._to_events(messages)
+            events = self._without_oversized(self._to_events(messages))
+            self._pass_unreadable(is_drained=len(messages) < events_max and timeout_s > 0)
             self._resume_displaced()
             self._write_down_beginnings()
         self._revoke_commits = {}  # leaving the group must not commit them again, over newer ones
@@ -302,7 +306,8 @@ class KafkaReader:
         return seen & set(self._revoked) & self._positions.keys()
 
     def _is_delivering(self, partition: StreamPartition) -> bool:
-        return partition in self._positions and partition not in self._revoked and partition not in self._held
+        is_paused = partition in self._revoked or partition in self._held or partition in self._failed
+        return partition in self._positions and not is_paused
 
     def _until(self, partition: StreamPartition) -> int:
         """The offset at which delivery stops. With `until_end`, a partition that was added later counts as empty."""
@@ -341,6 +346,44 @@ class KafkaReader:
         except UnreachableError:
             return  # the connection is librdkafka's to mend; the next look is as good
 
+    # --- records that can't be read
+
+    def _pass_unreadable(self, *, is_drained: bool) -> None:
+        """Skip each batch that can't be read, or stay in front of it and raise the error at the next `read`."""
+        failed, self._failed = self._failed, {}
+        found = [self._inspector.measure(partition, *failure) for partition, failure in failed.items()]
+        if is_drained and not found and not self._core_down:
+            stalled = self._inspector.find_stall(self._positions, self._fetched_range)
+            found = [stalled] if stalled is not None and self._is_delivering(stalled.partition) else []
+        for one in found:
+            if one.first_offset >= self._until(one.partition):
+                self._reposition(one.partition, one.first_offset)  # after the end, so this run does not need it
+            elif self._options.skip_unreadable or one.partition.stream.startswith(OWN_STREAMS):
+                self._count_skipped(one)
+                self._reposition(one.partition, one.last_offset + 1)
+            else:
+                self._missed = one.error()
+                self._reposition(one.partition, one.first_offset)
+
+    def _fetched_range(self, partition: StreamPartition) -> tuple[int, int]:
+        return self._client.get_watermark_offsets(TopicPartition(*partition), cached=True)
+
+    def _without_oversized(self, events: list[Event]) -> list[Event]:
+        if not any(stream.startswith(OWN_STREAMS) for stream in self._options.streams):
+            return events
+        kept = []
+        for event in events:
+            if len(event.payload) > OWN_RECORD_BYTES_MAX and event.stream.startswith(OWN_STREAMS):
+                partition, reason = StreamPartition(event.stream, event.partition), f"{len(event.payload):,} bytes"
+                self._count_skipped(Unreadable(partition, event.offset, event.offset, f"the record has {reason}"))
+            else:
+                kept.append(event)
+        return kept
+
+    def _count_skipped(self, skipped: Unreadable) -> None:
+        self.skipped_events += skipped.last_offset - skipped.first_offset + 1
+        _log.warning("skipped %s, which can't be read: %s", skipped, skipped.reason)
+
     # --- what librdkafka tells us
 
     def _on_partition_error(self, message: Message, error: KafkaError) -> None:
@@ -353,6 +396,9 @@ class KafkaReader:
                 self._positions[partition] = max(self._positions[partition], min(offset, self._until(partition)))
         elif code == KafkaError._AUTO_OFFSET_RESET:
             self._displaced.update({partition} & self._positions.keys())
+        elif topic is not None and kafka_errors.is_unreadable(error):
+            if self._is_delivering(partition):
+                self._failed[partition] = max(self._positions[partition], message.offset() or 0, 0), error.str()
         elif self._is_about_no_group(error):
             pass
         elif code == KafkaError._MAX_POLL_EXCEEDED:
@@ -537,14 +583,9 @@ class KafkaReader:
 
     def _end(self, partition: StreamPartition) -> int:
         """The end offset as of the last Fetch, which is now: a Fetch is always waiting for what is new."""
-        _, end = self._client.get_watermark_offsets(TopicPartition(*partition), cached=True)
+        _, end = self._fetched_range(partition)
         return end if end >= 0 else self._offsets.watermarks(partition)[1]  # nothing fetched yet
 
 
 def _topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPartition]:
     return [TopicPartition(*partition, offset) for partition, offset in positions.items()]
-
-
-def _sets_security(client_options: Iterable[str]) -> bool:
-    """Whether librdkafka logs in differently than `login` says, so that a probe with `login` would mislead."""
-    return any(name.startswith(("security.", "ssl", "sasl", "enable.ssl.")) for name in client_options)

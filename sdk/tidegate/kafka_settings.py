@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal
@@ -182,3 +182,8 @@ def check_position(position: object) -> None:
     """Raise `ConfigError` unless this is a `Position`."""
     if position not in ("earliest", "latest") and not (isinstance(position, int) and 0 <= position < 2**63):
         raise ConfigError(f"{position!r} is not a position: give an offset of 0 or more, 'earliest' or 'latest'")
+
+
+def sets_security(client_options: Iterable[str]) -> bool:
+    """Whether librdkafka logs in differently than `login` says, so that a probe with `login` would mislead."""
+    return any(name.startswith(("security.", "ssl", "sasl", "enable.ssl.")) for name in client_options)

@@ -7,11 +7,13 @@ import signal
 import subprocess
 import sys
 
+import confluent_kafka
 import pytest
 
 from tests.sdk.streams import Core, numbers
 from tidegate import Consumer, StreamPartition
 from tidegate.errors import ConfigError, StreamTruncatedError
+from tidegate.kafka_settings import configuration
 
 
 async def test_a_nightly_job_reads_what_came_since_its_last_run(core: Core) -> None:
@@ -134,3 +136,10 @@ async def test_sigterm_commits_what_was_handled_and_leaves_the_group(core: Core)
     async with asyncio.timeout(30), Consumer(stream, core=core.address, group=stream) as consumer:  # a session is 45 s
         assert (await anext(consumer)).offset == 3
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+@pytest.mark.parametrize("chosen", [{}, {"group.protocol": "consumer"}])
+def test_the_group_protocol_is_named_and_librdkafka_accepts_either(chosen) -> None:
+    settings = configuration(Consumer("a", core="127.0.0.1:1", group="g", client_options=chosen)._options)
+    assert settings["group.protocol"] == chosen.get("group.protocol", "classic")
+    confluent_kafka.Consumer(settings | {"bootstrap.servers": "", "log_level": 0}).close()

@@ -52,6 +52,9 @@ def tail(
     ] = "latest",
     count: Annotated[int | None, typer.Option(min=1, help="End after this many events.", show_default=False)] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")] = False,
+    skip_unreadable: Annotated[
+        bool, typer.Option("--skip-unreadable", help="Skip and report record batches that can't be read.")
+    ] = False,
     timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
     login: LoginOptions,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
@@ -62,7 +65,9 @@ def tail(
         with extra_required("tail", "sdk"):
             import tidegate.consumer  # noqa: F401, PLC0415 # a missing client is said here, in one line
         resolved = login.resolve()
-        run_until_stopped(_tail(stream, core, start, count, timeout, login=resolved, as_json=as_json))
+        run_until_stopped(
+            _tail(stream, core, start, count, timeout, login=resolved, as_json=as_json, skip_unreadable=skip_unreadable)
+        )
 
 
 def _parse_start(text: str) -> Start:
@@ -84,13 +89,16 @@ async def _tail(
     *,
     login: Login,
     as_json: bool,
+    skip_unreadable: bool,
 ) -> None:
     from tidegate import Consumer  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
 
     to_line = _json_line if as_json else _text_line
     left = count
     with _ended_with_stdout():
-        async with Consumer(stream, core=core, start=start, timeout_s=timeout_s, login=login) as consumer:
+        async with Consumer(
+            stream, core=core, start=start, timeout_s=timeout_s, login=login, skip_unreadable=skip_unreadable
+        ) as consumer:
             async for events in consumer.batches():
                 shown: Sequence[Event] = events if left is None else events[:left]
                 sys.stdout.write("".join([to_line(event) for event in shown]))

@@ -1,0 +1,87 @@
+"""A record that can't be read costs only itself."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+import sys
+from datetime import timedelta
+
+import crc32c
+import pytest
+from confluent_kafka import Producer
+from kio.schema.produce.v8 import request as produce
+
+from tests.sdk.streams import Core
+from tidegate import Consumer
+from tidegate.errors import IntegrityError
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_wire.records import RecordBatchBuilder
+
+
+def batch(count=2, value=b"x", headers=()):
+    builder = RecordBatchBuilder()
+    for _ in range(count):
+        builder.append(1, b"device", value, headers)
+    return bytes(builder.build())
+
+
+def forged(codec):
+    """Three records that are junk, under a valid CRC."""
+    data = bytearray(batch(3)[:61] + b"\xff" * 30)
+    struct.pack_into(">i", data, 8, len(data) - 12)
+    struct.pack_into(">h", data, 21, codec)
+    struct.pack_into(">I", data, 17, crc32c.crc32c(bytes(data[21:])))
+    return bytes(data)
+
+
+async def stream_of(core: Core, *batches: bytes) -> str:
+    stream = core.new_stream(1)
+    async with KafkaAdmin(core.address) as admin:
+        for records in batches:
+            data = produce.PartitionProduceData(index=0, records=records)
+            topic = produce.TopicProduceData(name=stream, partition_data=(data,))
+            request = produce.ProduceRequest(acks=-1, timeout=timedelta(seconds=20), topic_data=(topic,))
+            assert not (await admin.call_node(1, request)).responses[0].partition_responses[0].error_code
+    return stream
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", [0, 4], ids=["malformed records", "malformed zstd"])
+async def test_an_unreadable_batch_is_an_error_that_names_the_option_which_skips_it(core: Core, codec: int) -> None:
+    stream = await stream_of(core, batch(), forged(codec), batch())
+    async with Consumer(stream, core=core.address) as consumer:
+        assert [(await anext(consumer)).offset for _ in range(2)] == [0, 1]
+        with pytest.raises(IntegrityError, match="offsets 2 to 4") as raised:
+            await anext(consumer)
+    assert "skip_unreadable=True" in raised.value.hint
+    async with Consumer(stream, core=core.address, until_end=True, skip_unreadable=True) as consumer:
+        assert [event.offset async for event in consumer] == [0, 1, 5, 6]
+        assert consumer.skipped_events == 3
+
+
+@pytest.mark.slow
+async def test_tail_skips_an_unreadable_first_batch_and_reports_it(core: Core) -> None:
+    stream = await stream_of(core, forged(0), batch())
+    words = ["tail", stream, "--core", core.address, "--from", "earliest", "--count", "2", "--skip-unreadable"]
+    pipe = asyncio.subprocess.PIPE
+    tail = await asyncio.create_subprocess_exec(sys.executable, "-m", "tidegate", *words, stdout=pipe, stderr=pipe)
+    printed, reported = await tail.communicate()
+    assert [line.split()[1] for line in printed.splitlines()] == [b"0:3", b"0:4"]
+    assert b"skipped offsets 0 to 2" in reported
+
+
+async def test_a_header_name_that_is_not_utf8_costs_only_the_headers(core: Core) -> None:
+    stream = await stream_of(core, batch(50, headers=[(b"\xff", b"1")]))
+    async with Consumer(stream, core=core.address, until_end=True) as consumer:
+        assert [(event.edge, event.headers, event.payload) async for event in consumer] == [("", (), b"x")] * 50
+
+
+async def test_a_huge_record_in_one_of_tidegates_own_streams_is_skipped(core: Core, caplog) -> None:
+    producer = Producer({"bootstrap.servers": core.address, "compression.type": "zstd", "message.max.bytes": 10**8})
+    for value in (b"0" * 5_000_000, b"{}"):
+        producer.produce("tidegate.commands", value, partition=0)
+    assert producer.flush(20) == 0
+    async with Consumer("tidegate.commands", core=core.address, until_end=True) as consumer:
+        assert [event.payload async for event in consumer] == [b"{}"]
+    assert "skipped offsets 0 to 0 of tidegate.commands[0]" in caplog.text
