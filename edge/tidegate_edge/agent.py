@@ -60,7 +60,7 @@ class Agent:
         self._endpoint: MqttEndpoint | None = None
         self._uplink: asyncio.Task[None] | None = None
         self._chores: list[asyncio.Task[None]] = []
-        """The watches on files of accounts and rules, `$SYS`, and commands."""
+        """The watches on files of accounts and rules, `$SYS`, commands, and the expiry of events."""
 
     async def start(self) -> Address:
         """Open the log, listen for devices, start the uplink; returns the address that is listened on.
@@ -91,6 +91,9 @@ class Agent:
         store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
         endpoint, addresses = await self._serve_devices(store, rules, downlink)
         self._chores.append(asyncio.create_task(downlink.run(endpoint), name="downlink"))
+        for name, policy in settings.stream_policies.items():
+            if policy.age_ms_max is not None:
+                self._chores.append(asyncio.create_task(self._log.keep_dropping_expired(name, policy.age_ms_max)))
         status = EdgeStatus(
             settings, self._log, endpoint, self._devices, lambda: (self.settings_version, self.settings_trouble)
         )

@@ -77,7 +77,7 @@ async def test_an_event_that_came_after_a_jump_has_its_own_age(tmp_path, machine
         third_ms = machine.wall_ms
         machine.wait(60_000)
         machine.wall_ms = 0
-        assert log._backlog_clock.age_ms(log.stats, "events", 3, third_ms) == 60_000
+        assert log._age_ms("events", 3, third_ms) == 60_000
 
 
 async def test_a_power_cut_keeps_the_age_of_an_idle_backlog(tmp_path, machine, monkeypatch):

@@ -18,6 +18,7 @@ from tidegate_edge.devices.broker_store import _Fold, encode_note
 from tidegate_edge.errors import EventLogClosed
 from tidegate_edge.event_log import Change, EventLog, SettleCut
 from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 MIB = 1024 * 1024
@@ -74,8 +75,8 @@ async def test_drop_oldest_drops_uncut_rows_and_writes_it_down(tmp_path: Path) -
         assert {loss["reason"] for loss in losses} == {"backlog full: oldest events dropped"}
 
 
-async def test_drop_oldest_takes_from_the_stream_that_has_most(tmp_path: Path) -> None:
-    limits = small_disk(backlog_events_max=500, when_full="drop_oldest")
+async def test_drop_oldest_takes_from_the_stream_with_the_lowest_priority(tmp_path: Path) -> None:
+    limits = small_disk(backlog_events_max=500, when_full="drop_oldest", policies={"alarms": StreamPolicy(priority=6)})
     async with open_log(tmp_path, "telemetry", "alarms", limits=limits) as log:
         await log.append([event(number, stream="alarms") for number in range(20)])
         for group in range(10):
@@ -96,7 +97,7 @@ async def test_drop_oldest_takes_events_when_everything_is_on_its_way(tmp_path, 
         assert kept == [*range(1, 101), *range(kept[100], 301)]
         assert len(kept) <= 130
         assert sum(loss["count"] for loss in losses) == 300 - len(kept)
-        assert len(losses) < 10
+        assert len(losses) <= 40, "at most one for each group"
 
 
 async def test_drop_oldest_takes_events_when_a_long_outage_has_filled_the_log_with_loss_records(tmp_path):

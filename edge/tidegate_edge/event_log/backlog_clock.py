@@ -63,9 +63,9 @@ class BacklogClock:
             if not appends:  # `meta` is only written together with a stream
                 transaction.stream(next(name for name, stream in state.streams.items() if stream.events))
 
-    def age_ms(self, stats: LogStats, stream: str, sequence: int, receive_time_ms: int) -> int:
-        """How long ago an event was received."""
-        until_ms = now_ms = self.now_ms()
+    def age_ms(self, stats: LogStats, stream: str, sequence: int, receive_time_ms: int, now_ms: int) -> int:
+        """How long before the steady time `now_ms` an event was received."""
+        until_ms = now_ms
         for span in reversed(stats.clock_spans):
             if span.first_sequences.get(stream, 0) <= sequence:
                 return now_ms - min(until_ms, max(span.start_ms, receive_time_ms - span.wall_ahead_ms))

@@ -19,6 +19,7 @@ from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.event import EventEncoder, Incoming
 from tidegate_edge.event_log.procedures import Procedures
+from tidegate_edge.event_log.retention import Retention
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.space import Reserve, free_bytes, is_out_of_space
 from tidegate_edge.event_log.state import LogLimits, LogState
@@ -230,9 +231,9 @@ class Committer:
         is_last = any(isinstance(change, Flush) and change.is_last for change in changes)
         if has_space or not groups:
             self.backlog_clock.note(transaction, appends=bool(groups), is_last=is_last)
-        appended = 0
+        appended, retention = 0, Retention(transaction, self.backlog_clock)
         for events, note, _ in groups:
-            if events and not (has_space and transaction.has_room()):
+            if events and not (has_space and retention.make_room(events)):
                 blocked = "backlog_full" if has_space else "disk_full"
                 break
             transaction.append(events)

@@ -14,11 +14,10 @@ from typing import Final
 
 from tidegate_edge.event_log import runs
 from tidegate_edge.event_log.changes import Change
-from tidegate_edge.event_log.event import NO_ROWS, Rows
+from tidegate_edge.event_log.event import NO_ROWS
 from tidegate_edge.event_log.state import LogState, StreamState, stored_meta
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import EventSequence
-from tidegate_wire.records.varint import decode_varint, encode_varint
 from tidegate_wire.uplink.resumption import EPOCHS_MAX, OPEN_END, Behind, Delivered, Epoch
 
 STEP_EVENTS_MAX: Final = 4_096
@@ -27,8 +26,6 @@ STEP_RUNS_MAX: Final = 16
 
 _SALT: Final = "SELECT CAST(value AS BLOB) FROM meta WHERE key = 'epoch_salt' AND value NOT NULL"
 _NAME_BYTES: Final = 8
-_FIELDS_BEFORE_SEQUENCE: Final = 5
-"""Behind the count of headers: names and values of `edge` and `topic`, and the name `sequence`."""
 
 
 def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> LogState:
@@ -105,7 +102,8 @@ class Renumber(Change[int]):
             rows, last = transaction.read(stream, below + 1, last), below
         if rows:
             transaction.remove(stream, rows.sequences[0], rows.sequences[-1])
-            runs.put_back(transaction.connection, stream, _shifted(rows, shift), transaction.now_ms)
+            moved = rows.renumbered([sequence + shift for sequence in rows.sequences])
+            runs.put_back(transaction.connection, stream, moved, transaction.now_ms)
             stream.format1_last = min(stream.format1_last, last)
             stream.stored_last = max(stream.stored_last, rows.sequences[-1] + shift)
         else:  # only now: until here a new start finds the log behind, and goes on with this
@@ -137,15 +135,3 @@ def _run_end(transaction: Transaction, stream: StreamState, direction: str, sequ
         (sequence, STEP_RUNS_MAX),
     ).fetchone()
     return int(row[0]) if row else 0
-
-
-def _shifted(rows: Rows, shift: int) -> Rows:
-    sequences, bodies = [sequence + shift for sequence in rows.sequences], []
-    for sequence, body in zip(sequences, rows.bodies, strict=True):
-        value_at = sum(decode_varint(body, 0))
-        _, at = decode_varint(body, sum(decode_varint(body, value_at)))
-        for _ in range(_FIELDS_BEFORE_SEQUENCE):
-            at = sum(decode_varint(body, at))
-        digits = b"%d" % sequence
-        bodies.append(body[:at] + encode_varint(len(digits)) + digits + body[sum(decode_varint(body, at)) :])
-    return Rows(sequences, rows.event_times_ms, rows.packet_ids, bodies)

@@ -21,6 +21,8 @@ RUN_BYTES: Final = 32 * 1024
 _RUN_OVERHEAD_BYTES: Final = 20
 INDEX_BYTES: Final = 14
 """What a run of records takes beside its bodies, and for each of them."""
+_FIELDS_BEFORE_SEQUENCE: Final = 5
+"""After the count of headers: the names and values of `edge` and `topic`, and the name `sequence`."""
 _THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 
 TEMPLATES_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -121,6 +123,28 @@ class Rows:
             self.packet_ids + later.packet_ids,
             self.bodies + later.bodies,
         )
+
+    @classmethod
+    def joined(cls, parts: Sequence[Rows]) -> Rows:
+        """Many parts, one after the other."""
+        return cls(
+            [sequence for part in parts for sequence in part.sequences],
+            [time_ms for part in parts for time_ms in part.event_times_ms],
+            array("H", [packet_id for part in parts for packet_id in part.packet_ids]),
+            [body for part in parts for body in part.bodies],
+        )
+
+    def renumbered(self, sequences: list[int]) -> Rows:
+        """The same events under other sequences, also in their headers."""
+        bodies = []
+        for sequence, body in zip(sequences, self.bodies, strict=True):
+            value_at = sum(decode_varint(body, 0))
+            _, at = decode_varint(body, sum(decode_varint(body, value_at)))
+            for _ in range(_FIELDS_BEFORE_SEQUENCE):
+                at = sum(decode_varint(body, at))
+            digits = b"%d" % sequence
+            bodies.append(body[:at] + encode_varint(len(digits)) + digits + body[sum(decode_varint(body, at)) :])
+        return Rows(sequences, self.event_times_ms, self.packet_ids, bodies)
 
     @property
     def size_bytes(self) -> int:
@@ -277,6 +301,12 @@ def receive_time_ms(body: bytes) -> int:
     """When the edge received the event, by its wall clock."""
     _key, _value, _edge, _topic, _sequence, received, *_ = decode_body(body)
     return int(received)
+
+
+def topic_of(body: bytes) -> bytes:
+    """The MQTT topic of an event."""
+    _key, _value, _edge, topic, *_ = decode_body(body)
+    return topic
 
 
 def bodies_at(count: int) -> int:

@@ -117,6 +117,12 @@ def encode(encoder: EventEncoder, rows: Iterable[Sequence[Any]]) -> Rows:
         raise Damage(f"a row of format 1 is no event: {error}") from error
 
 
+def stored_bytes(connection: sqlite3.Connection, queue: int, first: int, last: int) -> int:
+    """About what the rows from `first` to `last` take."""
+    sql = f"SELECT total(length(payload) + length(topic)) FROM format1_{queue} WHERE sequence BETWEEN ? AND ?"
+    return int(connection.execute(sql, (first, last)).fetchone()[0])
+
+
 def remove(connection: sqlite3.Connection, queue: int, first: int, last: int, but: Sequence[int]) -> int:
     """Delete rows; returns how many there were."""
     return connection.execute(

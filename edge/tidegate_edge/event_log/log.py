@@ -8,7 +8,9 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
+
+import structlog
 
 from tidegate_edge.errors import EventLogFailed
 from tidegate_edge.event_log import runs
@@ -18,13 +20,21 @@ from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
 from tidegate_edge.event_log.database import Database
 from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events, receive_time_ms
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, prepare_directory, suspect
+from tidegate_edge.event_log.retention import DropExpired
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear
 from tidegate_edge.event_log.writer import Writer
 from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.uplink.event import HEADER_CLOCK, LOSS_STREAM
 
+EXPIRY_PAUSE_S_MAX: Final = 600.0
+_STREAM_FULL_HINT: Final = (
+    "its publishers are paused until the uplink makes room; see the stream's backlog_bytes_max and when_full"
+)
+
 T = TypeVar("T")
+
+log = structlog.get_logger()
 
 
 class EventLog:
@@ -44,6 +54,16 @@ class EventLog:
         """Gives the header `edge-clock` of events that are appended; empty for none."""
         self._backlog_clock = committer.backlog_clock
         self._appending_ms: list[int] = []  # receive times of the groups that are not committed yet
+        self.refusing: frozenset[str] = frozenset()
+        """The streams that are at their own limit and do not drop. The caller has to hold their events back."""
+        self._limits = limits = committer.limits
+        self._refuses_at = {
+            name: policy.backlog_bytes_max
+            for name, policy in limits.policies.items()
+            if policy.backlog_bytes_max is not None and not limits.drops(name)
+        }
+        self._warned: set[str] = set()
+        self._note_refusing()
         self._edge = edge
         self._directory = directory
         self._lock = lock
@@ -120,10 +140,7 @@ class EventLog:
         stored_ms = min([now_ms, *self._appending_ms])
         oldest = await self._oldest_arrivals()
         # The age on the steady clock gives the earlier time if the wall clock was set back since the event came.
-        return stored_ms, {
-            name: min(one[1], now_ms - self._backlog_clock.age_ms(self.stats, name, *one))
-            for name, one in oldest.items()
-        }
+        return stored_ms, {name: min(one[1], now_ms - self._age_ms(name, *one)) for name, one in oldest.items()}
 
     async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:
         """Read tables that changes have made, as of the last commit.
@@ -193,7 +210,7 @@ class EventLog:
             EventLogFailed: the log can't be read.
         """
         oldest = await self._oldest_arrivals()
-        return max((self._backlog_clock.age_ms(self.stats, name, *one) for name, one in oldest.items()), default=None)
+        return max((self._age_ms(name, *one) for name, one in oldest.items()), default=None)
 
     async def _oldest_arrivals(self) -> dict[str, tuple[int, int]]:
         """The sequence and receive time of the oldest event of each stream that has one."""
@@ -203,6 +220,45 @@ class EventLog:
             if stream.events
         }
         return {name: one for name, one in oldest.items() if one}
+
+    async def has_expired(self, stream: str) -> bool:
+        """Whether the oldest event that is in no batch is older than the stream allows.
+
+        Raises:
+            EventLogFailed: the log can't be read.
+        """
+        age_ms_max, state = self._limits.policy(stream).age_ms_max, self.stats.streams[stream]
+        if age_ms_max is None or not state.uncut:
+            return False
+        oldest = await self.read(stream, state.first_uncut, runs.UNLIMITED, _first_arrival, rows_max=1, bytes_max=1)
+        return oldest is not None and self._age_ms(stream, *oldest) > age_ms_max
+
+    async def drop_expired(self, stream: str) -> bool:
+        """Drop some megabytes of the stream's expired events, with a loss record. Returns whether none is left.
+
+        Raises:
+            EventLogFailed: the log can't be read or written.
+            EventLogClosed: it is closed.
+        """
+        if not await self.has_expired(stream):
+            return True
+        return await self.change(DropExpired(stream=stream, clock=self._backlog_clock))
+
+    async def keep_dropping_expired(self, stream: str, age_ms_max: int) -> None:
+        """Free the disk of expired events that nobody asks for, until cancelled.
+
+        The pauses grow during an outage, so that it leaves few loss records.
+
+        Raises:
+            EventLogFailed: the log can't be read or written.
+        """
+        shortest_s = pause_s = min(max(1.0, age_ms_max / 1000 / 16), EXPIRY_PAUSE_S_MAX / 10)
+        while True:
+            await asyncio.sleep(shortest_s if stream in self.refusing else pause_s)
+            lost = self.stats.losses["expired"]
+            while not await self.drop_expired(stream):
+                pass
+            pause_s = min(2 * pause_s, EXPIRY_PAUSE_S_MAX) if self.stats.losses["expired"] > lost else shortest_s
 
     @property
     def commits(self) -> CommitStats:
@@ -245,8 +301,23 @@ class EventLog:
             await self._database.close()
         self._lock.release()
 
+    def _age_ms(self, stream: str, sequence: int, received_ms: int) -> int:
+        return self._backlog_clock.age_ms(self.stats, stream, sequence, received_ms, self._backlog_clock.now_ms())
+
+    def _note_refusing(self) -> None:
+        streams = self.stats.streams
+        refusing = frozenset(
+            name for name, size in self._refuses_at.items() if streams[name].events and streams[name].size_bytes >= size
+        )
+        for name in refusing - self._warned:
+            log.error("event_log.stream_full", stream=name, hint=_STREAM_FULL_HINT)
+        self._warned = {name for name in self._warned | refusing if streams[name].events}
+        self.refusing = refusing
+
     def _committed(self, stats: LogStats) -> None:
         self.stats = stats
+        if self._refuses_at:
+            self._note_refusing()
         for listener in self._listeners:
             listener(stats)
 

@@ -120,6 +120,11 @@ def open_log(
     _with_reserve(lambda: _prepare(connection, edge, streams), path, limits)
     committer = Committer(connection, path, edge, begin_epochs(connection, edge, _load(connection)), limits)
     for stream in committer.state.streams.values():
+        if limits.policy(stream.name).backlog_bytes_max is None:
+            stream.stored_bytes = None
+        elif stream.stored_bytes is None:
+            stream.stored_bytes = runs.stored_bytes(connection, stream, 0)
+    for stream in committer.state.streams.values():
         if (plan := stream.plan) is not None:  # the last process may have made this cut, and sent it
             rows = runs.read(connection, edge, stream, stream.first_uncut, runs.UNLIMITED)
             if len(rows) != stream.uncut:

@@ -71,7 +71,9 @@ def read(
 
 
 def inserting(stream: StreamState, runs: Sequence[Run], now_ms: int) -> list[Statement]:
-    """What stores runs whose sequences no other has."""
+    """The statements that store runs whose sequences no other run has. Adds the runs to the stream's size."""
+    if stream.stored_bytes is not None:
+        stream.stored_bytes += sum([len(run.data) for run in runs])
     statements: list[Statement] = []
     for start in range(0, len(runs), _INSERT_RUNS_MAX):
         values: list[object] = []
@@ -91,7 +93,12 @@ def put_back(connection: sqlite3.Connection, stream: StreamState, rows: Rows, st
 def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last: int, but: Rows) -> int:
     """Take the events from `first` to `last` out, none of which is in the head; returns how many went."""
     table = f"runs_{stream.queue}"
-    count = format1.remove(connection, stream.queue, first, last, but.sequences) if first <= stream.format1_last else 0
+    count = 0
+    if first <= stream.format1_last:
+        before_bytes = format1.stored_bytes(connection, stream.queue, first, last)
+        count = format1.remove(connection, stream.queue, first, last, but.sequences)
+        if stream.stored_bytes is not None:
+            stream.stored_bytes -= before_bytes - format1.stored_bytes(connection, stream.queue, first, last)
     at_or_after = f"(SELECT min(last_sequence) FROM {table} WHERE last_sequence >= ?)"
     ends = connection.execute(
         f"SELECT last_sequence, stored_ms, run FROM {table} WHERE last_sequence IN ({at_or_after}, {at_or_after})",
@@ -101,7 +108,10 @@ def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last
         return count
     span = (first, max(last, *(end for end, _, _ in ends)))
     where = f"FROM {table} WHERE last_sequence BETWEEN ? AND ?"
-    count += int(connection.execute(f"SELECT sum(events) {where}", span).fetchone()[0])
+    events, size_bytes = connection.execute(f"SELECT sum(events), sum(length(run)) {where}", span).fetchone()
+    count += int(events)
+    if stream.stored_bytes is not None:
+        stream.stored_bytes -= size_bytes
     connection.execute(f"DELETE {where}", span)
     for _, stored_ms, run in ends:
         rows = unpack_runs(stream.name, run)
@@ -111,6 +121,16 @@ def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last
     but = but.between(stream.format1_last + 1, UNLIMITED)
     put_back(connection, stream, but, ends[-1][1])
     return count - len(but)
+
+
+def stored_bytes(connection: sqlite3.Connection, stream: StreamState, first: int, last: int = UNLIMITED) -> int:
+    """The size of the runs that end from `first` to `last`. Looks at each of them."""
+    (size_bytes,) = connection.execute(
+        f"SELECT total(length(run)) FROM runs_{stream.queue} WHERE last_sequence BETWEEN ? AND ?", (first, last)
+    ).fetchone()
+    if stream.format1_last:
+        size_bytes += format1.stored_bytes(connection, stream.queue, first, last)
+    return int(size_bytes)
 
 
 def sweeping(stream: StreamState) -> list[Statement]:

@@ -168,7 +168,7 @@ def _rebuild(remains: _Remains, new: sqlite3.Connection, edge: str) -> tuple[int
     state.streams = {LOSS_STREAM: StreamState(0, LOSS_STREAM)} | remains.streams
     gaps = {}
     for queue, (name, stream) in enumerate(state.streams.items(), start=1):
-        stream.queue = queue
+        stream.queue, stream.stored_bytes = queue, None
         schema.create_queue(new, stream.row())
         gaps[name] = _refill(new, stream, remains.events(name), now_ms)
         new.execute("REPLACE INTO queues (id, stream, state, crc) VALUES (?, ?, ?, ?)", stream.row())

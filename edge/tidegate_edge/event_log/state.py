@@ -13,12 +13,12 @@ from crc32c import crc32c
 
 from tidegate_edge.event_log.batches import BATCH_FIELDS, CutBatch, CutPlan
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
-from tidegate_edge.stream_policy import StreamPolicy, WhenFull
+from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy, WhenFull
 from tidegate_runtime.observability.metric import COUNT_BOUNDS, Histogram
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.resumption import Epoch
 
-LossReason = Literal["backlog_full", "refused", "too_large", "damaged"]
+LossReason = Literal["backlog_full", "refused", "too_large", "damaged", "expired"]
 
 _MIB = 1024 * 1024
 _FIRST: Final = EventSequence(1)
@@ -51,6 +51,14 @@ class LogLimits:
     wal_bytes_max: int = 64 * _MIB
     """The write-ahead log beyond which the writer waits for readers, so that it can begin again at its start."""
 
+    def policy(self, stream: str) -> StreamPolicy:
+        """The policy of any stream."""
+        return self.policies.get(stream, DEFAULT_POLICY)
+
+    def drops(self, stream: str) -> bool:
+        """Whether the stream gives up its oldest events at a limit."""
+        return (self.policy(stream).when_full or self.when_full) == "drop_oldest"
+
 
 @dataclass(slots=True)
 class StreamState:
@@ -80,6 +88,8 @@ class StreamState:
     stored_last: int = 0
     """The tables have rows that end above `swept`, up to here."""
     format1_last: int = 0
+    stored_bytes: int | None = None
+    """Of its rows in the tables. Only counted for a stream with a limit in bytes."""
 
     @classmethod
     def of(cls, queue: int, name: str, text: str, crc: int) -> StreamState:
@@ -93,6 +103,7 @@ class StreamState:
         stored = json.loads(text)
         batches = tuple(CutBatch.of(name, values) for values in stored.get("batches", ()))
         self = cls(queue, name, stored["next"], stored.get("uncut", stored["kept"]), stored["events"], batches)
+        self.stored_bytes = stored.get("bytes")
         if "plan" in stored:
             producer_id, epoch, device_partitions, partition, *bases = stored["plan"]
             self.plan = CutPlan(producer_id, epoch, device_partitions, partition, dict(bases))
@@ -106,6 +117,8 @@ class StreamState:
             text += f',"uncut":{self.first_uncut},"batches":{_numbers([*map(_batch_values, self.batches)])}'
         if self.plan is not None and self.is_cut_implied:
             text += f',"plan":{_numbers([*self.plan[:4], *self.plan.base_sequences.items()])}'
+        if self.stored_bytes is not None:
+            text += f',"bytes":{self.stored_bytes:13}'  # a fixed width, because it changes while the head is fitted
         text += "}"
         return self.queue, self.name, text, crc32c(f"{self.name}{text}".encode())
 
@@ -117,6 +130,11 @@ class StreamState:
     def uncut(self) -> int:
         """Events from `first_uncut` on."""
         return self.events - sum([batch.record_count for batch in self.batches]) if self.batches else self.events
+
+    @property
+    def size_bytes(self) -> int:
+        """What counts against the stream's own `backlog_bytes_max`."""
+        return (self.stored_bytes or 0) + self.head.size_bytes
 
     @property
     def first_kept(self) -> int:

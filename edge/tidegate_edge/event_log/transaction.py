@@ -24,16 +24,6 @@ LOSS_TOPIC: Final = "tidegate/losses"
 SWEEP_EVENTS: Final = 1_024
 """While events arrive, acknowledged runs are deleted when they have so many, or when no other run is left."""
 
-_DROPPED_PART: Final = 64
-"""A full log drops a 64th of a stream at once, so that loss records stay few."""
-
-_DROPPED_MIN: Final = 32
-"""And no less than this: a loss record is an event too, and dropping one to write one down would make no room."""
-
-_NEWEST_SHARE: Final = 0.25
-"""Of a limit, what `drop_oldest` leaves to the newest events, even beyond it. Batches on their way and loss records
-can't be dropped, and stay for as long as the uplink is away."""
-
 _PAGE_OVERHEAD_BYTES: Final = 40
 _ROW_OVERHEAD_BYTES: Final = 20
 """What SQLite needs of the head's page for itself and the row of notes, and for each further row."""
@@ -166,9 +156,18 @@ class Transaction:
                 self.connection.execute("REPLACE INTO meta VALUES ('host_bytes', ?)", (self.state.host_bytes,))
             self._folds_from_bytes = None
 
-    def read(self, stream: StreamState, first: int, last: int, rows_max: int = runs.UNLIMITED) -> Rows:
+    def read(
+        self,
+        stream: StreamState,
+        first: int,
+        last: int,
+        rows_max: int = runs.UNLIMITED,
+        bytes_max: int = runs.UNLIMITED,
+    ) -> Rows:
         """Events as of this transaction."""
-        return runs.read(self.connection, self._encoder.edge, stream, first, last, rows_max=rows_max)
+        return runs.read(
+            self.connection, self._encoder.edge, stream, first, last, rows_max=rows_max, bytes_max=bytes_max
+        )
 
     def remove(self, stream: StreamState, first: int, last: int, but: Rows = NO_ROWS) -> int:
         """Take events out of the middle of a stream; returns how many went."""
@@ -176,28 +175,37 @@ class Transaction:
             self._spill(stream)
         return runs.remove(self.connection, stream, first, last, but)
 
-    def has_room(self) -> bool:
-        """Whether a further group fits into the limits, after dropping the oldest events where that is the policy."""
-        if not self._is_full():
-            return True
-        self._free(at_once=True)
-        if self.limits.when_full == "refuse":
-            return not self._is_full()
-        dropped: dict[str, tuple[int, int, int]] = {}
-        while (victim := self._victim()) is not None:
-            first, last, count = self._drop_oldest(self.stream(victim.name))
-            known_first, _, known_count = dropped.get(victim.name, (first, last, 0))
-            dropped[victim.name] = (known_first, last, known_count + count)
-        for name, (first, last, count) in dropped.items():
-            self.add_loss(name, first, last, count, why="backlog_full", reason="backlog full: oldest events dropped")
-        return True
+    def used_bytes(self) -> int:
+        """What counts against `backlog_bytes_max`, with the events of this transaction."""
+        self._measure()
+        return self.state.used_bytes + max(0, self._appended_bytes - self.spilled_bytes)
+
+    def free(self, *, at_once: bool) -> None:
+        """Delete the runs whose events have left the log. Unless `at_once`, a few may wait for more."""
+        for known in list(self.state.streams.values()):
+            if not known.settled and known.swept >= known.stored_last:
+                continue
+            kept = known.first_kept
+            for first, last in known.settled:
+                stream = self.stream(known.name)
+                stream.settled = ()
+                if last >= kept:
+                    self.remove(stream, first, last)
+            gone = min(kept - 1, known.stored_last) - known.swept
+            is_weighed = known.stored_bytes is not None
+            if gone > 0 and (at_once or is_weighed or gone >= SWEEP_EVENTS or kept > known.stored_last):
+                stream = self.stream(known.name)
+                if stream.stored_bytes is not None:
+                    stream.stored_bytes -= runs.stored_bytes(self.connection, stream, 0, kept - 1)
+                self._add(*runs.sweeping(stream))
+                stream.swept, self.has_swept = kept - 1, True
 
     def finish(self, *, copies_states: bool = False) -> None:
         """Add the state; the last thing before `write`. With `copies_states` it goes to `queues` as well, from where
         a damaged head's loss can be told.
         """
         state = self.state
-        self._free(at_once=not self._appended_bytes)
+        self.free(at_once=not self._appended_bytes)
         for name in state.unwritten:
             stream = self.stream(name)
             stream.head = stream.head.between(stream.first_kept, runs.UNLIMITED)
@@ -235,22 +243,6 @@ class Transaction:
             self._appended_bytes += len(run.data)
         stream.next_sequence = EventSequence(packed[-1].last_sequence + 1)
         return packed
-
-    def _free(self, *, at_once: bool) -> None:
-        for known in list(self.state.streams.values()):
-            if not known.settled and known.swept >= known.stored_last:
-                continue
-            kept = known.first_kept
-            for first, last in known.settled:
-                stream = self.stream(known.name)
-                stream.settled = ()
-                if last >= kept:
-                    self.remove(stream, first, last)
-            gone = min(kept - 1, known.stored_last) - known.swept
-            if gone > 0 and (at_once or gone >= SWEEP_EVENTS or kept > known.stored_last):
-                stream = self.stream(known.name)
-                self._add(*runs.sweeping(stream))
-                stream.swept, self.has_swept = kept - 1, True
 
     def _fit_head(self) -> None:
         """Move out of the head what its page has no room for: notes, events, states, whichever helps."""
@@ -301,6 +293,8 @@ class Transaction:
         if rows:
             self._store(stream, pack_records(stream.name, rows))
             stream.head = staying
+            if stream.stored_bytes is not None and stream.name in self.state.head:
+                self.state.head = {**self.state.head, stream.name: stream.row()}
 
     def _store(self, stream: StreamState, packed: Sequence[Run]) -> None:
         if stream.swept >= stream.stored_last:
@@ -314,48 +308,6 @@ class Transaction:
         """A draft goes by the sizes that it began with, for as long as it has no statement."""
         if self._connection is not None or self.statements:
             self.state.file_bytes, self.state.free_bytes = used_bytes(self.connection, self.state.page_bytes)
-
-    def _is_full(self) -> bool:
-        events_max = self.limits.backlog_events_max
-        return (events_max is not None and self.state.events >= events_max) or self._is_full_of_bytes()
-
-    def _is_full_of_bytes(self) -> bool:
-        limits, state = self.limits, self.state
-        self._measure()
-        size_bytes = state.used_bytes + max(0, self._appended_bytes - self.spilled_bytes)
-        return size_bytes >= limits.backlog_bytes_max and state.events > 0  # or refused batches could block it for good
-
-    def _victim(self) -> StreamState | None:
-        """The stream whose oldest uncut events have to go, if any."""
-        streams = [stream for stream in self.state.streams.values() if stream.uncut and stream.name != LOSS_STREAM]
-        uncut, events_max = sum(stream.uncut for stream in streams), self.limits.backlog_events_max
-        must_drop = events_max is not None and self.state.events >= events_max and uncut >= _NEWEST_SHARE * events_max
-        if not must_drop and self._is_full_of_bytes():
-            must_drop = uncut >= _DROPPED_MIN * _DROPPED_PART or (  # so many are not weighed
-                sum(_uncut_bytes(self.connection, stream) for stream in streams)
-                >= _NEWEST_SHARE * self.limits.backlog_bytes_max
-            )
-        return max(streams, key=lambda stream: stream.uncut, default=None) if must_drop else None
-
-    def _drop_oldest(self, stream: StreamState) -> tuple[int, int, int]:
-        oldest = self.read(stream, stream.first_uncut, runs.UNLIMITED, rows_max=1)
-        if not oldest:
-            raise Damage(f"{stream.name} has none of its {stream.uncut} uncut events")
-        first = oldest.sequences[0]
-        last = min(stream.next_sequence, first + max(_DROPPED_MIN, stream.uncut // _DROPPED_PART)) - 1
-        count = self.remove(stream, first, last)
-        stream.events -= count
-        stream.first_uncut = EventSequence(last + 1)
-        return first, last, count
-
-
-def _uncut_bytes(connection: sqlite3.Connection, stream: StreamState) -> int:
-    """About what the uncut events take; looks at each of their runs."""
-    sums = [f"SELECT total(length(run)) FROM runs_{stream.queue} WHERE last_sequence >= ?"]
-    if stream.first_uncut <= stream.format1_last:
-        sums.append(f"SELECT total(length(payload) + length(topic)) FROM format1_{stream.queue} WHERE sequence >= ?")
-    stored_bytes = sum(connection.execute(one, (stream.first_uncut,)).fetchone()[0] for one in sums)
-    return int(stored_bytes) + stream.head.size_bytes
 
 
 def read_notes(connection: sqlite3.Connection) -> bytes:

@@ -68,6 +68,8 @@ class Backlog:
 
     async def cut(self, wanted: CutWanted, limit: SizeLimit) -> tuple[tuple[CutBatch, ...], int] | None:
         """The batches, written down, and their bytes before compression; None if there is nothing to send of it."""
+        if not await self._log.drop_expired(wanted.stream):
+            return None
         ahead = self._ahead.pop(wanted.stream, None)
         async with self._log.cutting(wanted.stream):
             state = self._log.stats.streams[wanted.stream]
