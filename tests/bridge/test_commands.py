@@ -243,6 +243,7 @@ async def test_commands_and_answers_need_not_one_free_byte(site, tmp_path, monke
             assert (pump.got, valve.got) == ([], [b"open"])
 
 
+@pytest.mark.peer("mosquitto")
 @pytest.mark.parametrize("shared", [True, False])
 async def test_two_bridges_behind_a_broker_carry_each_command_once(site, shared):
     with mosquitto(site, "max_packet_size 20000\n") as port:

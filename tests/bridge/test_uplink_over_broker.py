@@ -45,11 +45,13 @@ async def _send_and_count(stage: Stage, port: int, bridges: int, **settings: obj
 EXPECTED = [b"event %d" % sequence for sequence in range(BATCHES)]
 
 
+@pytest.mark.peer("mosquitto")
 async def test_through_mosquitto(stage: Stage, mosquitto: str, tmp_path: Path) -> None:
     with mosquitto_broker(mosquitto, tmp_path) as port:
         assert await _send_and_count(stage, port, bridges=1) == EXPECTED
 
 
+@pytest.mark.peer("mosquitto")
 async def test_two_bridges_share_the_batches_of_one_edge_at_mosquitto_and_keep_their_order(
     stage: Stage, mosquitto: str, tmp_path: Path
 ) -> None:
@@ -57,6 +59,7 @@ async def test_two_bridges_share_the_batches_of_one_edge_at_mosquitto_and_keep_t
         assert await _send_and_count(stage, port, bridges=2) == EXPECTED
 
 
+@pytest.mark.peer("mosquitto")
 async def test_two_bridges_that_both_take_every_batch_store_each_once(
     stage: Stage, mosquitto: str, tmp_path: Path
 ) -> None:
@@ -69,6 +72,7 @@ async def test_through_a_broker_without_mqtt_5_and_without_shared_subscriptions(
         assert await _send_and_count(stage, port, bridges=1) == EXPECTED
 
 
+@pytest.mark.peer("mosquitto")
 async def test_presence_through_mosquitto_with_the_last_will(stage: Stage, mosquitto: str, tmp_path: Path) -> None:
     with mosquitto_broker(mosquitto, tmp_path) as port:
         core = await stage.core()
@@ -80,6 +84,7 @@ async def test_presence_through_mosquitto_with_the_last_will(stage: Stage, mosqu
                 values = [record.value for record in await stage.read(core, EDGES_STREAM)]
 
 
+@pytest.mark.peer("mosquitto")
 async def test_a_broker_that_refuses_the_bridge_is_tried_again(stage: Stage, mosquitto: str, tmp_path: Path) -> None:
     core = await stage.core()
     port = free_port()
@@ -97,6 +102,7 @@ async def test_a_broker_that_refuses_the_bridge_is_tried_again(stage: Stage, mos
             assert (await edge.say_hello("telemetry")).producer_id is not None
 
 
+@pytest.mark.peer("mosquitto")
 async def test_a_broker_that_restarts_is_joined_again(stage: Stage, mosquitto: str, tmp_path: Path) -> None:
     core = await stage.core()
     port = free_port()
@@ -120,6 +126,7 @@ async def test_a_broker_that_restarts_is_joined_again(stage: Stage, mosquitto: s
     assert [record.value for record in await stage.read(core, "telemetry")] == [b"event 0", b"event 1"]
 
 
+@pytest.mark.peer("mosquitto")
 async def test_other_topics_at_the_broker_are_none_of_the_bridges_business(
     stage: Stage, mosquitto: str, tmp_path: Path
 ) -> None:

@@ -108,6 +108,7 @@ def test_no_wrong_line_costs_another_account(seed: int) -> None:
     assert max(len(str(mistake)) for mistake in mistakes) < 500
 
 
+@pytest.mark.peer("mosquitto_passwd")
 def test_what_mosquitto_passwd_writes_is_read(tmp_path: Path) -> None:
     tool, file = require_peer("mosquitto_passwd"), tmp_path / "passwords"
     subprocess.run([tool, "-c", "-b", file, "new", "first pass"], check=True, timeout=20)

@@ -209,6 +209,7 @@ async def test_it_gets_to_an_end_on_a_node_that_is_always_busy(
     assert scrub.scrubber.stats.bytes_checked == partition.log.size_bytes
 
 
+@pytest.mark.skipif(not hasattr(os, "RWF_NOWAIT"), reason="this Python was built without RWF_NOWAIT")
 def test_what_was_not_cached_is_not_cached_after_it_was_read(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(os.urandom(PIECE_BYTES))

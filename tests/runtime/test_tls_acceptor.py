@@ -183,6 +183,7 @@ async def test_plain_text_is_refused(authority: Authority) -> None:
         assert listener.refused == ["it does not speak TLS"]
 
 
+@pytest.mark.peer("openssl")
 async def test_a_client_that_does_not_believe_us_is_told_of(authority: Authority, tmp_path: Path) -> None:
     suspicious = Authority(tmp_path / "other").identity("oslo-3")
     async with listening(authority.identity("server")) as listener:

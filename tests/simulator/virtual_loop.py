@@ -266,9 +266,9 @@ class VirtualExecutor(Executor):
 
 
 def _make_task(
-    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], *, context: Context | None = None
+    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], *, context: Context | None = None, **options: Any
 ) -> asyncio.Task[Any]:
-    task = asyncio.Task(work, loop=loop, context=context)
+    task = asyncio.Task(work, loop=loop, context=context, **options)
     life = current_life() if context is None else context.get(_LIFE)
     if life is not None:
         life.tasks[task] = None

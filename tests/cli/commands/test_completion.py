@@ -63,6 +63,7 @@ def test_other_shells_get_their_own_script(shell: str, words: str) -> None:
     assert words in result.stdout
 
 
+@pytest.mark.peer("zsh")
 @pytest.mark.parametrize(("shell", "option"), [("zsh", "-n"), ("fish", "--no-execute")])
 def test_the_script_is_one_that_its_shell_can_read(shell: str, option: str) -> None:
     program = require_peer(shell)

@@ -32,6 +32,7 @@ def failures(*words, env=None):
     return [f"{one['check']}: {one['found']} -> {one['remedy']}" for one in findings if one["verdict"] == "failed"]
 
 
+@pytest.mark.peer("systemd-analyze")
 def test_upgrade_and_removal_keep_settings_and_data(tmp_path):
     root = ["--root", str(tmp_path)]
     config, unit = tmp_path / "etc/tidegate/core.toml", tmp_path / "etc/systemd/system/tidegate-core.service"
@@ -92,6 +93,7 @@ def test_systemd_hears_that_a_part_is_ready_and_lives_and_its_certificate_is_wat
             wait_until(lambda: "certificate_ends_soon" in edge.output(), 60, "the log warns")
 
 
+@pytest.mark.peer("mosquitto_pub")
 def test_a_backup_of_an_edge_that_runs_is_put_back_and_stays_that_edges(tmp_path):
     backup, data, other = (str(tmp_path / name) for name in ("backup.db", "data", "other"))
     with TidegatePart(edge_words(tmp_path), tmp_path) as edge:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.cli.commands.tidegate import tidegate
 from tests.e2e.terminal import Terminal
 from tests.support.peers import require_peer
@@ -21,6 +23,7 @@ def set_password(file: Path, user: str, password: str) -> None:
     assert (result.returncode, result.stderr) == (0, f"{user} has a new password in {file}\n")
 
 
+@pytest.mark.peer("mosquitto_passwd")
 def test_mosquitto_lets_in_whom_it_gave_a_password(tmp_path: Path) -> None:
     file = tmp_path / "passwords"
     subprocess.run([require_peer("mosquitto_passwd"), "-c", "-b", file, "old", "as before"], check=True, timeout=20)
@@ -48,6 +51,7 @@ def test_a_new_file_is_its_owners_and_an_old_one_stays_as_it_was(tmp_path: Path)
     assert list(tmp_path.iterdir()) == [file]
 
 
+@pytest.mark.peer("tmux")
 def test_the_password_is_asked_for_twice_and_not_shown(tmp_path: Path) -> None:
     file = tmp_path / "passwords"
     with Terminal([sys.executable, "-m", "tidegate", "passwd", str(file), "ann"], tmp_path, os.environ) as terminal:

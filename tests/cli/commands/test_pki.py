@@ -30,6 +30,7 @@ def pki(tmp_path: Path) -> Path:
     return directory
 
 
+@pytest.mark.peer("openssl")
 def test_openssl_accepts_what_is_issued_for_both_ends_of_a_connection(pki: Path) -> None:
     openssl = require_peer("openssl")
     hosts = ["--host", "core-1.example", "--host", "10.0.0.1", "--host", "fd00::1"]

@@ -154,6 +154,7 @@ async def test_clean_end_leaves_nothing_to_scan(tmp_path: Path) -> None:
     await check_directory(data_dir, child.committed())
 
 
+@pytest.mark.peer("strace")
 @pytest.mark.parametrize("when", ["2", "9", "30", "3+", "25+"])
 async def test_eio_from_a_sync_fails_the_partition_and_what_was_committed_stays(tmp_path: Path, when: str) -> None:
     strace = require_peer("strace")
