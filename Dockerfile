@@ -1,4 +1,4 @@
-# Two images, each Python and Tidegate and nothing else: `edge` (the default) and `server`, which is core and bridge too.
+# Three images, each with only Python and Tidegate: `edge` (the default), `server` (core and bridge too) and `sink`.
 # docs/how-to/containers.md
 ARG BASE=docker.io/library/debian:bookworm-slim
 
@@ -11,6 +11,9 @@ RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheel /source \
 
 FROM build-edge AS build-server
 RUN sh /source/packaging/container/assemble.sh core,bridge
+
+FROM build-edge AS build-sink
+RUN sh /source/packaging/container/assemble.sh sink-postgres,sink-parquet,sink-mqtt
 
 FROM scratch AS runtime
 ENV PATH=/opt/tidegate/bin:/usr/bin \
@@ -30,6 +33,16 @@ USER 1883:1883
 VOLUME /var/lib/tidegate
 EXPOSE 1884 9092 9102 9103
 CMD ["core"]
+
+FROM runtime AS sink
+COPY --from=build-sink /image /
+ENV TIDEGATE_SINK_POSTGRES_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_POSTGRES_READY_FILE=/dev/shm/ready.json \
+    TIDEGATE_SINK_PARQUET_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_PARQUET_READY_FILE=/dev/shm/ready.json \
+    TIDEGATE_SINK_MQTT_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_MQTT_READY_FILE=/dev/shm/ready.json
+USER 1883:1883
+VOLUME /var/lib/tidegate
+EXPOSE 9104
+CMD ["sink"]
 
 FROM runtime AS edge
 COPY --from=build-edge /image /

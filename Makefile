@@ -46,8 +46,9 @@ test-all: $(VENV)/installed
 	$(PYTEST)
 
 # Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/reference/mqtt.md).
+# Also the recipes for Telegraf and Kafka Connect, which need Go, Maven and Debian's influxdb.
 site-programs: $(VENV)/installed
-	$(BIN)/pytest tests/interop/site_programs.py
+	$(BIN)/pytest tests/interop/site_programs.py tests/interop/sink_recipes.py
 
 lint: $(VENV)/installed
 	$(BIN)/ruff check .

@@ -40,6 +40,40 @@ services:
     ports: ["127.0.0.1:1883:1883"]
     volumes: ["edge:/var/lib/tidegate"]
 
+  # The sinks start only with their profile: docker compose --profile postgres up. docs/reference/sinks.md
+  sink-postgres:
+    <<: *part
+    profiles: [postgres]
+    build: {context: ., target: sink}
+    command: [sink, postgres, "--core=core:19092", "--dsn=postgresql://tidegate@postgres/sensors"]
+    depends_on: [core, postgres]
+
+  postgres:
+    profiles: [postgres]
+    image: docker.io/library/postgres:17
+    environment: {POSTGRES_USER: tidegate, POSTGRES_DB: sensors, POSTGRES_HOST_AUTH_METHOD: trust}
+    ports: ["127.0.0.1:5432:5432"]
+    volumes: ["postgres:/var/lib/postgresql/data"]
+    restart: unless-stopped
+
+  sink-parquet:
+    <<: *part
+    profiles: [parquet]
+    build: {context: ., target: sink}
+    command: [sink, parquet, "--core=core:19092", --to=/var/lib/tidegate/archive, --group=tidegate-sink-parquet]
+    volumes: ["archive:/var/lib/tidegate"]
+    depends_on: [core]
+
+  sink-mqtt:
+    <<: *part
+    profiles: [mqtt]
+    build: {context: ., target: sink}
+    # Replace the broker with your own.
+    command: [sink, mqtt, "--core=core:19092", "--broker=mqtt://broker:1883", --topic-prefix=sites]
+    depends_on: [broker, core]
+
 volumes:
   core:
   edge:
+  postgres:
+  archive:

@@ -37,6 +37,8 @@ WAITING = {
     "tests/sdk/test_consumer_groups.py",
     "tests/sim/test_fleet_and_broker.py",
     "tests/sim/test_fleet_and_endpoint.py",
+    "tests/sinks/test_mqtt.py",
+    "tests/sinks/test_postgres.py",
     "tests/tui/feed/test_audit.py",
     "tests/tui/feed/test_cluster.py",
     "tests/tui/feed/test_one_node.py",

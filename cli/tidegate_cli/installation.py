@@ -30,9 +30,12 @@ from tidegate_wire.errors import ConfigError, RefusedError
 HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")
 """By the units' ProtectHome and PrivateTmp."""
 
-_SECRETS: Final = ("tls_key", "site_authority", "sasl_password_file", "client_properties")
+_SECRETS: Final = (
+    *("tls_key", "site_authority", "sasl_password_file", "client_properties"),
+    *("dsn_password_file", "s3_secret_key_file", "broker_password_file", "broker_key"),
+)
 """Not password_file: systemd copies a credential once, at the start, and a deleted account has to end at once."""
-_PASSWORD_IN_URL: Final = re.compile(r"://[^\s/:@]*:(?!PASSWORD@)[^\s\"]*@")
+_PASSWORD_IN_TEXT: Final = re.compile(r"://[^\s/:@]*:(?!PASSWORD@)[^\s\"]*@|password\s*=")
 """The comments that `tidegate init` writes have the placeholder PASSWORD."""
 _IN_CHECKOUT: Final = {"systemd": "packaging", "prometheus": "docs", "grafana": "docs"}
 
@@ -46,7 +49,7 @@ def shipped(name: str) -> Path:
 
 def holds_password(settings_text: str) -> bool:
     """Whether a settings file has to be private."""
-    return _PASSWORD_IN_URL.search(settings_text) is not None
+    return _PASSWORD_IN_TEXT.search(settings_text) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +59,11 @@ class Installation:
     part: str
     model: type[BaseModel]
     root: Path
+
+    @property
+    def words(self) -> list[str]:
+        """The words after `tidegate` that run it."""
+        return self.part.split("-")
 
     @property
     def config(self) -> Path:
@@ -250,7 +258,7 @@ class Installation:
                 f"systemd runs no program with a quote or a backslash in its path: {program}",
                 hint="install into /opt/tidegate (docs/how-to/install.md)",
             )
-        lines.append(f'ExecStart="{_unit_path(program)}" {self.part} --config {config}')
+        lines.append(f'ExecStart="{_unit_path(program)}" {" ".join(self.words)} --config {config}')
         template = (shipped("systemd") / self.unit.name).read_text(encoding="utf-8").split("\n")
         return "\n".join("\n".join(lines) if line.startswith("ExecStart=") else line for line in template)
 

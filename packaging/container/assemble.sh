@@ -49,3 +49,6 @@ listen = "0.0.0.0:9092"
 data_dir = "/var/lib/tidegate/core"
 metrics_listen = "0.0.0.0:9103"
 END
+cat >etc/tidegate/sink.toml <<END
+metrics_listen = "0.0.0.0:9104"
+END

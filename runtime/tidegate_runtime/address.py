@@ -13,6 +13,8 @@ MQTT_PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
 _HOST_PORT = re.compile(r"(?P<host>\[[0-9a-fA-F:.]+\]|[^\[\]:/\s]+):(?P<port>[0-9]{1,5})")
 _PORT_MAX: Final = 65535
 _PASSWORD = re.compile(r"""(://[^/:@\s"']*):[^\s"']*@""")
+_PASSWORD_PARAMETER = re.compile(r"""(password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|[^\s"\\])+)""")
+"""As in PostgreSQL's connection strings."""
 
 
 class AddressError(ValueError):
@@ -107,5 +109,5 @@ class MqttUrl:
 
 
 def hide_password(text: str) -> str:
-    """Any text, JSON too, with stars for the passwords of URLs in it."""
-    return _PASSWORD.sub(r"\1:***@", text)
+    """Any text, JSON too, with stars for the passwords of URLs and connection strings in it."""
+    return _PASSWORD_PARAMETER.sub(r"\1***", _PASSWORD.sub(r"\1:***@", text))

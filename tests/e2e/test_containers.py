@@ -28,7 +28,8 @@ from tests.support.peers import peer_is_missing, require_peer
 from tests.support.processes import Process, wait_until
 
 ROOT = Path(__file__).parents[2]
-SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
+COMPOSE = yaml.safe_load((ROOT / "compose.yaml").read_text())
+SERVICES = {name: service for name, service in COMPOSE["services"].items() if "profiles" not in service}
 PLACES = {name: place for place, name in enumerate(SERVICES, 1)}
 DEADLINE_S = 120
 

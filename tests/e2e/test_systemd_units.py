@@ -20,6 +20,7 @@ from tests.support.processes import TidegatePart, wait_until
 from tidegate_core.settings import CoreSettings
 
 PARTS = ("bridge", "core", "edge")
+ALL = (*PARTS, "sink-mqtt", "sink-parquet", "sink-postgres")
 TIDEGATE = (sys.executable, "-m", "tidegate")
 EXPOSURE_MAX = 2.0
 """By systemd's own marks, of 10; what is left is that a part talks over the network and reads its settings."""
@@ -38,10 +39,10 @@ def printed_by(*command: str) -> str:
 
 
 def test_there_is_a_unit_for_each_part() -> None:
-    assert {path.name for path in UNITS.iterdir()} == {f"tidegate-{part}.service" for part in PARTS}
+    assert {path.name for path in UNITS.iterdir()} == {f"tidegate-{part}.service" for part in ALL}
 
 
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", ALL)
 def test_systemd_takes_a_unit_without_a_word_and_finds_it_hardened(part: str, tmp_path: Path) -> None:
     analyze = require_peer("systemd-analyze")
     unit = tmp_path / f"tidegate-{part}.service"
@@ -52,10 +53,10 @@ def test_systemd_takes_a_unit_without_a_word_and_finds_it_hardened(part: str, tm
     assert float(exposure) <= EXPOSURE_MAX
 
 
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", ALL)
 def test_a_unit_starts_its_part_with_the_file_that_init_writes_and_keeps_its_data_where_that_says(part: str) -> None:
     words = shlex.split(unit_setting(f"tidegate-{part}", "ExecStart"))
-    assert words == [INSTALLED, part, "--config", f"/etc/tidegate/{part}.toml"]
+    assert words == [INSTALLED, *part.split("-"), "--config", f"/etc/tidegate/{part}.toml"]
     written = tomllib.loads(printed_by(*TIDEGATE, "init", part, "--output", "-"))
     state = f"/var/lib/{unit_setting(f'tidegate-{part}', 'StateDirectory')}"
     assert written.get("data_dir", state) == state
@@ -69,7 +70,7 @@ def test_a_core_node_has_time_to_hand_over_before_it_is_killed() -> None:
 def test_the_units_are_hardened_alike() -> None:
     endings = {
         text_of(part)[text_of(part).index("\nDynamicUser=") :].replace(f"tidegate/{part}", "tidegate/PART")
-        for part in PARTS
+        for part in ALL
     }
     assert len(endings) == 1
 

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from tidegate_cli.commands import completion, components
+from tidegate_cli.commands.component_spec import Part
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage, write_data_whole
 
 HELP = """\b
@@ -97,20 +98,14 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
     """
     app = components.command_group(HELP)
     app.callback()(_tidegate)
-    first, second = [*called, "", ""][:2]
-    wants_all = first not in {*COMMANDS, *(part.name for part in components.PARTS)}
+    first = called[0] if called else ""
+    wants_all = first not in {*COMMANDS, *(part.words[0] for part in components.PARTS)}
+    sinks = components.command_group(components.SINK_HELP)
     for part in components.PARTS:
-        if wants_all or part.name == first:
-            group = components.command_group()
-            if wants_all or "--help" in called or second[:1].isalpha():
-                _add(group, PART_COMMANDS.get(part.name, {}), part.name)
-            components.add_runner(
-                app,
-                part,
-                group,
-                at_once=part.name in completed or not wants_all,
-                called=() if part.name in completed else called,
-            )
+        if wants_all or part.words[0] == first:
+            _add_part(sinks if part.is_sink else app, part, completed, called)
+    if wants_all or first == "sink":
+        app.add_typer(sinks, name="sink", short_help="Copy events into PostgreSQL, Parquet or MQTT.")
     _add(app, {name: row for name, row in COMMANDS.items() if wants_all or name == first})
     if wants_all:
         from tidegate_cli.commands import config  # noqa: PLC0415 # as those of the table
@@ -120,7 +115,17 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
     return app
 
 
-def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], part: str = "") -> None:
+def _add_part(app: typer.Typer, part: Part, completed: Container[str], called: Sequence[str]) -> None:
+    is_called = list(called[: len(part.words)]) == part.words
+    is_completed = part.name in completed or all(word in completed for word in part.words)
+    following = called[len(part.words) :]
+    group = components.command_group()
+    if not is_called or "--help" in called or (following and following[0][:1].isalpha()):
+        _add(group, _SERVICE if part.is_sink else PART_COMMANDS.get(part.name, {}), part)
+    components.add_runner(app, part, group, at_once=is_completed or is_called, called=() if is_completed else called)
+
+
+def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], part: Part | None = None) -> None:
     for name, (where, summary) in commands.items():
         module_name, _, function_name = where.rpartition(".")
         module = importlib.import_module(f"{__name__}.{module_name}")
@@ -129,7 +134,11 @@ def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], part: str = 
             app.add_typer(function(), name=name, short_help=summary)
         else:
             words = getattr(module, f"{function_name.upper()}_HELP", None) or module.HELP
-            app.command(name, help=words.replace("{part}", part), short_help=summary)(function)
+            if part is not None:
+                words = words.replace("tidegate {part}", f"tidegate {' '.join(part.words)}").replace(
+                    "{part}", part.name
+                )
+            app.command(name, help=words, short_help=summary)(function)
 
 
 def _print_version(wanted: bool) -> None:

@@ -87,7 +87,7 @@ def _run(call: PartCall) -> None:
     configure_logs(settings)
     gc.disable()  # loading makes no garbage
     # The Kafka schemas register themselves with hypothesis where that is installed, as for our own tests.
-    with extra_required(call.part.name, call.part.name), left_out("hypothesis"), compiled_on_use():
+    with extra_required(" ".join(call.part.words), call.part.name), left_out("hypothesis"), compiled_on_use():
         service = importlib.import_module(f"{call.part.package}.service")
     gc.freeze()  # and what it made stays: no later collection needs to look at it
     gc.enable()
@@ -116,7 +116,7 @@ def settings_model(part: Part) -> type[BaseModel]:
     Raises:
         ConfigError: a package that the settings need is not installed.
     """
-    with extra_required(part.name, part.name):
+    with extra_required(" ".join(part.words), part.name):
         module = importlib.import_module(f"{part.package}.settings")
     model: type[BaseModel] = getattr(module, part.settings_name)
     return create_model(part.settings_name, __base__=(LogSettings, model))

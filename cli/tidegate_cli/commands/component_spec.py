@@ -14,3 +14,13 @@ class Part:
     settings_name: str
     summary: str
     examples: tuple[str, ...]
+
+    @property
+    def words(self) -> list[str]:
+        """The command that runs it: `tidegate sink postgres` runs the component `sink-postgres`."""
+        return self.name.split("-")
+
+    @property
+    def is_sink(self) -> bool:
+        """Whether it is a sink. A sink's service module also has `make_target(settings)`."""
+        return self.words[0] == "sink"

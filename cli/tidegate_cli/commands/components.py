@@ -1,4 +1,4 @@
-"""The commands that run a part: `tidegate core`, `bridge`, `edge`, `sim`; none is imported before it runs."""
+"""The commands that run a part: `tidegate core`, `bridge`, `edge`, `sim`, `sink`; none is imported before it runs."""
 
 from __future__ import annotations
 
@@ -56,7 +56,44 @@ PARTS: Final = (
             "tidegate sim --target mqtt://127.0.0.1:1883 --devices 100 --rate 10 --seconds 30 --ledger ledger.jsonl",
         ),
     ),
+    Part(
+        name="sink-postgres",
+        package="tidegate_sinks.postgres",
+        settings_name="PostgresSettings",
+        summary="Copy events into PostgreSQL or TimescaleDB, exactly once.",
+        examples=(
+            "tidegate sink postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors",
+            "tidegate sink postgres --config /etc/tidegate/sink-postgres.toml --stream events --table readings",
+        ),
+    ),
+    Part(
+        name="sink-parquet",
+        package="tidegate_sinks.parquet",
+        settings_name="ParquetSettings",
+        summary="Archive events as Parquet files, in a folder or in S3.",
+        examples=(
+            "tidegate sink parquet --core 127.0.0.1:9092 --stream events --to ./archive",
+            "tidegate sink parquet --core 127.0.0.1:9092 --to s3://sensors/archive --until-end",
+        ),
+    ),
+    Part(
+        name="sink-mqtt",
+        package="tidegate_sinks.mqtt",
+        settings_name="MqttSettings",
+        summary="Republish events to your own MQTT broker as EDGE/TOPIC.",
+        examples=("tidegate sink mqtt --core 127.0.0.1:9092 --stream events --broker mqtt://127.0.0.1:1883",),
+    ),
 )
+
+SINK_HELP: Final = """\b
+Examples:
+  tidegate sink postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors
+  tidegate sink parquet --core 127.0.0.1:9092 --to ./archive
+  tidegate sink mqtt --core 127.0.0.1:9092 --broker mqtt://127.0.0.1:1883
+
+Run a sink: a service that copies streams from the core into a database, files or a broker. For `tidegate doctor`,
+`init` and `config explain`, the sinks are named sink-postgres, sink-parquet and sink-mqtt.
+"""
 
 
 class PartName(Enum):
@@ -66,6 +103,9 @@ class PartName(Enum):
     BRIDGE = "bridge"
     EDGE = "edge"
     SIM = "sim"
+    SINK_POSTGRES = "sink-postgres"
+    SINK_PARQUET = "sink-parquet"
+    SINK_MQTT = "sink-mqtt"
 
 
 def part_named(name: PartName) -> Part:
@@ -90,10 +130,12 @@ def add_runner(app: typer.Typer, part: Part, group: typer.Typer, *, at_once: boo
         with suppress(ConfigError):  # its packages are missing, which the plain command says
             run = _runner(part)
             group.callback(invoke_without_command=True, help=run.__doc__, subcommand_metavar="[COMMAND]")(run)
-            app.add_typer(group, name=part.name, short_help=part.summary)
+            app.add_typer(group, name=part.words[-1], short_help=part.summary)
             return
     make = partial(_runner, called=called)
-    add_part_command(app, part, part.summary, make, prefix="tidegate", completed=[part.name] if at_once else [])
+    *prefix, name = "tidegate", *part.words
+    completed = [part.name] if at_once else []
+    add_part_command(app, part, part.summary, make, prefix=" ".join(prefix), completed=completed, name=name)
 
 
 def add_part_command(
@@ -104,6 +146,7 @@ def add_part_command(
     *,
     prefix: str,
     completed: Container[str],
+    name: str | None = None,
 ) -> None:
     """Register a command that takes the settings of a part as its options.
 
@@ -111,19 +154,20 @@ def add_part_command(
     is chosen; so `tidegate --help` names every part and imports none. Only where a shell wants to know the options of
     this part are they made at once.
     """
+    name = name or part.name
     if part.name in completed:
         with suppress(ConfigError):  # its packages are missing: then its options are not known here
-            app.command(part.name, short_help=summary)(make(part))
+            app.command(name, short_help=summary)(make(part))
             return
 
     def command(context: typer.Context) -> None:
         with failures_reported(debug="--debug" in context.args):
             chosen = command_group()
             chosen.command()(make(part))
-        chosen(args=context.args, prog_name=f"{prefix} {part.name}")
+        chosen(args=context.args, prog_name=f"{prefix} {name}")
 
     app.command(
-        part.name,
+        name,
         help=summary,
         add_help_option=False,
         context_settings={"allow_extra_args": True, "ignore_unknown_options": True},

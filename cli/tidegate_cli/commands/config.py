@@ -54,7 +54,7 @@ def make_app(*, completed: Container[str] = ()) -> typer.Typer:
         add_part_command(
             explain,
             part,
-            f"Print each setting of `tidegate {part.name}`, and where it comes from.",
+            f"Print each setting of `tidegate {' '.join(part.words)}`, and where it comes from.",
             _explainer,
             prefix="tidegate config explain",
             completed=completed,
@@ -75,8 +75,8 @@ def _explainer(part: Part) -> Callable[..., None]:
     words = (
         f"\b\nExamples:\n  tidegate config explain {part.name} --config {part.name}.toml\n"
         f"  tidegate config explain {part.name} --json\n\n"
-        f"Print each setting of `tidegate {part.name}`: its value, where that comes from, what it means, and what else"
-        " it may be. Exit code 2 if something is wrong with them."
+        f"Print each setting of `tidegate {' '.join(part.words)}`: its value, where that comes from, what it"
+        " means, and what else it may be. Exit code 2 if something is wrong with them."
     )
     as_json = typer.Option("--json", help="Print one JSON object.")
     own = {"--json": component_command.keyword("print_json", Annotated[bool, as_json], False)}
@@ -167,7 +167,7 @@ def init(
             return
         path = Path(output or f"{part.value}.toml")
         _write(path, text, force=force)
-        say(f"{path} written; look through it, then: tidegate {part.value} --config {path}")
+        say(f"{path} written; look through it, then: tidegate {' '.join(part_named(part).words)} --config {path}")
 
 
 def _write(path: Path, text: str, *, force: bool) -> None:

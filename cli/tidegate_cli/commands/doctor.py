@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from tidegate_cli.commands.components import PartName, part_named
-from tidegate_cli.commands.failures import failures_reported, say
+from tidegate_cli.commands.failures import extra_required, failures_reported, say
 from tidegate_cli.commands.terminal import is_live, printable, styled
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError
@@ -27,6 +30,7 @@ Examples:
   tidegate doctor
   tidegate doctor edge --config edge.toml
   tidegate doctor edge --data-dir /var/lib/tidegate/edge --uplink mqtt://127.0.0.1:1884
+  tidegate doctor sink-postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors
   tidegate doctor --core 127.0.0.1:9092 --json
 
 Look for what would go wrong here, and say what to do: versions, settings, the data directory and whether its disk
@@ -64,6 +68,10 @@ def doctor(
     data_dir: Annotated[Path | None, typer.Option(help="Where data would be.", show_default=False)] = None,
     edge_id: Annotated[str | None, typer.Option("--id", help="The edge's id.", show_default=False)] = None,
     node_id: Annotated[int | None, typer.Option(help="The node's number.", show_default=False)] = None,
+    dsn: Annotated[str | None, typer.Option(help="The PostgreSQL sink's database.", show_default=False)] = None,
+    table: Annotated[str | None, typer.Option(help="The PostgreSQL sink's table.", show_default=False)] = None,
+    to: Annotated[str | None, typer.Option(help="The Parquet sink's folder or URL.", show_default=False)] = None,
+    broker: Annotated[str | None, typer.Option(help="The MQTT sink's broker.", show_default=False)] = None,
     login: LoginOptions,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
@@ -80,6 +88,10 @@ def doctor(
             "uplink": uplink,
             "listen": listen,
             "data_dir": None if data_dir is None else str(data_dir),
+            "dsn": dsn,
+            "table": table,
+            "to": to,
+            "broker": broker,
             **login.settings,
         }
         options = {name: value for name, value in given.items() if value is not None}
@@ -110,14 +122,22 @@ def examine(
     Raises:
         ConfigError: the options do not fit together.
     """
-    from tidegate_cli.doctor.checks import checks, make_plan  # noqa: PLC0415 # `--help` must not load the checks
+    from tidegate_cli.doctor.checks import Check, checks, make_plan  # noqa: PLC0415 # `--help` must not load the checks
     from tidegate_cli.doctor.findings import Verdict  # noqa: PLC0415 # as above
 
     about_settings, settings = _settings(part, config, options)
     findings = list(about_settings)
     for finding in about_settings:
         _show(finding, as_json=as_json)
-    for check in checks(make_plan(None if part is None else part.value, settings, config), asks_running=asks_running):
+    destination: list[Check] = []
+    if part is not None and part_named(part).is_sink:
+        settings.pop("broker", None)  # the sink's own check logs in there, with the broker's certificate settings
+        if all(finding.verdict is Verdict.OK for finding in about_settings):
+            destination = [
+                Check(doing="connecting to the destination", run=partial(_destination, part, config, options))
+            ]
+    plan = make_plan(None if part is None else part.value, settings, config)
+    for check in chain(checks(plan, asks_running=asks_running), destination):
         with _doing(check.doing):
             found = check.run()
         for finding in found:
@@ -130,6 +150,19 @@ def examine(
         typer.echo(json.dumps(answer, ensure_ascii=False))
     say(f"{len(findings)} checks: " + ", ".join(f"{counts[kind]} {kind.value}" for kind in Verdict if counts[kind]))
     return exit_code
+
+
+def _destination(name: PartName, file: Path | None, options: dict[str, str]) -> list[Finding]:
+    """Check the destination of a sink whose settings are valid."""
+    from tidegate_cli.commands.component_command import PartCall, settings_model  # noqa: PLC0415 # `--help` needs no part
+    from tidegate_cli.doctor.sink import judge_destination  # noqa: PLC0415 # as above
+
+    part = part_named(name)
+    model = settings_model(part)
+    flags = {setting: value for setting, value in options.items() if setting in model.model_fields}
+    with extra_required(" ".join(part.words), part.name):
+        service = importlib.import_module(f"{part.package}.service")
+    return judge_destination(service.make_target(PartCall(part=part, model=model, flags=flags, file=file).load()))
 
 
 def _settings(

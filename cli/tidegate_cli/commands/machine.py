@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.components import PartName, part_named
+from tidegate_cli.commands.components import PARTS, PartName
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
 from tidegate_wire.errors import ConfigError
 
@@ -167,7 +167,7 @@ def _installation(context: typer.Context, root: Path) -> Installation:
     if root == _SYSTEM and os.geteuid() != 0:
         raise ConfigError("only root may change the services of this machine", hint=f"sudo {context.command_path} ...")
     assert context.parent is not None
-    part = part_named(PartName(context.parent.info_name))
+    part = next(part for part in PARTS if part.words[-1] == context.parent.info_name)
     return Installation(part.name, settings_model(part), root.absolute())
 
 
@@ -176,7 +176,7 @@ def _start(installation: Installation) -> bool:
         installation.start()
         say(f"{installation.unit.stem} runs, and starts at every boot")
     else:
-        command = shlex.join(["tidegate", installation.part, "--config", str(installation.config)])
+        command = shlex.join(["tidegate", *installation.words, "--config", str(installation.config)])
         say(f"no systemd runs here; start it with: {command}")
     return installation.has_systemd
 

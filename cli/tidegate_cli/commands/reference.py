@@ -86,7 +86,7 @@ def configuration_page() -> str:
 
 def _part_section(part: Part) -> str:
     model = settings_model(part)
-    lines = [f"## tidegate {part.name}", "", part.summary, "", *_table_head()]
+    lines = [f"## tidegate {' '.join(part.words)}", "", part.summary, "", *_table_head()]
     tables = []
     for fact in setting_facts(model, None, part=part.name):
         lines.append(_row(fact))
@@ -132,9 +132,9 @@ def _with_inner(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[st
 
 def metrics_page(page: str) -> str:
     """docs/reference/metrics.md, with the rows of each part made anew."""
-    for part in ("edge", "bridge", "core"):
+    for part, package in {"edge": "edge", "bridge": "bridge", "core": "core", "sink": "sinks"}.items():
         before, after = re.split(rf"(?:^\| `tidegate_{part}_.*\n)+", page, flags=re.MULTILINE)
-        metrics = importlib.import_module(f"tidegate_{part}.metrics").METRICS
+        metrics = importlib.import_module(f"tidegate_{package}.metrics").METRICS
         page = before + "".join(map(_metric_row, metrics)) + after
     return page
 

@@ -196,8 +196,9 @@ def config_template(model: type[BaseModel], *, part: str) -> str:
         model: The part's settings.
         part: Its name, as in `tidegate core`.
     """
+    command = part.replace("-", " ")
     head = [
-        f"# Settings of `tidegate {part}`: run it with tidegate {part} --config FILE",
+        f"# Settings of `tidegate {command}`: run it with tidegate {command} --config FILE",
         "#",
         "# A line that begins with # and no blank after it is a setting, at its default or as an example: take the #",
         "# away to set it. An option or an environment variable wins over this file;",
@@ -205,7 +206,7 @@ def config_template(model: type[BaseModel], *, part: str) -> str:
     ]
     facts = setting_facts(model, None, part=part)
     examples = {name: field.examples[0] for name, field in model.model_fields.items() if field.examples}
-    examples |= _EXAMPLES[part]
+    examples |= _EXAMPLES.get(part, {})
     plain = [_setting(fact, part, examples.get(fact.name)) for fact in facts if not fact.only_in_file]
     tables = [_tables(fact, examples[fact.name]) for fact in facts if fact.only_in_file]  # TOML wants them last
     return "\n\n".join(["\n".join(head), *plain, *tables]) + "\n"

@@ -221,7 +221,7 @@ def flag_for(field: str) -> str:
 
 def variable_for(part: str, field: str) -> str:
     """The environment variable of a part's field: `TIDEGATE_CORE_NODE_ID`."""
-    return f"{ENVIRONMENT_PREFIX}_{part}_{field}".upper()
+    return f"{ENVIRONMENT_PREFIX}_{part}_{field}".upper().replace("-", "_")
 
 
 def load_settings(

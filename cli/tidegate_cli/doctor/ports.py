@@ -95,7 +95,7 @@ def judge_port(state: PortState, *, part: str) -> Finding:
         return ok(check, ("any free one" if state.address.port == 0 else "free") + only)
     if state.error == errno.EADDRINUSE:
         who = ", ".join(state.holders) or "somebody whom only root can see (sudo ss -ltnp)"
-        if any(re.search(rf"\btidegate {part}", holder) for holder in state.holders):
+        if any(re.search(rf"\btidegate {part.replace('-', ' ')}", holder) for holder in state.holders):
             return warning(check, f"taken by {who}", f"all is well if that is this {part}; else {flag} HOST:PORT")
         return failed(check, f"taken by {who}", f"end it, or listen elsewhere with {flag} HOST:PORT")
     if state.error == errno.EACCES:

@@ -62,7 +62,7 @@ def judge_running(running: Running, *, part: str, uplink_answers: bool) -> Itera
         yield failed(check, "; ".join(running.missing), log)
     if running.total("tidegate_restart_pending"):
         found = "another one is installed than the one that runs"
-        yield warning("running version", found, f"sudo tidegate {part} install, which restarts it")
+        yield warning("running version", found, f"sudo tidegate {part.replace('-', ' ')} install, which restarts it")
     if twin := details.get("twin_address"):
         yield failed(
             "id", f"another edge has this id, at {twin}", "a cloned card? Let one join under a name of its own"

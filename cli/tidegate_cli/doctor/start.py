@@ -111,7 +111,8 @@ def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[
     files = [config, *(Path(settings[one]) for one in _FILES if isinstance(settings.get(one), str))]
     files = [file for file in files if user != 0 and not any(map(file.is_relative_to, given))]
     closed = dict.fromkeys(place for file in files for place in _closed(file, root, user, groups))
-    remedy = f"`sudo tidegate {part} install` hands keys to it; other files need a group (docs/how-to/tls.md)"
+    command = part.replace("-", " ")
+    remedy = f"`sudo tidegate {command} install` hands keys to it; other files need a group (docs/how-to/tls.md)"
     found = [failed("service", f"{name} runs as a user who may not read {place}", remedy) for place in closed]
     data_dir = settings.get("data_dir")
     writable = [*given, *(Path(one.lstrip("-+")) for one in values("ReadWritePaths"))]

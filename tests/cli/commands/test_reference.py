@@ -91,9 +91,11 @@ def test_the_pages_are_up_to_date(tmp_path: Path) -> None:
 @pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
 def test_every_setting_of_a_part_has_its_row_and_its_option(part: Any) -> None:
     page = (DOCS / "configuration.md").read_text(encoding="utf-8")
-    (section,) = re.findall(rf"^## tidegate {part.name}\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
+    (section,) = re.findall(rf"^## tidegate {' '.join(part.words)}\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
     command: Any = typer.main.get_command(make_app(completed={part.name}))
-    options = {flag for parameter in command.commands[part.name].params for flag in parameter.opts}
+    for word in part.words:
+        command = command.commands[word]
+    options = {flag for parameter in command.params for flag in parameter.opts}
     for name, field in settings_model(part).model_fields.items():
         assert f"\n| `{name}` |" in section
         assert flag_for(name) in options or "table" in str(section), field

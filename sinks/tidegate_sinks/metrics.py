@@ -1,0 +1,26 @@
+"""A sink's Prometheus metrics (docs/reference/metrics.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate_runtime.observability.metric import counter, gauge, histogram
+
+WRITTEN: Final = counter("tidegate_sink_written_events_total", "Events that the destination has confirmed.")
+DUPLICATES: Final = counter(
+    "tidegate_sink_duplicate_events_total", "Events that were not written because the destination already had them."
+)
+REJECTED: Final = counter(
+    "tidegate_sink_rejected_events_total", "Events that the destination does not accept. The log has the reason."
+)
+UNREADABLE: Final = counter("tidegate_sink_unreadable_events_total", "Events in record batches that were skipped.")
+EXPIRED: Final = counter("tidegate_sink_expired_events_total", "Events that retention deleted before they were read.")
+WRITE_SECONDS: Final = histogram("tidegate_sink_write_seconds", "The time to write one batch, including retries.")
+TARGET_UP: Final = gauge("tidegate_sink_target_up", "0 while the sink waits for its destination, otherwise 1.")
+LAG: Final = gauge(
+    "tidegate_sink_lag_events",
+    "Events in this sink's partitions that are not written yet. Missing while the core does not answer.",
+    "stream",
+)
+
+METRICS: Final = (WRITTEN, DUPLICATES, REJECTED, UNREADABLE, EXPIRED, WRITE_SECONDS, TARGET_UP, LAG)

@@ -1,0 +1,57 @@
+"""Turns an event into an MQTT message that any broker accepts."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from tidegate import Event
+
+_NONCHARACTERS: Final = "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
+_FORBIDDEN: Final = rf"\x00-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}"
+"""A broker may close the connection over these characters (MQTT 5, section 1.5.4)."""
+
+_FORBIDDEN_IN_TEXT: Final = re.compile(f"[{_FORBIDDEN}]")
+_FORBIDDEN_IN_TOPIC: Final = re.compile(rf"^\$|[+#{_FORBIDDEN}]")
+_STRING_BYTES_MAX: Final = 65_535
+_FRAMING_BYTES_MAX: Final = 16
+
+
+class Message(NamedTuple):
+    """The content of a PUBLISH packet. MQTT 3.1.1 carries only the topic and the payload."""
+
+    topic: str
+    payload: bytes
+    content_type: str
+    user_properties: list[tuple[str, str]]
+
+    def fits(self, packet_bytes_max: int) -> bool:
+        """Whether MQTT can encode the message, in a packet of at most that size."""
+        texts = (self.topic, self.content_type, *(text for pair in self.user_properties for text in pair))
+        sizes = [len(text.encode()) for text in texts]
+        packet_bytes = _FRAMING_BYTES_MAX + sum(sizes) + 3 * len(sizes) + len(self.payload)
+        return max(sizes) <= _STRING_BYTES_MAX and packet_bytes <= packet_bytes_max
+
+
+def message_of(event: Event, prefix: str | None) -> Message:
+    """The message for EDGE/TOPIC. A record that did not come from an edge goes to STREAM/KEY."""
+    topic = _escape(_FORBIDDEN_IN_TOPIC, f"{event.edge or event.stream}/{event.topic or event.device}")
+    properties = [
+        ("tidegate-id", event.id),
+        ("tidegate-device", event.device),
+        ("tidegate-event-time-ms", str(event.event_time_ms)),
+        *event.user_properties,
+    ]
+    return Message(
+        topic=f"{prefix}/{topic}" if prefix else topic,
+        payload=event.payload,
+        content_type=_escape(_FORBIDDEN_IN_TEXT, event.content_type or ""),
+        user_properties=[
+            (_escape(_FORBIDDEN_IN_TEXT, name), _escape(_FORBIDDEN_IN_TEXT, value)) for name, value in properties
+        ],
+    )
+
+
+def _escape(forbidden: re.Pattern[str], text: str) -> str:
+    return forbidden.sub(lambda match: quote(match[0]), text)

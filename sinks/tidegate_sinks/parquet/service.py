@@ -1,0 +1,18 @@
+"""Runs the Parquet sink."""
+
+from __future__ import annotations
+
+from tidegate_sinks.parquet.settings import ParquetSettings
+from tidegate_sinks.parquet.target import ParquetTarget
+from tidegate_sinks.runner import Runner
+from tidegate_sinks.target import Target
+
+
+def make_target(settings: ParquetSettings) -> Target:
+    """The sink's target, not connected yet."""
+    return ParquetTarget(settings)
+
+
+async def run(settings: ParquetSettings) -> None:
+    """Copy events until cancelled. Raises what `Runner.run` raises."""
+    await Runner("parquet", settings, make_target(settings)).run()

@@ -1,0 +1,126 @@
+"""Writes each event into exactly one Parquet file.
+
+Each partition has a small progress file. Before the sink writes a data file, it records there the file's path and the
+offset that follows the file. After a crash, the data file either exists or it does not, and that decides where the
+partition continues. Afterwards the sink records the new offset alone, so users may move or delete data files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+
+from tidegate import Event, StreamPartition
+from tidegate.errors import IntegrityError
+from tidegate_sinks.parquet.files import encode_file
+from tidegate_sinks.parquet.settings import ParquetSettings
+from tidegate_sinks.parquet.stores import Store, open_store
+from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset
+
+
+class PartitionFiles:
+    """The data files and the progress file of one partition. All calls block."""
+
+    def __init__(self, store: Store, source: Source, partition: int) -> None:
+        digest = hashlib.sha256(f"{source.cluster_id} {source.stream_id}".encode()).hexdigest()[:12]
+        self._store = store
+        self._stream = source.stream
+        self._name = f"{digest}-{partition}"
+        self._state = f"_tidegate/{source.stream}/{self._name}"
+
+    def next_offset(self) -> int:
+        """The offset after the last event that is in a file."""
+        with self._store.lock(f"{self._state}.lock"):
+            return self._read_progress()
+
+    def append(self, events: Sequence[Event], known_offset: int) -> int:
+        """Write those of the events that no file has yet, and return their number."""
+        with self._store.lock(f"{self._state}.lock"):
+            offset = self._read_progress()
+            if offset < known_offset:
+                raise OffsetsRewoundError(f"{self._state}.json went back from offset {known_offset} to {offset}")
+            events = [event for event in events if event.offset >= offset]
+            if events:
+                first, last = events[0].offset, events[-1].offset
+                # Folders go by the day of writing. By event time, each late event would leave a tiny file.
+                folder = f"{self._stream}/written={datetime.now(UTC):%Y-%m-%d}"
+                path = f"{folder}/{self._name}-{first:012}-{last:012}.parquet"
+                content = encode_file(events)
+                self._write_progress(next_offset=offset, pending_file=path, pending_next_offset=last + 1)
+                self._store.write(path, content, scratch=f"{self._state}.partial")
+                self._write_progress(next_offset=last + 1)
+            return len(events)
+
+    def _read_progress(self) -> int:
+        content = self._store.read(f"{self._state}.json")
+        if content is None:
+            return 0
+        try:
+            progress = json.loads(content)
+            if "pending_file" in progress and self._store.exists(progress["pending_file"]):
+                self._write_progress(next_offset=int(progress["pending_next_offset"]))
+                return int(progress["pending_next_offset"])
+            return int(progress["next_offset"])
+        except (ValueError, KeyError, TypeError) as error:
+            raise IntegrityError(
+                f"the progress file {self._state}.json in {self._store.name} is damaged",
+                hint=f'write {{"next_offset": N}} into it, where N is 1 more than the last number in the name of the '
+                f"newest file {self._name}-*.parquet",
+            ) from error
+
+    def _write_progress(self, **progress: int | str) -> None:
+        self._store.write(f"{self._state}.json", json.dumps(progress).encode(), scratch=f"{self._state}.partial")
+
+
+class ParquetTarget:
+    """A `Target` for one folder or S3 prefix."""
+
+    def __init__(self, settings: ParquetSettings) -> None:
+        self.counts = Counts()
+        self._store = open_store(settings)
+        self._offsets: dict[StreamPartition, int] = {}  # the next offsets, as last seen
+        self.name = self._store.name
+        self.identity = self._store.identity
+        self.rewind_hint = (
+            "if the core was restored from a backup, give --to a new place; the column id identifies the events that "
+            "are then in both places"
+        )
+
+    async def check(self) -> str:
+        """See `Target`."""
+        await self.open()
+        return "files can be written"
+
+    async def open(self) -> None:
+        """See `Target`."""
+        await asyncio.to_thread(self._store.check)
+
+    async def close(self) -> None:
+        """See `Target`."""
+
+    async def start_offsets(
+        self, partitions: Sequence[StreamPartition], sources: Mapping[str, Source]
+    ) -> Mapping[StreamPartition, StartOffset]:
+        """The offsets of the progress files."""
+        for partition in partitions:
+            files = PartitionFiles(self._store, sources[partition.stream], partition.partition)
+            self._offsets[partition] = await asyncio.to_thread(files.next_offset)
+        return {partition: self._offsets[partition] or "earliest" for partition in partitions}
+
+    async def write(self, batch: Batch) -> None:
+        """Write one file for each partition that has events in the batch."""
+        by_partition: dict[StreamPartition, list[Event]] = defaultdict(list)
+        for event in batch.events:
+            by_partition[StreamPartition(event.stream, event.partition)].append(event)
+        for partition, events in by_partition.items():
+            known_offset = self._offsets.get(partition, 0)
+            if events[-1].offset >= known_offset:  # otherwise an earlier attempt at this batch wrote the file
+                files = PartitionFiles(self._store, batch.sources[partition.stream], partition.partition)
+                written = await asyncio.to_thread(files.append, events, known_offset)
+                self._offsets[partition] = events[-1].offset + 1
+                self.counts.written += written
+                self.counts.duplicates += len(events) - written

@@ -1,0 +1,60 @@
+"""The settings of the PostgreSQL sink."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+from pydantic import Field, field_validator
+
+from tidegate_sinks.settings import SinkSettings
+
+TABLE_NAME_BYTES_MAX: Final = 63 - len("_rejected")
+"""PostgreSQL truncates names after 63 bytes, and the names of the other tables add a suffix."""
+
+
+class PostgresSettings(SinkSettings):
+    """The database and the table."""
+
+    dsn: str = Field(
+        repr=False,
+        examples=["postgresql://tidegate@127.0.0.1:5432/sensors"],
+        description="The database, as postgresql://USER@HOST:PORT/NAME or any other libpq connection string.",
+    )
+    dsn_password_file: Path | None = Field(
+        default=None,
+        examples=["/etc/tidegate/postgres.password"],
+        description="A file with the database password. Unset: dsn, PGPASSWORD or ~/.pgpass has it.",
+    )
+    table: str = Field(
+        default="readings",
+        description="TABLE or SCHEMA.TABLE, case-sensitive. The sink creates it, and other tables named after it.",
+    )
+
+    @field_validator("dsn")
+    @classmethod
+    def _check_dsn(cls, dsn: str) -> str:
+        """Never repeat libpq's message: it quotes the text that it could not parse, which may be the password."""
+        advice = "In a URL, write @ / % and spaces in the password as %40 %2F %25 %20, or use dsn_password_file"
+        try:
+            fields = conninfo_to_dict(dsn)
+        except (psycopg.ProgrammingError, UnicodeError):
+            raise ValueError(
+                f"this is not postgresql://USER@HOST:PORT/NAME or 'host=HOST dbname=NAME'. {advice}"
+            ) from None
+        has_stray_at = "://" in dsn and any("@" in str(fields.get(name, "")) for name in ("host", "dbname"))
+        if has_stray_at or str(fields.get("port", "")).strip("0123456789,"):
+            raise ValueError(f"the host, port or database name is not valid. {advice}")
+        return dsn
+
+    @field_validator("table")
+    @classmethod
+    def _check_table(cls, table: str) -> str:
+        names = table.split(".")
+        if len(names) > 2 or not all(names) or not table.isprintable():
+            raise ValueError(f"{table!r} is not TABLE or SCHEMA.TABLE")
+        if len(names[-1].encode()) > TABLE_NAME_BYTES_MAX:
+            raise ValueError(f"a table name has at most {TABLE_NAME_BYTES_MAX} bytes")
+        return table

@@ -1,0 +1,256 @@
+"""Reads batches from the core and writes them to a target, and waits whenever either side is down."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, Literal, TypeVar
+
+import structlog
+
+from tidegate import Consumer, Event, StreamPartition
+from tidegate.errors import (
+    CommitRefusedError,
+    StreamTruncatedError,
+    TidegateError,
+    UnknownStreamError,
+    UnreachableError,
+)
+from tidegate_runtime.observability.metric import Histogram, Readiness, Reading
+from tidegate_runtime.observability.serving import observable
+from tidegate_runtime.readiness import announce_ready
+from tidegate_sinks import metrics
+from tidegate_sinks.settings import SinkSettings
+from tidegate_sinks.target import Batch, OffsetsRewoundError, Source, StartOffset, Target, TargetUnavailableError
+
+RETRY_DELAY_S_MIN: Final = 0.2
+RETRY_DELAY_S_MAX: Final = 5.0
+STOP_TIMEOUT_S: Final = 15.0
+"""How long a stopping sink may take to write the events that it has read. The next start reads the rest again."""
+
+SOURCES_CHECK_INTERVAL_S: Final = 5.0
+LAG_TIMEOUT_S: Final = 3.0
+
+T = TypeVar("T")
+
+_log = structlog.get_logger()
+
+
+class _SourceChangedError(Exception):
+    """A stream was recreated, or another cluster now answers at the core's address."""
+
+
+class Runner:
+    """One sink process. It is also what the metrics endpoint observes."""
+
+    part = "sink"
+
+    def __init__(
+        self, kind: str, settings: SinkSettings, target: Target, *, start: Literal["earliest", "latest"] = "earliest"
+    ) -> None:
+        self.sources: dict[str, Source] = {}
+        """The streams that are being read, by name."""
+        digest = hashlib.sha256(target.identity.encode(errors="backslashreplace")).hexdigest()[:8]
+        self._group = settings.group or f"tidegate-sink-{kind}-{digest}"
+        self._settings = settings
+        self._login = settings.login()
+        self._target = target
+        self._start = start
+        self._consumer: Consumer | None = None
+        self._sources_checked_s = 0.0
+        self._truncated_sources: dict[str, Source] | None = None
+        self._stopping = False
+        self._announce: Callable[[], None] | None = None
+        self._target_problem: str | None = "the sink is connecting"
+        self._unwritten: Sequence[Event] = ()
+        self._lag_request: asyncio.Task[dict[str, float] | None] | None = None
+        self._write_seconds = Histogram()
+        self._earlier_unreadable = self._earlier_expired = 0  # counted by consumers that are closed
+
+    async def run(self) -> None:
+        """Copy events until cancelled, or with `until_end` until the streams are copied.
+
+        Raises:
+            TidegateError: the core or the destination refuses the sink, or a setting is wrong.
+        """
+        async with observable(self, self._settings.metrics_listen) as metrics_at:
+            self._announce = partial(
+                announce_ready, self._settings.ready_file, listen=None, group=self._group, metrics=metrics_at
+            )
+            copying = asyncio.create_task(self._copy())
+            try:
+                await asyncio.shield(copying)
+            finally:
+                await self._stop(copying)
+                await self._target.close()
+                counts = self._target.counts
+                _log.info(
+                    "sink_stopped", written=counts.written, duplicates=counts.duplicates, rejected=counts.rejected
+                )
+
+    async def _stop(self, copying: asyncio.Task[None]) -> None:
+        """Let the task write what it has read, unless it is waiting for the destination."""
+        self._stopping = True
+        if self._consumer is not None and self._target_problem is None:
+            self._consumer.stop()
+            await asyncio.wait([copying], timeout=STOP_TIMEOUT_S)
+        copying.cancel()
+        await asyncio.gather(copying, return_exceptions=True)
+
+    async def _copy(self) -> None:
+        await self._patiently(self._target.open)
+        while not self._stopping:
+            try:
+                await self._consume()
+            except (OffsetsRewoundError, _SourceChangedError, CommitRefusedError) as error:
+                _log.warning("sink_resumes", reason=str(error))
+            except StreamTruncatedError as error:
+                # A recreated stream looks the same at first. It has a new id, so the next consumer reads it.
+                if self._truncated_sources == self.sources:
+                    raise StreamTruncatedError(str(error), hint=self._target.rewind_hint) from error
+                self._truncated_sources = dict(self.sources)
+            except (UnreachableError, UnknownStreamError) as error:
+                if not self._stopping:
+                    _log.warning("sink_waits_for_core", reason=str(error))
+                    await asyncio.sleep(1.0)
+            else:
+                return
+
+    async def _consume(self) -> None:
+        """Run one consumer. Only a batch that is written counts as handled, so only such a batch is committed."""
+        settings = self._settings
+        consumer = Consumer(
+            *settings.stream,
+            core=",".join(settings.core),
+            login=self._login,
+            group=self._group,
+            start=self._start,
+            auto_commit=True,
+            until_end=settings.until_end,
+            wait_for_streams=True,
+            skip_unreadable=settings.skip_unreadable,
+            on_assign=self._on_assign,
+            client_options={
+                "client.id": "tidegate-sink",
+                "session.timeout.ms": settings.session_timeout_ms,
+                "heartbeat.interval.ms": min(1000, settings.session_timeout_ms // 3),
+            },
+        )
+        self.sources = {}
+        async with consumer:
+            self._consumer = consumer
+            try:
+                if self._announce is not None:
+                    self._announce()
+                    self._announce = None
+                    _log.info("sink_started", streams=settings.stream, to=self._target.name, group=self._group)
+                async for events in consumer.batches(
+                    settings.batch_events_max,
+                    bytes_max=settings.batch_bytes_max,
+                    wait_s=settings.batch_wait_s,
+                    yield_empty=True,
+                ):
+                    await self._write(consumer, events)
+            finally:
+                self._consumer, self._unwritten = None, ()
+                self._earlier_unreadable += consumer.skipped_events
+                self._earlier_expired += consumer.expired_events
+
+    async def _on_assign(self, partitions: list[StreamPartition]) -> Mapping[StreamPartition, StartOffset]:
+        assert self._consumer is not None, "hooks run while the consumer is iterated"
+        await self._check_sources(self._consumer)
+        if missing := {partition.stream for partition in partitions} - self.sources.keys():
+            raise _SourceChangedError(f"the stream {min(missing)} is not available")
+        offsets = await self._patiently(partial(self._target.start_offsets, partitions, self.sources))
+        _log.info("sink_assigned", partitions=[f"{stream}[{number}]" for stream, number in sorted(partitions)])
+        return offsets
+
+    async def _check_sources(self, consumer: Consumer) -> None:
+        self._sources_checked_s = time.monotonic()
+        cluster_id = await consumer.cluster_id()
+        for stream, stream_id in (await consumer.stream_ids()).items():
+            source = Source(stream, cluster_id, stream_id)
+            if self.sources.setdefault(stream, source) != source:
+                raise _SourceChangedError(f"the stream {stream} was recreated, or is now on another cluster")
+
+    async def _write(self, consumer: Consumer, events: Sequence[Event]) -> None:
+        self._unwritten = events
+        batch = Batch(events=events, sources=self.sources, next_offsets=consumer.next_offsets)
+        if time.monotonic() - self._sources_checked_s > SOURCES_CHECK_INTERVAL_S and not self._stopping:
+            with suppress(UnreachableError):
+                await self._check_sources(consumer)
+        began_s = time.monotonic()
+        await self._patiently(partial(self._target.write, batch))
+        self._unwritten = ()
+        if events:
+            self._write_seconds.observe(time.monotonic() - began_s)
+
+    async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call to the target until the destination is available. Each new reason is logged once."""
+        delay_s = RETRY_DELAY_S_MIN
+        while True:
+            try:
+                result = await call()
+            except TargetUnavailableError as error:
+                if self._target_problem != str(error):
+                    self._target_problem = str(error)
+                    _log.warning("sink_waits_for_target", to=self._target.name, reason=str(error))
+                if self._stopping:
+                    raise
+                await asyncio.sleep(delay_s)
+                delay_s = min(2 * delay_s, RETRY_DELAY_S_MAX)
+            else:
+                if delay_s > RETRY_DELAY_S_MIN:
+                    _log.info("sink_target_available", to=self._target.name)
+                self._target_problem = None
+                return result
+
+    # --- for the metrics endpoint
+
+    async def read(self) -> Sequence[Reading]:
+        """The current metrics."""
+        lag = await self._lag()
+        counts, consumer = self._target.counts, self._consumer
+        return [
+            metrics.WRITTEN.of(counts.written),
+            metrics.DUPLICATES.of(counts.duplicates),
+            metrics.REJECTED.of(counts.rejected),
+            metrics.UNREADABLE.of(self._earlier_unreadable + (consumer.skipped_events if consumer else 0)),
+            metrics.EXPIRED.of(self._earlier_expired + (consumer.expired_events if consumer else 0)),
+            metrics.WRITE_SECONDS.of(self._write_seconds.distribution()),
+            metrics.TARGET_UP.of(int(self._target_problem is None)),
+            metrics.LAG.by(lag or {}),
+        ]
+
+    async def readiness(self) -> Readiness:
+        """A sink is ready when the core answers and the last call to the destination succeeded."""
+        if self._target_problem is not None:
+            return Readiness(missing=(f"{self._target.name}: {self._target_problem}",))
+        if await self._lag() is None:
+            return Readiness(missing=("the core does not answer",))
+        return Readiness(details={"group": self._group})
+
+    async def _lag(self) -> dict[str, float] | None:
+        """The lag by stream, or None if the core does not answer. Only one request is outstanding at a time."""
+        if self._lag_request is None or self._lag_request.done():
+            self._lag_request = asyncio.create_task(self._request_lag())
+        request = self._lag_request
+        await asyncio.wait([request], timeout=LAG_TIMEOUT_S)
+        return request.result() if request.done() else None
+
+    async def _request_lag(self) -> dict[str, float] | None:
+        if self._consumer is None:
+            return None
+        try:
+            by_partition = await self._consumer.lag()
+        except TidegateError:
+            return None
+        lag = Counter(event.stream for event in self._unwritten)
+        for partition, count in by_partition.items():
+            lag[partition.stream] += count
+        return {stream: lag[stream] for stream in self._settings.stream}

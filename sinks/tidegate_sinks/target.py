@@ -1,0 +1,98 @@
+"""The interface between the runner and a destination."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple, Protocol
+
+from tidegate import Event, StreamPartition
+from tidegate.errors import UnreachableError
+
+StartOffset = int | Literal["earliest", "latest"]
+
+
+class TargetUnavailableError(UnreachableError):
+    """The destination is down, or can't take data for now. The runner repeats the call until it succeeds."""
+
+
+class OffsetsRewoundError(Exception):
+    """The destination lost data that it had confirmed. The runner asks it again where to start."""
+
+
+class Source(NamedTuple):
+    """A stream on one cluster. Offsets are only valid for one source, because a recreated stream reuses them."""
+
+    stream: str
+    cluster_id: str
+    stream_id: str
+    """Kafka's topic id. It is empty before Apache Kafka 2.8."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Batch:
+    """Events to write, in order within each partition."""
+
+    events: Sequence[Event]
+    sources: Mapping[str, Source]
+    """By stream name."""
+    next_offsets: Mapping[StreamPartition, int]
+    """Where each partition continues after this batch. It also passes offsets that hold no event."""
+
+
+@dataclass(slots=True)
+class Counts:
+    """What a target did with the events since the sink started."""
+
+    written: int = 0
+    duplicates: int = 0
+    rejected: int = 0
+
+
+class Target(Protocol):
+    """A destination. Any call may raise `TargetUnavailableError`, and must then be safe to repeat.
+
+    Any other `TidegateError` means that an operator has to act, and makes the sink exit.
+    """
+
+    counts: Counts
+
+    @property
+    def name(self) -> str:
+        """The destination for logs, without secrets."""
+
+    @property
+    def identity(self) -> str:
+        """Text that differs between any two destinations. The default consumer group is derived from it."""
+
+    @property
+    def rewind_hint(self) -> str:
+        """What an operator does when a stream is shorter than what this destination has of it."""
+
+    async def check(self) -> str:
+        """Test the destination without leaving data in it, and describe it in a few words."""
+
+    async def open(self) -> None:
+        """Connect, and create what is missing."""
+
+    async def start_offsets(
+        self, partitions: Sequence[StreamPartition], sources: Mapping[str, Source]
+    ) -> Mapping[StreamPartition, StartOffset]:
+        """Where to start newly assigned partitions. A partition that is left out starts at the group's offset."""
+
+    async def write(self, batch: Batch) -> None:
+        """Return when the destination has stored the batch."""
+
+    async def close(self) -> None:
+        """Release the connections."""
+
+
+def global_host(host: str) -> str:
+    """This machine's name if `host` is local, so that the local destinations of two machines have two identities."""
+    try:
+        is_local = ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        is_local = host in {"", "localhost"} or host.startswith("/")
+    return socket.gethostname() if is_local else host

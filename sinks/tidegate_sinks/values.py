@@ -1,0 +1,43 @@
+"""The values that the PostgreSQL and Parquet sinks derive from an event."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pydantic_core import from_json
+
+from tidegate import Event
+
+TIME_MS_MIN: Final = -62_135_596_800_000
+"""The start of the year 1."""
+
+TIME_MS_MAX: Final = 9_000_000_000_000_000
+"""A time in the year 287,168. PostgreSQL, TimescaleDB and DuckDB count microseconds, and fail soon after it."""
+
+_BIGINT_MAX: Final = 2**63 - 1
+
+
+def storable_time_ms(time_ms: int | None) -> int | None:
+    """The time, or the nearest one that a timestamp column can hold."""
+    if time_ms is None or TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
+        return time_ms
+    return min(max(time_ms, TIME_MS_MIN), TIME_MS_MAX)
+
+
+def storable_sequence(event: Event) -> int | None:
+    """The event's sequence, or None if it does not fit in 64 bits."""
+    sequence = event.sequence
+    return None if sequence is None or sequence > _BIGINT_MAX else sequence
+
+
+def json_of(event: Event) -> bytes | None:
+    """The event's value for the `json` column as UTF-8 JSON text, or None if it has none.
+
+    This is the one place where a payload is decoded. The check is strict: NaN, lone surrogates and nesting deeper than
+    200 levels are not JSON here, because databases reject them.
+    """
+    try:
+        from_json(event.payload, allow_inf_nan=False)
+    except ValueError:
+        return None
+    return event.payload

@@ -1,0 +1,28 @@
+"""The three sinks read Apache Kafka as they read the built-in core."""
+
+import pytest
+
+from tests.sdk.streams import Core
+from tests.sinks.rig import DEADLINE_S, copy_to_end
+from tests.sinks.test_mqtt import broker, subscriber
+from tests.sinks.test_parquet import numbered, select
+from tests.support.apache_kafka import ApacheKafka
+from tests.support.postgres import Postgres, query
+from tests.support.processes import wait_until
+
+pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(900)]
+
+
+def test_each_sink_copies_a_stream_and_continues_where_it_stopped(tmp_path):
+    with ApacheKafka(tmp_path) as kafka, Postgres() as postgres, broker(tmp_path) as port, subscriber(port) as messages:
+        core = Core(str(kafka.address))
+        stream = core.new_stream()
+        for first in (1, 101):
+            core.produce(stream, 100, first=first)
+            copy_to_end("postgres", core, stream, "--dsn", postgres.dsn())
+            copy_to_end("parquet", core, stream, "--to", tmp_path / "archive")
+            copy_to_end("mqtt", core, stream, "--broker", f"mqtt://127.0.0.1:{port}")
+        assert query(postgres.dsn(), "SELECT sequence FROM readings ORDER BY 1") == numbered(200)
+        assert select(tmp_path / "archive") == numbered(200)
+        wait_until(lambda: len({message.payload for message in messages[:]}) == 200, DEADLINE_S, "all messages arrive")
+        assert len(messages) == 200

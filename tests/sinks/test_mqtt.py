@@ -1,0 +1,155 @@
+"""The MQTT sink against mosquitto."""
+
+import json
+import subprocess
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+from paho.mqtt.client import Client
+from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
+
+from tests.sdk.streams import until
+from tests.sinks.rig import DEADLINE_S, batch_of, event, hostile_events, sink, tidegate
+from tests.support.peers import require_peer
+from tests.support.processes import mosquitto_broker, wait_until
+from tests.support.relay import Relay
+from tidegate.errors import RefusedError
+from tidegate_sinks.mqtt.settings import MqttSettings
+from tidegate_sinks.mqtt.target import MqttTarget
+from tidegate_sinks.target import TargetUnavailableError
+
+pytestmark = pytest.mark.peer("mosquitto")
+
+
+def broker(directory, extra_config="", **options):
+    config = f"user root\nmax_queued_messages 0\n{extra_config}"
+    return mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config, **options)
+
+
+@contextmanager
+def subscriber(port):
+    """Yields the list of the messages that have arrived."""
+    messages, subscribed = [], []
+    client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTProtocolVersion.MQTTv5)
+    client.on_message = lambda _client, _data, message: messages.append(message)
+    client.on_subscribe = lambda *_: subscribed.append(True)
+    client.connect("127.0.0.1", port)
+    client.subscribe("#")
+    client.loop_start()
+    try:
+        wait_until(lambda: subscribed, DEADLINE_S, "the subscription is granted")
+        yield messages
+    finally:
+        client.disconnect()
+        client.loop_stop()
+
+
+@asynccontextmanager
+async def opened(port, **settings):
+    target = MqttTarget(MqttSettings(core=["127.0.0.1:1"], broker=f"mqtt://127.0.0.1:{port}", **settings))
+    try:
+        await target.open()
+        yield target
+    finally:
+        await target.close()
+
+
+async def write(target, events):
+    """Repeat the call as the runner does."""
+    batch = batch_of(events)
+    for _ in range(30):
+        try:
+            return await target.write(batch)
+        except TargetUnavailableError:
+            continue
+    pytest.fail("the batch is never written")
+
+
+async def test_any_payload_and_name_is_published_under_its_edge(tmp_path):
+    events = hostile_events()
+    with broker(tmp_path) as port, subscriber(port) as messages:
+        async with opened(port) as target:
+            await target.write(batch_of(events))
+        await until(lambda: len(messages) == len(events))
+    assert [message.payload for message in messages] == [one.payload for one in events]
+    assert {"plant-7/t", "plant-7/%2B/%23", "plant-7/a%00b"} <= {message.topic for message in messages}
+    assert ("tidegate-id", events[0].id) in messages[0].properties.UserProperty
+
+
+async def test_a_prefix_and_retained_messages(tmp_path):
+    with broker(tmp_path) as port:
+        async with opened(port, topic_prefix="sites", retain=True) as target:
+            await target.write(batch_of([event(0, b"old"), event(1, b"new")]))
+        with subscriber(port) as messages:
+            await until(lambda: messages)
+    assert (messages[0].topic, messages[0].payload) == ("sites/plant-7/t", b"new")
+
+
+@pytest.mark.parametrize(
+    ("config", "bad"),
+    [
+        ("max_packet_size 1000", {"payload": bytes(2000)}),
+        ("message_size_limit 1000", {"payload": bytes(2000)}),
+        ("", {"topic": "level/" * 300}),
+        ("", {"topic": "x" * 70_000}),
+    ],
+    ids=["announced limit", "silent limit", "too many levels", "too long"],
+)
+async def test_an_event_that_the_broker_never_takes_blocks_nothing(tmp_path, config, bad):
+    with broker(tmp_path, config) as port, subscriber(port) as messages:
+        async with opened(port) as target:
+            await write(target, [event(0, b"before"), event(1, **bad), event(2, b"after")])
+        await until(lambda: messages and messages[-1].payload == b"after")
+    assert list(dict.fromkeys(message.payload for message in messages)) == [b"before", b"after"]
+    assert (target.counts.written, target.counts.rejected) == (2, 1)
+
+
+async def test_a_topic_that_the_acl_denies_is_a_clear_error(tmp_path):
+    (tmp_path / "acl").write_text("topic readwrite other/#\n")
+    with broker(tmp_path, f"acl_file {tmp_path / 'acl'}") as port:
+        async with opened(port) as target:
+            with pytest.raises(RefusedError, match="does not allow the sink to publish to 'plant-7/t'"):
+                await target.write(batch_of([event(0)]))
+
+
+def test_a_wrong_password_is_a_clear_error_and_doctor_accepts_the_right_one(core, tmp_path):
+    subprocess.run([require_peer("mosquitto_passwd"), "-c", "-b", tmp_path / "users", "sink", "right"], check=True)
+    with broker(tmp_path, f"password_file {tmp_path / 'users'}", allow_anonymous=False) as port:
+        wrong = tidegate("sink", "mqtt", "--core", core.address, "--broker", f"mqtt://sink:wrong@127.0.0.1:{port}")
+        right = tidegate(
+            "doctor", "sink-mqtt", "--core", core.address, "--broker", f"mqtt://sink:right@127.0.0.1:{port}"
+        )
+    assert (wrong.returncode, "the broker refused the login" in wrong.stderr) == (4, True), wrong.stderr
+    assert (right.returncode, "accepts the login with MQTT 5" in right.stdout) == (0, True), right.stdout
+
+
+def test_every_event_arrives_in_order_through_an_outage_and_a_kill(core, tmp_path):
+    stream = core.new_stream()
+    core.produce(stream, 600)
+    with broker(tmp_path) as port, subscriber(port) as messages, Relay(port) as link:
+        options = ("--broker", f"mqtt://127.0.0.1:{link.port}", "--batch-events-max", "300")
+
+        def wait_for(count):
+            wait_until(lambda: len({one.payload for one in messages[:]}) >= count, DEADLINE_S, f"{count} events arrive")
+
+        link.cut()
+        with sink("mqtt", core, stream, tmp_path, *options) as first:
+            wait_until(lambda: "sink_waits_for_target" in first.output(), DEADLINE_S, "the sink waits for the broker")
+            link.mend()
+            wait_for(100)
+            link.swallow(up=True)
+            core.produce(stream, 600, first=601)
+            wait_until(lambda: link.bytes_swallowed, DEADLINE_S, "messages are lost on the way")
+            link.cut()
+            link.mend()
+            wait_for(700)
+            first.kill()
+        with sink("mqtt", core, stream, tmp_path, *options) as second:
+            core.produce(stream, 4, first=1_201)
+            wait_for(1_204)
+            assert second.terminate() == 0
+    for device in range(4):
+        arrived = [
+            json.loads(one.payload)["sequence"] for one in messages if one.topic == f"plant-7/plant/7/d-{device}"
+        ]
+        assert list(dict.fromkeys(arrived)) == list(range(device or 4, 1_205, 4))

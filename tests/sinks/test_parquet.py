@@ -1,0 +1,156 @@
+"""The Parquet sink, with DuckDB as the reader and MinIO as the S3 server."""
+
+import itertools
+import shutil
+
+import duckdb
+import pyarrow.fs
+import pytest
+
+from tests.sinks.rig import (
+    DEADLINE_S,
+    NOT_JSON,
+    PARTITION,
+    SOURCES,
+    batch_of,
+    copy_to_end,
+    event,
+    hostile_events,
+    minio,
+    sink,
+    tidegate,
+)
+from tests.support.ports import free_ports
+from tests.support.processes import wait_until
+from tidegate.errors import IntegrityError, RefusedError
+from tidegate_sinks.parquet.settings import ParquetSettings
+from tidegate_sinks.parquet.stores import Folder
+from tidegate_sinks.parquet.target import ParquetTarget
+from tidegate_sinks.target import TargetUnavailableError
+
+
+def select(folder, columns="sequence"):
+    if not list(folder.rglob("*.parquet")):
+        return []
+    with duckdb.connect() as database:
+        return database.execute(
+            f"SELECT {columns} FROM read_parquet(?) ORDER BY 1", [f"{folder}/**/*.parquet"]
+        ).fetchall()
+
+
+def numbered(count):
+    return [(number,) for number in range(1, count + 1)]
+
+
+async def resumed(folder):
+    target = ParquetTarget(ParquetSettings(core=["127.0.0.1:1"], to=str(folder)))
+    await target.open()
+    offset = (await target.start_offsets([PARTITION], SOURCES))[PARTITION]
+    return target, 0 if offset == "earliest" else offset
+
+
+async def test_duckdb_reads_hostile_events(tmp_path):
+    events = hostile_events()
+    target, _ = await resumed(tmp_path)
+    await target.write(batch_of(events))
+    rows = select(tmp_path, "epoch_ms(receive_time), payload, device, json, epoch_ms(event_time)")
+    assert [row[1:3] for row in rows] == [(one.payload, one.device) for one in events]
+    assert [row[1] for row in rows if row[3] is None] == NOT_JSON
+
+
+@pytest.mark.parametrize("crashing_write", range(3))
+@pytest.mark.parametrize("restarts", [True, False])
+async def test_a_failure_at_any_write_leaves_each_event_once(tmp_path, monkeypatch, crashing_write, restarts):
+    events = [event(offset) for offset in range(30)]
+    target, _ = await resumed(tmp_path)
+    await target.write(batch_of(events[:10]))
+    writes, write = itertools.count(), Folder.write
+
+    def failing_write(self, path, content, *, scratch):
+        if next(writes) == crashing_write:
+            (tmp_path / scratch).write_bytes(content[:5])
+            raise TargetUnavailableError("the disk is full")
+        write(self, path, content, scratch=scratch)
+
+    monkeypatch.setattr(Folder, "write", failing_write)
+    with pytest.raises(TargetUnavailableError):
+        await target.write(batch_of(events[10:20]))
+    assert select(tmp_path) in (numbered(10), numbered(20))
+    target, offset = await resumed(tmp_path) if restarts else (target, 10)
+    await target.write(batch_of(events[offset:]))
+    assert select(tmp_path) == numbered(30)
+
+
+async def test_a_former_owner_of_a_partition_adds_no_duplicates(tmp_path):
+    events = [event(offset) for offset in range(30)]
+    (former, _), (owner, _) = await resumed(tmp_path), await resumed(tmp_path)
+    await owner.write(batch_of(events[:10]))
+    await former.write(batch_of(events[:20]))
+    await owner.write(batch_of(events[10:]))
+    assert select(tmp_path) == numbered(30)
+
+
+async def test_files_may_be_moved_away_but_a_damaged_progress_file_is_an_error(tmp_path):
+    target, _ = await resumed(tmp_path)
+    await target.write(batch_of([event(0), event(1)]))
+    shutil.rmtree(tmp_path / "events")
+    assert (await resumed(tmp_path))[1] == 2
+    next(tmp_path.rglob("*.json")).write_text("[")
+    with pytest.raises(IntegrityError, match="is damaged"):
+        await resumed(tmp_path)
+
+
+async def test_a_file_in_place_of_the_folder_is_a_clear_error(tmp_path):
+    (tmp_path / "archive").touch()
+    with pytest.raises(RefusedError, match="Not a directory"):
+        await resumed(tmp_path / "archive")
+
+
+@pytest.mark.slow
+def test_files_close_by_size_and_by_time_and_hold_each_event_once_through_kills(core, tmp_path):
+    stream, archive = core.new_stream(), tmp_path / "archive"
+    core.produce(stream, 10_001)
+    options = ("--to", archive, "--batch-bytes-max", "4096", "--batch-wait-s", "1")
+    for files in (5, 40):
+        with sink("parquet", core, stream, tmp_path, *options):
+            wait_until(lambda files=files: len(list(archive.rglob("*.parquet"))) >= files, DEADLINE_S, "files appear")
+    with sink("parquet", core, stream, tmp_path, "--to", archive, "--batch-wait-s", "0.5") as last:
+        core.produce(stream, 1, first=10_002)
+        wait_until(lambda: len(select(archive)) >= 10_002, DEADLINE_S, "the last file closes by time")
+        assert last.terminate() == 0
+    assert select(archive) == numbered(10_002)
+
+
+@pytest.mark.peer("minio")
+def test_s3_gets_each_event_once_through_an_outage_and_a_kill(core, tmp_path):
+    stream, ports, secret = core.new_stream(), free_ports(2), tmp_path / "secret"
+    login = ["--s3-endpoint", f"http://127.0.0.1:{ports[0]}", "--s3-region", "us-east-1"]
+    login += ["--s3-access-key", "tidegate", "--s3-secret-key-file", secret]
+    options = ["--to", "s3://sensors/archive", *login]
+
+    def file_count(s3):
+        files = s3.get_file_info(pyarrow.fs.FileSelector("sensors", recursive=True))
+        return sum(file.path.endswith(".parquet") for file in files)
+
+    core.produce(stream, 1_000)
+    with minio(tmp_path, *ports) as s3:
+        s3.create_dir("sensors")
+        for password, bucket, reason in (
+            ("wrong", "sensors", "SIGNATURE"),
+            ("correct-horse", "none", "NO_SUCH_BUCKET"),
+        ):
+            secret.write_text(password)
+            refused = tidegate("sink", "parquet", "--core", core.address, "--to", f"s3://{bucket}", *login)
+            assert (refused.returncode, reason in refused.stderr) == (4, True), refused.stderr
+        copy_to_end("parquet", core, stream, *options)
+        before = file_count(s3)
+    core.produce(stream, 2_000, first=1_001)
+    with sink("parquet", core, stream, tmp_path, *options, "--batch-events-max", "100") as running:
+        wait_until(lambda: "sink_waits_for_target" in running.output(), DEADLINE_S, "the sink waits for S3")
+        with minio(tmp_path, *ports) as s3:
+            wait_until(lambda: file_count(s3) > before, DEADLINE_S, "the sink continues")
+            running.kill()
+            copy_to_end("parquet", core, stream, *options)
+            (tmp_path / "copy").mkdir()
+            pyarrow.fs.copy_files("sensors/archive", str(tmp_path / "copy"), source_filesystem=s3)
+    assert select(tmp_path / "copy") == numbered(3_000)
