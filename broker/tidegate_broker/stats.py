@@ -16,7 +16,7 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class EndpointStats:
-    """Counters only rise; gauges (`*_now`, `held_bytes`, `queued_bytes`) rise and fall."""
+    """The broker's metrics. Fields named `*_now`, `held_bytes`, `queued_bytes` and `retained_bytes` are gauges."""
 
     connections_now: int = 0
     connections_accepted: int = 0

@@ -116,8 +116,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has refused devices for 10 minutes"
           description: >-
-            A device has a wrong password, or publishes where `acl_file` does not let it; what waits behind that in an MQTT 3.1.1
-            device does not come either. Or a stranger tries passwords. First: the edge's log, `mqtt_not_authorized`, names
+            A device has a wrong password, or publishes where `acl_file` does not let it, and those messages
+            are dropped. Or a stranger tries passwords. First: the edge's log, `mqtt_not_authorized`, names
             client, address and topic.
 
       - alert: TidegateEventsLost

@@ -137,12 +137,6 @@ class Outputs:
         self.unflushed: list[Output] = []
         self.waiting: set[Output] = set()
 
-    def flush(self) -> None:
-        """Write the buffered packets of every connection."""
-        for output in self.unflushed:
-            output.flush()
-        self.unflushed.clear()
-
     def release(self, page: int, now_s: float) -> None:
         """Send the packets that waited for this page of the journal or an earlier one."""
         for output in list(self.waiting):

@@ -64,6 +64,8 @@ class Server:
         )
         self.connections = self._clients.connections
         self.yielded = self._clients.yielded
+        self._turn = (self.outputs.unflushed, self.budget.buffers, self.broker.retained)
+        """What `flush` resets, looked up once because it runs for every message."""
         self._had_room = True
 
     def restore(self, kept: Kept, boot: Boot, now_s: float) -> None:
@@ -147,6 +149,8 @@ class Server:
 
     def flush(self) -> None:
         """End a turn: every connection writes what it gathered, once."""
-        self.outputs.flush()
-        self.budget.buffers.gathered = 0
-        self.broker.retained.work_left = WORK_PER_TURN
+        outputs, buffers, retained = self._turn
+        for output in outputs:
+            output.flush()
+        outputs.clear()
+        buffers.gathered, retained.work_left = 0, WORK_PER_TURN

@@ -20,7 +20,7 @@ _CACHED_TARGETS_MAX: Final = 100_000
 
 
 class Subscriber(Protocol):
-    """Whoever holds a subscription; compared by identity."""
+    """What routing needs of a session. Subscribers are compared by identity."""
 
     client_id: str
 
@@ -80,7 +80,7 @@ class Target(Generic[S]):
 
 @dataclass(slots=True)
 class ShareGroup(Generic[S]):
-    """The members of one `$share/{group}/{filter}`, in turn."""
+    """The members of one `$share/{group}/{filter}`. They receive its messages in rotation."""
 
     name: str
     """The whole filter."""

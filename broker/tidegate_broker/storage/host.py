@@ -70,7 +70,7 @@ class Host(Protocol):
 
 
 class MemoryHost:
-    """The `Host` of a program that takes messages and keeps nothing of the broker."""
+    """The `Host` of a program that stores messages, but none of the broker's state."""
 
     is_durable = False
     own_topics: tuple[str, ...] = ()

@@ -43,7 +43,7 @@ LOSSES_MAX: Final = 100
 
 
 class Loss(NamedTuple):
-    """Messages that were given up although their client was not told."""
+    """Messages that the broker dropped without being able to tell their client."""
 
     client_id: str
     topic: str
