@@ -21,6 +21,7 @@ from bench import (
     monitor,
     puback,
     restart,
+    sdk,
     startup,
     wear,
 )
@@ -30,7 +31,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, fanout, drain, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
-        *(latency, commands, startup, memory, monitor),
+        *(latency, commands, sdk, startup, memory, monitor),
     )
 }
 """Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of, and

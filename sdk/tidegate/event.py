@@ -221,7 +221,8 @@ class LazyHeaders(Sequence[Header]):
 
     by_name: dict[str, bytes | None] | None
     """The first header of each name, once `index_by_name` has run."""
-    source: Message | tuple[Header, ...]
+    source: Message | tuple[Header, ...] | None
+    """None when `by_name` holds all headers. Freeing the message early saves the garbage collector much work."""
 
     @classmethod
     def of(cls, headers: Sequence[Header]) -> LazyHeaders:
@@ -233,25 +234,23 @@ class LazyHeaders(Sequence[Header]):
     def index_by_name(self) -> dict[str, bytes | None]:
         """Fill `by_name` and return it."""
         source: Any = self.source
+        if source is None:
+            return self.by_name or {}
         try:
-            headers = source if source.__class__ is tuple else _headers_of(source) or ()
+            headers: Sequence[Header] = source if source.__class__ is tuple else _headers_of(source) or ()
         except _BAD_HEADER_NAME:
-            headers = self.source = ()
-        by_name = self.by_name = dict(headers)
-        if len(by_name) < len(headers):
-            by_name = self.by_name = dict(reversed(headers))
+            headers = ()
+        by_name = dict(headers)
+        if len(by_name) == len(headers):
+            self.by_name, self.source = by_name, None
+        else:
+            self.source = tuple(headers)
+            self.by_name = by_name = dict(reversed(self.source))
         return by_name
 
     def _read(self) -> tuple[Header, ...]:
-        source: Any = self.source
-        if not isinstance(source, tuple):
-            try:
-                source = tuple(_headers_of(source) or ())
-            except _BAD_HEADER_NAME:
-                source = ()
-            self.source = source
-        headers: tuple[Header, ...] = source
-        return headers
+        by_name = self.by_name or self.index_by_name()
+        return self.source if isinstance(self.source, tuple) else tuple(by_name.items())
 
     def __reduce__(self) -> tuple[Any, ...]:
         return LazyHeaders.of, (self._read(),)
