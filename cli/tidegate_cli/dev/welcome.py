@@ -35,7 +35,7 @@ def python_program(ports: Ports) -> str:
 import asyncio; from tidegate import Consumer
 async def main():
     async with Consumer("{STREAM}", core="127.0.0.1:{ports.kafka[0]}", start="latest") as it:
-        async for event in it: print(event.device, event.topic, event.payload)
+        async for event in it: print(event.device_id, event.topic, event.payload)
 
 asyncio.run(main())"""
 
