@@ -149,8 +149,8 @@ class ClusterNode:
                 metadata.image.is_deleted,
             )
             stack.push_async_callback(groups.close)
-            caretaker = LeaderBalancer(replicas, network, target=membership.move_target, moved=membership.moved)
-            stack.push_async_callback(caretaker.close)
+            balancer = LeaderBalancer(replicas, network, target=membership.move_target, moved=membership.moved)
+            stack.push_async_callback(balancer.close)
             passing_on = asyncio.create_task(_pass_on(replicas, membership, groups), name="changes of replicas")
             stack.callback(passing_on.cancel)
             scrubber = Scrubber(
@@ -163,7 +163,7 @@ class ClusterNode:
                 settings=settings,
                 logs=logs,
                 replicas=replicas,
-                caretaker=caretaker,
+                balancer=balancer,
                 image=metadata.image,
                 controller=controller,
                 groups=groups,
@@ -172,7 +172,7 @@ class ClusterNode:
                 clock_ms=clock_ms,
                 link=link,
                 voter_changes=VoterChanges(replicas, metadata.image),
-                in_line=membership.in_line,
+                metadata_caught_up=membership.in_line,
                 refusals=RefusalLog(clock_ms),
                 scrub=scrubber.stats,
                 producer_ids=ProducerIds(link.allocate_producer_ids),
@@ -191,7 +191,7 @@ class ClusterNode:
     async def joined(self) -> None:
         """Return when the cluster knows this node, and it has what it is to have."""
         await self.membership.register(self._info)
-        await self.membership.in_line()
+        await self.membership.metadata_caught_up()
 
     async def leave(self) -> None:
         """Let other nodes lead what this one leads."""
@@ -210,7 +210,7 @@ class ClusterNode:
         if isinstance(message, Leaderships) and message.address is not None:
             self.membership.heard(sender, message.address)
         if isinstance(message, ElectPreferred):
-            code = await self.node.caretaker.give_back(message.key)
+            code = await self.node.balancer.give_back(message.key)
             return Done() if code is ErrorCode.none else Refused(code, code.name)
         return await self.node.replicas.handle(sender, message)
 

@@ -181,7 +181,7 @@ class Membership:
             return self.image.is_deleted(key.topic_id)
         return key.partition < topic.partition_count and self._node_id not in topic.hosts(key.partition)
 
-    async def in_line(self) -> None:
+    async def metadata_caught_up(self) -> None:
         """Return when this node has all replicas that the metadata gave it, as of its start."""
         await self._is_in_line.wait()
 

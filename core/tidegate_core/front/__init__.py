@@ -1,1 +1,1 @@
-"""The floor that clients meet: sockets, logins and rights, a handler for each request."""
+"""Serves Kafka clients: sockets, authentication, authorization, and a handler for each request."""

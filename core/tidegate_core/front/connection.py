@@ -1,9 +1,9 @@
-"""One client connection: frames in, answers out in the same order.
+"""Serves one client connection: reads request frames and writes the responses in the same order.
 
-Bytes land in a buffer that all connections share, and are cut into frames there; a frame that goes on beyond it is read
-straight into a buffer of its own. Produce requests are begun as they arrive, so that one sync commits many of them;
-everything else is done by one task a connection, one request after the other, as Kafka does. That task also writes the
-answers. Reading stops while too much is in flight, on this connection or in all.
+Bytes are read into a buffer that all connections share, and are split into frames there. A frame that extends beyond
+that buffer is read directly into its own. Produce requests start as they arrive, so that one sync commits many of them.
+One task per connection handles all other requests in order, as Kafka does, and writes the responses. For backpressure,
+reading pauses while too much is in flight on this connection or on the node.
 """
 
 from __future__ import annotations
@@ -36,31 +36,38 @@ _LENGTH: Final = struct.Struct(">i")
 _API_KEY: Final = struct.Struct(">h")
 LENGTH_BYTES: Final = _LENGTH.size
 FRAME_BYTES_FIRST: Final = 64 * 1024
-"""What is set aside for a frame before its bytes come; it doubles as they do, so that a length alone costs little.
-A connection that has sent a large frame gets as much for the next, which saves copying it from buffer to buffer."""
+"""The initial buffer size for a frame.
+
+It doubles as bytes arrive, so that a large length prefix alone costs little. A connection that has sent a large frame
+gets a large buffer for the next one, which saves copying.
+"""
 
 PASSAGE_S: Final = 1.0
-"""How long a request is read on although there is no room, before the one nearest to its end is chosen anew: enough for
-a megabyte over a slow link, and not long for those who wait."""
+"""How long one partial request may exceed the memory budget before the one nearest to completion is chosen again.
+
+It is enough for a megabyte over a slow link, and short for the requests that wait.
+"""
 
 WRITE_BYTES_HIGH: Final = 128 * 1024
-"""What asyncio may hold of an answer, beyond what the kernel does, before the connection's task waits: little, as it
-may be held for every connection, and enough to keep a socket busy."""
+"""How much of a response asyncio may buffer before the connection's task waits.
+
+It is small because every connection may hold that much, yet enough to keep a socket busy.
+"""
 
 WRITE_PIECE_BYTES: Final = 512 * 1024
-"""Given to asyncio at once: it copies what the socket does not take."""
+"""The most bytes passed to asyncio at once, because it copies whatever the socket does not accept."""
 
 JOINED_BYTES_MAX: Final = 64 * 1024
-"""Answers up to here go to the socket in one piece; joining larger ones costs more than the system calls it saves."""
+"""Responses up to this size are joined into one write. Joining larger ones costs more than the system calls saved."""
 
 ACLS_WAIT_S: Final = 5.0
-"""How long a client waits for a node that has just started and reads the metadata; then it may ask another one."""
+"""How long a client waits for a starting node to load the metadata. It is then disconnected, to try another node."""
 
 LOGIN_BYTES_MAX: Final = 16 * 1024
 """The largest request of a client that has yet to log in."""
 
 REFUSAL_DELAY_S: Final = 0.1
-"""Before a failed login is answered, as in Kafka, and again before its connection is closed."""
+"""The delay before a failed login is answered, as in Kafka, and again before the connection is closed."""
 
 _log = structlog.get_logger()
 
@@ -71,21 +78,21 @@ class _Request(NamedTuple):
     size_bytes: int
     frame: memoryview
     received_s: float
-    """When it was there (loop's clock)."""
+    """When it was received, on the event loop's clock."""
 
 
 class _TurnedAway(Exception):  # noqa: N818  # it never leaves this file
-    """There is no room for a connection that has just shown whose it is, or its login failed."""
+    """The connection must be closed because the connection limit is reached or its login failed."""
 
 
 class Connection(asyncio.BufferedProtocol):
-    """Owned by the server. `progress_at` is when the peer last did something for it (loop's clock)."""
+    """One connection of the server. `progress_at` is the event loop time of the peer's last activity."""
 
     def __init__(self, context: ConnectionContext[Connection], listener: Listener) -> None:
         self._context = context
         self._listener = listener
         self._must_log_in = listener.has_login
-        """Until it has, a connection stays a stranger, and is told nothing but the versions."""
+        """Until it logs in, a client is not admitted and can only ask for the API versions."""
         self._login: LoginExchange | None = None
         self.user: str | None = None
         """Who logged in."""
@@ -94,27 +101,30 @@ class Connection(asyncio.BufferedProtocol):
         self._transport = cast("asyncio.Transport", None)
         self._host = ""
         self._principal: str | None = None
-        """Whose ACLs count; None: the client may do everything."""
+        """The principal to which ACLs apply, or None if the client may do everything."""
         self._rights: Rights | None = None
-        """Of the principal, once the node knows the ACLs."""
+        """The principal's permissions, set once the node has loaded the ACLs."""
         self._queue: deque[_Request | ProduceInFlight] = deque()
         self._queued_bytes = 0
         self._unstarted = 0
-        """Requests in the queue that are not Produce requests begun already."""
+        """The number of queued requests, not counting Produce requests that have already started."""
         self._rest = bytearray()
-        """Bytes that were read and are not cut into frames yet."""
+        """Bytes that were read but not yet split into frames."""
         self._frame: bytearray | None = None
         self._frame_bytes = 0
         self._filled = 0
         self._held_bytes = 0
-        """Of requests that are not answered."""
+        """The size of the unanswered requests."""
         self._is_reading = True
         self._is_admitted = False
         self._is_node = False
-        """Another node of the cluster: it is read on although clients take all memory, since what they wait for is
-        often that a follower's next fetch says what it has."""
+        """Whether the peer is another core node.
+
+        Nodes are read even when clients have filled the memory budget, because those clients are often waiting for a
+        follower's next fetch.
+        """
         self._passage: asyncio.TimerHandle | None = None
-        """Set while the request on its way is read although there is no room for it."""
+        """Set while the partial request is allowed to exceed the memory budget."""
         self._has_work = asyncio.Event()
         self._can_write = asyncio.Event()
         self._can_write.set()
@@ -125,7 +135,7 @@ class Connection(asyncio.BufferedProtocol):
     # Called by the loop.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Accept; whether it may stay shows with its first request."""
+        """Accept the connection. Whether it is admitted is decided at its first request."""
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if peer else ""
@@ -136,7 +146,7 @@ class Connection(asyncio.BufferedProtocol):
         self._worker = self._loop.create_task(self._work(), name=f"kafka {self._host}")
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Forget everything that waits; what Produce wrote stays written."""
+        """Drop all waiting requests. Records that Produce has appended stay in the log."""
         self._context.dismiss(self)
         if self._worker is not None:
             self._worker.cancel()
@@ -148,13 +158,13 @@ class Connection(asyncio.BufferedProtocol):
         self._context.requests.give_back(held_bytes)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Where the next bytes go: into the frame that is on its way, or into the shared buffer."""
+        """Return the buffer for the next read: the partial frame's, or the shared one."""
         if self._frame is not None:
             return memoryview(self._frame)[self._filled :]
         return self._context.landing
 
     def buffer_updated(self, size_bytes: int) -> None:
-        """Bytes came."""
+        """Handle newly received bytes."""
         self.progress_at = self._loop.time()
         try:
             if self._frame is not None:
@@ -178,23 +188,25 @@ class Connection(asyncio.BufferedProtocol):
             self._pause()
 
     def pause_writing(self) -> None:
-        """The peer does not take its answers."""
+        """Stop writing, because the peer is not reading its responses."""
         self._can_write.clear()
 
     def resume_writing(self) -> None:
-        """It does again."""
+        """Resume writing."""
         self._can_write.set()
 
     # Frames.
 
     def _cut(self, data: memoryview) -> int:
-        """Begin the requests of whole frames in `data`; returns how many of its bytes are done with."""
+        """Start the request of each complete frame in `data`, and return the number of bytes consumed."""
         position, end = 0, len(data)
         request_bytes_max = LOGIN_BYTES_MAX if self._must_log_in else self._settings.request_bytes_max
         while end - position >= LENGTH_BYTES and not self._has_enough():
             (length,) = _LENGTH.unpack_from(data, position)
             if not 0 < length <= request_bytes_max:
-                raise MessageError(f"a request of {length} bytes; at most {request_bytes_max} are taken")
+                raise MessageError(
+                    f"a request of {length} bytes is outside the limit of 1 to {request_bytes_max} bytes"
+                )
             start = position + LENGTH_BYTES
             if start + length > end:
                 self._begin_frame(length, data[start:])
@@ -230,7 +242,7 @@ class Connection(asyncio.BufferedProtocol):
             self._frame = grown
 
     def _end_frame(self, frame: bytearray) -> None:
-        """The frame is whole, or will never be."""
+        """Release the partial frame, which is now complete or abandoned."""
         self._frame = None
         self._context.half_read.give_back(len(frame))
         if self._passage is not None:
@@ -281,7 +293,7 @@ class Connection(asyncio.BufferedProtocol):
                 await self._answer_next()
         except MessageError as error:
             self._refuse(error)
-        except (CutOff, _TurnedAway):  # said by whoever noticed
+        except (CutOff, _TurnedAway):  # the cause has already been logged
             self._transport.abort()
         except Exception:
             _log.exception("connection_failed", host=self._host)
@@ -320,9 +332,13 @@ class Connection(asyncio.BufferedProtocol):
         if self._must_log_in:
             return await self._log_in(frame)
         header = decode_request_header(frame)
-        if header.api_key == PEER_API:  # neither waits for room: the cluster would stop for a client that does not read
+        # peer requests bypass the memory budget, or a client that does not read could stall the cluster
+        if header.api_key == PEER_API:
             if self._listener.name:
-                raise MessageError(f"nodes are heard at listen, not at listener {self._listener.name}: check voters")
+                raise MessageError(
+                    f"a node connected to listener {self._listener.name}, but nodes must use the listen address: "
+                    "check voters"
+                )
             if self._principal is not None:
                 return self._context.peers.refuse(header, self._principal)
             buffers = await self._context.peers.answer(header, frame)
@@ -331,7 +347,7 @@ class Connection(asyncio.BufferedProtocol):
         dispatcher = await asyncio.shield(self._context.dispatcher)
         assert self._context.node is not None
         if self._principal is not None and self._rights is None:
-            self._rights = (await self._node_in_line()).rights_of(self._principal, self._host)
+            self._rights = (await self._node_with_metadata()).rights_of(self._principal, self._host)
         if is_produce(frame):
             produce = begin_produce(self._context.node, frame, request.received_s, self._rights)
             if not produce.is_answered:
@@ -352,7 +368,7 @@ class Connection(asyncio.BufferedProtocol):
             header, dispatcher = decode_request_header(frame), await asyncio.shield(context.dispatcher)
             if header.api_key == Api.API_VERSIONS:
                 return await dispatcher.answer(header, frame, self._host, None)
-            users, nonce = (await self._node_in_line()).image.users, os.urandom(18).hex().encode()
+            users, nonce = (await self._node_with_metadata()).image.users, os.urandom(18).hex().encode()
             login = self._login = LoginExchange(users, nonce=nonce, decoy_key=context.decoy_key)
         if login.mechanism == "PLAIN":
             async with context.checking_password:
@@ -372,13 +388,13 @@ class Connection(asyncio.BufferedProtocol):
             self._must_log_in, self._is_admitted = False, True
         return [answer]
 
-    async def _node_in_line(self) -> Node:
-        """With all users and ACLs: a node that has just started might refuse what it does not know to be allowed."""
+    async def _node_with_metadata(self) -> Node:
+        """Wait until the node has loaded all users and ACLs, so that it does not refuse an allowed request."""
         node = self._context.node
         assert node is not None
         try:
             async with asyncio.timeout(ACLS_WAIT_S):
-                await node.in_line()
+                await node.metadata_caught_up()
         except TimeoutError:
             raise CutOff(f"node {node.node_id} does not know the ACLs yet") from None
         return node
@@ -396,11 +412,11 @@ class Connection(asyncio.BufferedProtocol):
 
     def _count_unanswered(self, produce: ProduceInFlight) -> None:
         self._count_produced((produce,))
-        if produce.error_code:  # the client learns of it in the only way it can, as with Kafka
-            raise MessageError("records sent without asking for an answer were refused")
+        if produce.error_code:  # with acks=0, closing the connection is the only way to report the error, as in Kafka
+            raise MessageError("a Produce request with acks=0 was refused")
 
     async def _send(self, buffers: list[bytes | memoryview]) -> None:
-        """Write an answer; returns when the peer took so much of it that there is room for the next."""
+        """Write a response, and return once the peer has read enough to leave room for the next."""
         if self._transport.is_closing():  # asyncio would log a warning for each request that the client left behind
             return
         size_bytes = sum(map(len, buffers))
@@ -444,7 +460,7 @@ class Connection(asyncio.BufferedProtocol):
             self._context.requests.when_room(self._resume)
 
     def _resume_frame(self) -> bool:
-        """Read on in the middle of a request; says whether there is one."""
+        """Resume reading a partial request, and return whether there is one."""
         if self._frame is None or self._transport.is_closing():
             return False
         if self._context.half_read.is_full:
@@ -462,7 +478,7 @@ class Connection(asyncio.BufferedProtocol):
         self._context.half_read.end_passage()
 
     def _resume(self) -> None:
-        """Cut what was read already into requests, then read on, if there is room."""
+        """Split the buffered bytes into requests, then resume reading if there is room."""
         if self._is_reading or self._frame is not None or self._transport.is_closing():
             return
         if self._rest and not self._has_enough():
@@ -480,7 +496,7 @@ class Connection(asyncio.BufferedProtocol):
     # Asked by the server.
 
     def is_stalled(self, now: float) -> bool:
-        """Whether the peer stopped in its login or a request, does not take its answers, or is idle for too long."""
+        """Return whether the peer has stalled in a login, request or response, or has been idle for too long."""
         settings = self._settings
         if self._must_log_in:
             return now - self._opened_at > settings.connection_stall_s

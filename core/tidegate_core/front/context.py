@@ -17,18 +17,21 @@ from tidegate_core.front.watchdog import Watchdog
 from tidegate_core.settings import CoreSettings, Listener
 
 LANDING_BYTES: Final = 256 * 1024
-"""What one read takes at most: the size of asyncio's own reads, and larger ones measure no faster."""
+"""The most bytes in one read. It is the size of asyncio's own reads, and larger reads measure no faster."""
 
 REFUSALS_LOGGED_MAX: Final = 20
 """Refused connections that are logged between two sweeps; more are only counted, or a scan would fill the log."""
 
 STRANGERS_MAX: Final = 256
-"""Connections beyond `connections_max` that have asked nothing yet. What a new one is, a client or a node, its first
-request shows; when more come, the oldest is closed. A node asks as soon as it is connected, so a flood would have to
-bring so many connections in a few milliseconds to keep it out."""
+"""How many connections beyond `connections_max` may wait to send their first request, which shows whether they are
+clients or nodes.
+
+When more arrive, the oldest is closed. A node sends a request as soon as it connects, so a flood would need this many
+connections within a few milliseconds to lock it out.
+"""
 
 NODE_CONNECTIONS_MAX: Final = 1024
-"""Connections of other nodes: a node has at most seven to another one."""
+"""The most connections from other nodes. Each node opens at most seven to another."""
 
 _log = structlog.get_logger()
 
@@ -53,22 +56,22 @@ class ConnectionContext(Generic[C]):
         self.requests = InFlight(settings.memory_bytes_max // 4)
         self.answers = InFlight(settings.memory_bytes_max // 2)
         self.landing = memoryview(bytearray(LANDING_BYTES))
-        """Where reads land; the loop reads one socket at a time and hands the bytes over before the next."""
+        """The shared read buffer. The event loop reads one socket at a time, and its bytes are consumed at once."""
         self.connections_refused = 0
-        """Closed for what they sent, or because there were too many, since the start."""
+        """How many connections have been closed for invalid input or because of the connection limit."""
         self._strangers: dict[C, None] = {}
-        """Those that have asked nothing yet, the oldest first."""
+        """The connections that have not sent a request yet, oldest first."""
         self._clients: set[C] = set()
         self._nodes: set[C] = set()
         self._too_many = 0
         self._refused = 0
         self.decoy_key = os.urandom(32)
         self.checking_password = asyncio.Lock()
-        """One at a time, on a thread: whoever tries many takes neither the loop nor all threads."""
+        """Passwords are checked one at a time on a thread, so that many logins can't block the loop or the pool."""
 
     @property
     def connections_open(self) -> dict[str, int]:
-        """By whose they are, as far as they have shown it."""
+        """The number of open connections by kind of peer."""
         return {"client": len(self._clients), "node": len(self._nodes), "unknown": len(self._strangers)}
 
     def connections(self) -> list[C]:
@@ -76,16 +79,16 @@ class ConnectionContext(Generic[C]):
         return [*self._strangers, *self._clients, *self._nodes]
 
     def principal_of(self, listener: Listener, name: str | None, role: str | None = None) -> str | None:
-        """Whose ACLs count for a client, as its certificate or login names it; None if it may do everything.
+        """Return the principal for a client's certificate or login, or None if it may do everything.
 
-        At `listen` without TLS nobody can be told from a node.
+        On the `listen` address without TLS, clients can't be distinguished from nodes.
         """
         if not (self.settings.is_closed or role == "edge") or not (listener.name or listener.is_tls):
             return None
         return principal_for(name, role, self.settings.superusers)
 
     def meet(self, connection: C) -> None:
-        """There is a new connection; its first request will show whose."""
+        """Register a new connection. Its first request will show whether it is a client or a node."""
         self._strangers[connection] = None
         if len(self._clients) + len(self._strangers) > self.settings.connections_max + STRANGERS_MAX:
             self._too_many += 1
@@ -95,7 +98,7 @@ class ConnectionContext(Generic[C]):
             oldest.close()
 
     def admit(self, connection: C, *, is_node: bool) -> bool:
-        """Whether a connection that asks for the first time may stay."""
+        """Admit a connection at its first request. Return False if the connection limit is reached."""
         self._strangers.pop(connection, None)
         admitted = self._nodes if is_node else self._clients
         if len(admitted) >= (NODE_CONNECTIONS_MAX if is_node else self.settings.connections_max):
@@ -106,14 +109,14 @@ class ConnectionContext(Generic[C]):
         return True
 
     def dismiss(self, connection: C) -> None:
-        """A connection is gone."""
+        """Forget a closed connection."""
         self.watchdog.release(connection)
         self._strangers.pop(connection, None)
         self._clients.discard(connection)
         self._nodes.discard(connection)
 
     def refused(self, host: str, reason: str) -> None:
-        """A connection was closed for what it sent."""
+        """Count and log a connection that was closed because of what it sent."""
         self._refused += 1
         self.connections_refused += 1
         if self._refused <= REFUSALS_LOGGED_MAX:

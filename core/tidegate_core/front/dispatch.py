@@ -1,4 +1,4 @@
-"""From a request's frame to its answer: versions are checked, and each API finds its handler, or the controller."""
+"""Checks a request's version and routes it to its handler, or forwards it to the controller."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ _CONTROLLER_HANDLERS: Final[dict[int, Handler]] = {
     Api.DESCRIBE_USER_SCRAM_CREDENTIALS: users.describe_credentials,
     Api.ALTER_USER_SCRAM_CREDENTIALS: users.alter_credentials,
 }
-"""What the controller answers, whichever node is asked."""
+"""The requests that the controller answers, whichever node receives them."""
 
 _FORWARDED_HANDLERS: Final[dict[int, Handler]] = {
     **_CONTROLLER_HANDLERS,
@@ -88,10 +88,10 @@ _FORWARDED_HANDLERS: Final[dict[int, Handler]] = {
     Api.ALLOCATE_PRODUCER_IDS: cluster.allocate_producer_ids,
     Api.BROKER_REGISTRATION: cluster.broker_registration,
 }
-"""What nodes pass on to the controller."""
+"""The requests that nodes forward to the controller."""
 
 _COORDINATOR_HANDLERS: Final[dict[int, Handler]] = {Api.OFFSET_FETCH: groups.offset_fetch}
-"""What nodes pass on to a group's coordinator."""
+"""The requests that nodes forward to a group's coordinator."""
 
 _ABOUT_CLUSTER: Final = frozenset(
     {
@@ -103,7 +103,7 @@ _ABOUT_CLUSTER: Final = frozenset(
         *_CONTROLLER_HANDLERS,
     }
 )
-"""What a node that is cut off does not answer: it knows only how things were (docs/adr/0010)."""
+"""The requests that an isolated node does not answer, because its metadata may be stale (docs/adr/0010)."""
 
 METADATA_CACHE_MAX: Final = 32
 """Encoded Metadata responses that are kept: one for each set of topics that clients ask for. A response of 1,000
@@ -115,9 +115,9 @@ _CORRELATION_ID: Final = slice(4, 8)
 
 
 class Dispatcher:
-    """Answers every request but Produce, which has a way of its own.
+    """Answers every request except Produce, which has its own fast path.
 
-    `is_forwarded`: the requests come from other nodes, which take this one for the controller or a coordinator.
+    With `is_forwarded`, it serves the requests that other nodes forward to this one as controller or coordinator.
     """
 
     def __init__(self, node: Node, *, is_forwarded: bool = False) -> None:
@@ -128,12 +128,10 @@ class Dispatcher:
     async def answer(
         self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None, listener: str = ""
     ) -> list[bytes | memoryview]:
-        """The response to a request, as the buffers of a whole frame; without `rights` the client may do everything.
+        """Return the response frame as a list of buffers. Without `rights`, the client may do everything.
 
-        Raises:
-            MessageError: the API or version is not served, or the frame is not what its header says.
-            KafkaError: NOT_CONTROLLER: another node passed the request on, and this is not the controller.
-            CutOff: another node has to be asked.
+        Raises MessageError for an unsupported API or version or a malformed frame, KafkaError (NOT_CONTROLLER) for a
+        forwarded request if this node is not the controller, and CutOff if the client must try another node.
         """
         api_key, version = header.api_key, header.api_version
         if not is_served(api_key, version):
@@ -164,7 +162,7 @@ class Dispatcher:
     async def _create_topics_v1(
         self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None
     ) -> bytes:
-        """Faust sends it without asking for the versions. Version 2 only adds the throttle time to the response."""
+        """Serve CreateTopics v1, which Faust sends without checking versions. v2 only adds the throttle time."""
         raised = bytearray(frame)
         raised[_API_VERSION] = (2).to_bytes(2, "big")
         (response,) = await self.answer(replace(header, api_version=2), memoryview(raised), host, rights)
@@ -174,7 +172,7 @@ class Dispatcher:
     def _check_reach(self, api_key: int) -> None:
         replicas = self._node.replicas
         if replicas.is_cut_off and (api_key in _ABOUT_CLUSTER or not replicas.leads_any):
-            raise CutOff(f"node {self._node.node_id} has not heard a controller for long")
+            raise CutOff(f"node {self._node.node_id} has had no contact with a controller for too long")
 
     async def _respond(self, handler: Handler, header: RequestHeader, request: Any, client: Client) -> bytes:
         fields = await handler(self._node, request, client)
@@ -187,7 +185,7 @@ class Dispatcher:
             return [await self._respond(handler, header, request, client)]
         handler = _FORWARDED_HANDLERS.get(header.api_key)
         if handler is None:
-            raise MessageError(f"API {header.api_key} is not passed on")
+            raise MessageError(f"API {header.api_key} can't be forwarded between nodes")
         if not self._node.controller.is_active:
             raise KafkaError(ErrorCode.not_controller, f"node {self._node.node_id} is not the controller")
         return [await self._respond(handler, header, request, client)]
@@ -195,7 +193,7 @@ class Dispatcher:
     async def _controllers_answer(
         self, header: RequestHeader, frame: memoryview, request: Any, client: Client
     ) -> bytes | memoryview:
-        """This node's, if it is the controller; else the controller's, passed on; else the reason why there is none."""
+        """Answer as the controller, or forward the request to it, or report why it can't be reached."""
         timeout = getattr(request, "timeout", timedelta(seconds=CONTROLLER_WAIT_S))
         try:
             principal = "" if client.rights is None else client.rights.principal
@@ -210,8 +208,9 @@ class Dispatcher:
 
     async def _metadata_response(self, header: RequestHeader, request: Any, client: Client) -> bytes:
         if request.topics:
-            # A client may see a leader die before this node does. Told the dead one, it asks again a second later.
-            await self._node.replicas.announcer.roll_call()
+            # A client may notice a dead leader before this node does. If it is given that leader again, it waits a
+            # second before retrying, so probe the leaders first.
+            await self._node.replicas.announcer.probe_leaders()
         if not metadata.can_be_shared(request, client):
             return await self._respond(metadata.metadata, header, request, client)
         version = header.api_version
@@ -223,7 +222,7 @@ class Dispatcher:
             fields = await metadata.metadata(self._node, request, client)
             cached = encode_response(lower(Api.METADATA, version, fields), 0)
             self._note_error(Api.METADATA, fields)
-            if not any(topic["error_code"] for topic in fields["topics"]):  # errors pass without anything changing
+            if not any(topic["error_code"] for topic in fields["topics"]):  # errors can clear without a metadata change
                 self._remember((self._metadata_version, version, names, flags), cached)
         else:
             self._metadata.move_to_end(key)
@@ -247,7 +246,7 @@ class Dispatcher:
 
 
 def _first_error(fields: Fields) -> int:
-    """Of a response and all that it lists; 0 if there is none."""
+    """Return the first error code anywhere in a response, or 0."""
     code = int(fields.get("error_code", 0))
     for value in fields.values():
         if code:

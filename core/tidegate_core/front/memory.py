@@ -22,7 +22,7 @@ _M_MMAP_THRESHOLD: Final = -3
 
 
 def keep_freed_buffers() -> None:
-    """Have glibc use the memory of large requests and answers again, instead of giving it back after each.
+    """Make glibc reuse the memory of large buffers instead of returning it to the kernel each time.
 
     Fresh memory costs a page fault for every 4 KiB, which is half the work of a fetch.
     """
@@ -33,7 +33,7 @@ def keep_freed_buffers() -> None:
 
 
 class Budget:
-    """Bytes that are held, and those who wait until they are fewer."""
+    """Counts bytes in use against a limit, and queues the callers that wait for room."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
@@ -44,7 +44,7 @@ class Budget:
 
     @property
     def is_full(self) -> bool:
-        """Whether more should wait; each connection may pass the limit by one read and one answer."""
+        """Whether callers should wait. Each connection may exceed the limit by one read and one response."""
         return self.used_bytes > self.bytes_max
 
     def take(self, size_bytes: int) -> None:
@@ -52,7 +52,7 @@ class Budget:
         self.used_bytes += size_bytes
 
     def give_back(self, size_bytes: int) -> None:
-        """Bytes are held no longer; those who wait are called while there is room."""
+        """Release bytes, and call waiting callbacks while there is room."""
         self.used_bytes -= size_bytes
         assert self.used_bytes >= 0
         while self._waiting and not self.is_full:
@@ -63,7 +63,7 @@ class Budget:
 
 
 class InFlight(Budget):
-    """Of requests that are not answered, or of answers that are not sent."""
+    """The budget for unanswered requests, or for unsent responses."""
 
     def when_room(self, callback: Callable[[], None]) -> None:
         """Call `callback` once there is room; it may be called when nobody needs it any more."""
@@ -78,23 +78,23 @@ class InFlight(Budget):
 
 
 class HalfRead(Budget):
-    """Of requests that are not whole yet; one of them may pass the limit."""
+    """The budget for partly received requests. One request at a time may exceed it."""
 
     def __init__(self, bytes_max: int) -> None:
         super().__init__(bytes_max)
         self._is_letting_through = False
 
     def when_room(self, missing_bytes: int, callback: Callable[[], bool]) -> None:
-        """Call `callback` once reading may go on; it says whether anybody still wants to.
+        """Call `callback` once reading may resume. It returns whether its connection still wants to read.
 
-        If it is full even then, that request was let through, and `end_passage` has to be called once it is whole or
-        gone, or has to make way for another: then after it asked for room again.
+        If the budget is still full at that time, the request is the one allowed to exceed it. Call `end_passage` once
+        it is complete or abandoned. To make it yield to another request, call `when_room` again before `end_passage`.
         """
         self._wait(missing_bytes, callback)
         self._let_one_through()
 
     def end_passage(self) -> None:
-        """The request that was let through is whole or gone, or waits again."""
+        """Let the next request exceed the budget, because the previous one has ended or is waiting again."""
         self._is_letting_through = False
         self._let_one_through()
 

@@ -1,4 +1,4 @@
-"""A core node as request handlers see it: its parts, without the sockets."""
+"""Defines what request handlers see: the node's components, its request statistics, and the requesting client."""
 
 from __future__ import annotations
 
@@ -31,11 +31,13 @@ from tidegate_wire.kafka.messages import ErrorCode
 
 @dataclass(slots=True)
 class ApiStats:
-    """The requests of one API, by its key."""
+    """Request statistics for one API."""
 
     seconds: Histogram = field(default_factory=Histogram)
-    """From a request's last byte to its answer; a Fetch that waits for records waits in here. Its count is the number
-    of requests that were answered."""
+    """The time from a request's last byte to its response, including a Fetch's wait for records.
+
+    Its count is the number of answered requests.
+    """
     request_bytes: int = 0
     response_bytes: int = 0
 
@@ -48,7 +50,7 @@ class ApiStats:
 
 @dataclass(slots=True)
 class RequestStats:
-    """Since the start. Only APIs that are served get in, so there are no more of them than the core has."""
+    """Request statistics since startup. Only supported APIs are counted, which bounds their number."""
 
     by_api: dict[int, ApiStats] = field(default_factory=dict)
     errors: Counter[tuple[int, int]] = field(default_factory=Counter)
@@ -64,35 +66,35 @@ class RequestStats:
 
 @dataclass(slots=True, kw_only=True)
 class Node:
-    """What a handler may use."""
+    """The components of a core node that request handlers may use."""
 
     node_id: NodeId
     cluster_id: str
     settings: CoreSettings
     logs: LogManager
     replicas: ReplicaManager
-    caretaker: LeaderBalancer
+    balancer: LeaderBalancer
     image: MetadataImage
     """The metadata, as far as this node has it."""
     controller: Controller
     groups: GroupService
     coordinators: CoordinatorLink
-    """The way to whoever keeps a group."""
+    """Forwards requests to group coordinators."""
     advertised: Address
     """Where clients are told to connect to."""
     listeners: dict[str, Address] = field(default_factory=dict)
-    """The same for the clients of each further listener, by its name."""
+    """The advertised address of each additional listener, by name."""
     clock_ms: Callable[[], int]
     """Unix time."""
     link: ControllerLink
-    """The way to the controller."""
+    """Forwards requests to the controller."""
     voter_changes: VoterChanges
-    """Of the metadata, if this node is the controller."""
+    """Changes the metadata's voters while this node is the controller."""
     producer_ids: ProducerIds
-    in_line: Callable[[], Awaitable[None]]
-    """Returns when this node knows all metadata that there was when it started."""
+    metadata_caught_up: Callable[[], Awaitable[None]]
+    """Waits until this node has caught up with the metadata that existed when it started."""
     refusals: RefusalLog
-    """Who was not allowed what."""
+    """Logs authorization failures."""
     scrub: ScrubStats
     """What the background check of all logs has done."""
     stats: RequestStats = field(default_factory=RequestStats)
@@ -103,7 +105,7 @@ class Node:
         return self.replicas.leaders
 
     def address_of(self, node_id: NodeId, listener: str) -> Address | None:
-        """Where the clients of a listener reach a node; None if it has told of no such listener."""
+        """Return a node's advertised address for a listener, or None if it has registered none."""
         if node_id == self.node_id:
             return self.listeners.get(listener) if listener else self.advertised
         if listener:
@@ -112,16 +114,14 @@ class Node:
         return None if info is None else Address(info.host, info.port)
 
     def rights_of(self, principal: str, host: str) -> Rights:
-        """What a client may do who is no superuser, by the ACLs that this node knows."""
+        """Return the permissions of a client that is not a superuser, based on the ACLs that this node knows."""
         return Rights(principal, host, self.image.acls, self.refusals)
 
     def partition(self, topic: str, index: int, leader_epoch: int = -1) -> Partition:
-        """A partition that this node leads.
+        """Return a partition that this node leads.
 
-        `leader_epoch` is the one the client knows, -1 where it knows none (KIP-320).
-
-        Raises:
-            KafkaError: there is no such partition, another node leads it, or the client's epoch is not the current one.
+        `leader_epoch` is the epoch that the client knows, or -1 (KIP-320). Raises KafkaError if the partition does not
+        exist, another node leads it, or the client's epoch is not the current one.
         """
         partition = self.replicas.partitions.get((topic, index))
         if partition is None:
@@ -133,7 +133,7 @@ class Node:
         if not partition.is_leader:
             if partition.failure is not None:
                 raise partition.failure.with_traceback(None)
-            raise KafkaError(ErrorCode.not_leader_or_follower, f"{topic}-{index} is led by another node, or by nobody")
+            raise KafkaError(ErrorCode.not_leader_or_follower, f"this node is not the leader of {topic}-{index}")
         return partition
 
     def _missing(self, topic: str, index: int) -> KafkaError:
@@ -144,31 +144,32 @@ class Node:
             )
         if self.node_id in known.hosts(index):
             return KafkaError(
-                ErrorCode.kafka_storage_error, f"{topic}-{index} is not there; see the log of node {self.node_id}"
+                ErrorCode.kafka_storage_error,
+                f"{topic}-{index} could not be opened; see the log of node {self.node_id}",
             )
         return KafkaError(ErrorCode.not_leader_or_follower, f"{topic}-{index} is on other nodes")
 
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """What a request's header and connection say of its sender."""
+    """The sender of a request, as known from its header and connection."""
 
     client_id: str
     host: str
     api_version: int
-    """Of the request, where its fields alone do not say what the client understands."""
+    """The request's version, for cases where its fields do not show what the client supports."""
     needs: Needs
-    """What the request takes to be allowed."""
+    """The permissions that the request needs."""
     rights: Rights | None
     """None: the client may do everything."""
     listener: str = ""
-    """The name of the listener that it came in by; empty for `listen`."""
+    """The name of the listener that received the request. Empty for `listen`."""
     refusal: KafkaError | None = None
-    """Why the controller can't be asked, if it would have to be and can't."""
+    """Set if the request needs the controller and the controller can't be reached."""
 
     @property
     def is_node(self) -> bool:
-        """Whether a node of the cluster asks for itself."""
+        """Whether a core node sent the request on its own behalf."""
         return self.host == THIS_NODE
 
     def check_controller(self) -> None:
@@ -176,32 +177,32 @@ class Client:
         if self.refusal is not None:
             raise self.refusal
 
-    # What the client may do. `check_...` raises KafkaError, and the operator hears of it; `may_...` says it.
+    # Authorization. `check_...` logs a refusal and raises KafkaError. `may_...` returns a boolean.
 
     def check_topic(self, name: str) -> None:
-        """Whether the request may be about this topic."""
+        """Check that the request is allowed on this topic."""
         self._check(self.needs.topic, ResourceType.TOPIC, name)
 
     def check_group(self, group_id: str) -> None:
-        """Whether the request may be about this group."""
+        """Check that the request is allowed on this group."""
         self._check(self.needs.group, ResourceType.GROUP, group_id)
 
     def check_cluster(self) -> None:
-        """Whether the request may be about the cluster."""
+        """Check that the request is allowed on the cluster."""
         self._check(self.needs.cluster, ResourceType.CLUSTER, CLUSTER)
 
     def check_new_topic(self, name: str) -> None:
-        """Whether the client may make this topic."""
+        """Check that the client may create this topic."""
         if not self.may_new_topic(name):
             self._check(Operation.CREATE, ResourceType.TOPIC, name)
 
     def check_idempotent_write(self) -> None:
-        """Whether the client may have a producer id: it may if there is any topic that it may write to (KIP-679)."""
+        """Check that the client may get a producer id. Write access to any topic is enough (KIP-679)."""
         if self.rights is not None and not self.rights.allow(Operation.WRITE, ResourceType.TOPIC, None):
             self.check_cluster()
 
     def topic_error(self, name: str) -> ErrorCode:
-        """As `check_topic`, where an error code is wanted; NONE: it may."""
+        """Run `check_topic` and return its error code, which is NONE if the request is allowed."""
         try:
             self.check_topic(name)
         except KafkaError as error:
@@ -209,7 +210,7 @@ class Client:
         return ErrorCode.none
 
     def may_new_topic(self, name: str) -> bool:
-        """As `check_new_topic`; who may make any topic may make each."""
+        """Return whether the client has CREATE permission on the cluster or on this topic."""
         may_any = self.may(Operation.CREATE, ResourceType.CLUSTER, CLUSTER)
         return may_any or self.may(Operation.CREATE, ResourceType.TOPIC, name)
 
@@ -226,7 +227,7 @@ class Client:
         return self.may(self.needs.cluster, ResourceType.CLUSTER, CLUSTER)
 
     def operations(self, resource: ResourceType, name: str = CLUSTER) -> int:
-        """All that the client may do to something, as a bit field (KIP-430)."""
+        """Return the operations that the client may perform on a resource, as a bit field (KIP-430)."""
         return all_operations(resource) if self.rights is None else self.rights.operations(resource, name)
 
     def may(self, operation: Operation | None, resource: ResourceType, name: str) -> bool:

@@ -1,7 +1,7 @@
-"""A node learns who is revoked: it reads `tidegate.sites` as any client would, since it need not hold a replica of it.
+"""Keeps a node's revocation list up to date, and renews its certificate if `join` is set.
 
-What it learned is written into its data directory, and holds from the first connection of the next start.
-With the setting `join` it also renews its own certificate.
+The node reads `tidegate.sites` as a Kafka client, because it may not host a replica of that stream. It saves the list
+in its data directory, so that revocations apply from the first connection after a restart.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tidegate_wire.errors import TidegateError, UnreachableError
 from tidegate_wire.kafka.messages import ErrorCode
 
 _FETCH_BYTES_MAX: Final = 64 * 1024
-"""A hundred signatures: checking them holds the event loop up for some 10 ms."""
+"""About a hundred signatures. Verifying them blocks the event loop for about 10 ms."""
 _TIMEOUT_MS: Final = 3_000
 
 _log = structlog.get_logger()
@@ -37,10 +37,9 @@ _log = structlog.get_logger()
 
 @contextmanager
 def credentials_kept(settings: CoreSettings, node: Callable[[], Node | None]) -> Iterator[None]:
-    """Around a node's life, from before it listens; `node` gives None until it has found its cluster.
+    """Follow revocations and renew the certificate while the context is open. Enter it before listening.
 
-    Raises:
-        ConfigError: the list in the data directory can't be read.
+    `node` returns None until the node has joined its cluster. Raises ConfigError if the saved list can't be read.
     """
     with ExitStack() as stack:
         if identity := settings.tls_identity:
@@ -52,7 +51,7 @@ def credentials_kept(settings: CoreSettings, node: Callable[[], Node | None]) ->
 
 
 async def _follow(node: Callable[[], Node | None], identity: TlsIdentity, data_dir: Path) -> None:
-    """Until cancelled. A gateway without that stream pays one look into the metadata a second."""
+    """Follow the stream until cancelled. If it does not exist, this costs one metadata lookup per second."""
     register, saved, has_failed = None, REVOKED.version, False
     options = ClientOptions(
         client_id="tidegate-revocations",

@@ -21,22 +21,22 @@ from tidegate_runtime.tls.identity import TlsCertificate, read_certificate
 from tidegate_wire.errors import ConfigError
 
 BACKLOG: Final = 1024
-"""Connections that wait to be accepted: a fleet that reconnects at once."""
+"""The accept backlog, sized for a fleet that reconnects all at once."""
 
 SWEEP_S: Final = 4.0
-"""How often connections are looked at for stalled peers and removed users, at least."""
+"""The longest interval between checks for stalled connections and removed users."""
 
 _log = structlog.get_logger()
 
 
 class KafkaServer:
-    """The connections of a node. Clients wait until it is known what they are served with (`serve`); nodes don't."""
+    """Owns a node's listeners and connections. Clients wait until `serve` is called, but other nodes do not."""
 
     def __init__(self, settings: CoreSettings, peers: PeerServer) -> None:
         self.settings = settings
         self.context = ConnectionContext[Connection](settings, peers)
         self.advertised: dict[str, Address] = {}
-        """What the clients of each further listener are told, once it is bound."""
+        """The advertised address of each additional listener, once it is bound."""
         self._acceptors: list[TlsAcceptor] = []
         self._servers: list[asyncio.Server] = []
         self._sweeper: asyncio.Task[None] | None = None
@@ -47,24 +47,28 @@ class KafkaServer:
         return self.context.node
 
     async def bind(self, address: Address) -> Address:
-        """Take the address and those of `listeners`; returns the real one. Nobody is served before `start`.
+        """Bind `address` and the additional listeners, and return the bound address. `start` begins accepting.
 
-        Raises:
-            ConfigError: the address can't be had, a file of the node's TLS identity can't be used, or the node is no
-                superuser.
+        Raises ConfigError if an address is unavailable, a TLS file is unusable, or the node is not a superuser.
         """
         identity = self.settings.tls_identity
         if identity is not None and self.settings.is_closed:
             check_is_node(read_certificate(identity.certificate), self.settings.superusers)
         elif identity is not None:
-            reason = "each certificate of tls_authorities that lacks `--role edge` reads and writes every stream"
+            reason = (
+                "every certificate from tls_authorities, except those with `--role edge`, can read and write every "
+                "stream"
+            )
             _log.warning("core_is_open", reason=reason, hint="docs/how-to/tls.md, 'Close an open cluster'")
         bound = await self._bind(Listener("", address, address, identity is not None, has_login=False))
         for listener in self.settings.further_listeners:
             port = (await self._bind(listener)).port
             self.advertised[listener.name] = Address(listener.advertised.host, listener.advertised.port or port)
             if listener.has_login and identity is None and not bound.host.startswith(("127.", "::1")):
-                hint = "whoever reaches it may do everything: let only the nodes reach it, or set tls_certificate"
+                hint = (
+                    "any client that reaches this address has full access: restrict it to the core nodes, or set "
+                    "tls_certificate"
+                )
                 _log.warning("listen_has_no_login", listen=str(bound), hint=hint)
         return bound
 
@@ -107,11 +111,7 @@ class KafkaServer:
             self.context.watchdog.start(lambda: len(node.image.nodes) > 1)
 
     async def start(self) -> None:
-        """Accept connections.
-
-        Raises:
-            ConfigError: two listeners have the same port, which binding does not show.
-        """
+        """Start accepting connections. Raise ConfigError if two listeners share a port, which binding misses."""
         for server in self._servers:
             try:
                 await server.start_serving()

@@ -1,8 +1,8 @@
-"""Makes a node that hangs look like one that died (docs/adr/0023).
+"""Closes the connections of a hung node, so that its clients fail over at once (docs/adr/0023).
 
-The kernel keeps the connections of a process that is stopped, or stuck in its disk, so clients wait on them for a
-minute while other nodes lead long since. A second process (`watchdog_process`) has a copy of each socket, and ends the
-connections when the node's beats stay away. The node is left alive, and goes on as a follower when it can.
+The kernel keeps connections open when a process is stopped or blocked on its disk, so clients would wait for a minute
+although other nodes already lead. A second process (`watchdog_process`) holds a copy of each socket, and shuts the
+connections down when the node's heartbeats stop. The node is not killed, and continues as a follower if it recovers.
 """
 
 from __future__ import annotations
@@ -22,38 +22,38 @@ from tidegate_core.front import watchdog_process
 from tidegate_core.front.watchdog_process import BEAT, BEAT_S, MESSAGE
 
 ALONE_POLL_S: Final = 0.25
-"""Between two looks at whether there are other nodes."""
+"""How often to check whether the cluster has other nodes."""
 
 RESTART_S: Final = 10.0
-"""Before another process is started for one that ended, or could not be started."""
+"""The delay before restarting a watchdog process that exited or failed to start."""
 
 _log = structlog.get_logger()
 
 
 class HasDescriptor(Protocol):
-    """A socket, or what asyncio shows of one."""
+    """A socket, or asyncio's wrapper for one."""
 
     def fileno(self) -> int:
         """-1 once it is closed."""
 
 
 class Watchdog:
-    """Owned by the server. A node hangs if it is stopped, or its event loop is blocked for `timeout_s`."""
+    """Runs the watchdog process. A node counts as hung if it is stopped or its loop is blocked for `timeout_s`."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._held: dict[int, HasDescriptor] = {}
         self._untold: dict[int, None] = {}
-        """Keys that were held or released, and found no room in the channel yet."""
+        """The keys of held or released sockets that could not be sent yet because the channel was full."""
         self._channel: socket.socket | None = None
         self._task: asyncio.Task[None] | None = None
 
     def start(self, has_peers: Callable[[], bool]) -> None:
-        """Watch as soon as there are other nodes: the clients of a single one have nobody else to turn to."""
+        """Start watching once there are other nodes. The clients of a single node have nowhere to fail over to."""
         self._task = asyncio.create_task(self._run(has_peers), name="watchdog")
 
     async def close(self) -> None:
-        """End the process; nobody else has the node's sockets when this returns."""
+        """Stop the watchdog process. No copy of the node's sockets remains when this returns."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -64,7 +64,7 @@ class Watchdog:
         self._tell(id(owner))
 
     def release(self, owner: object) -> None:
-        """The node closes the socket."""
+        """Drop the watchdog's copy of a socket that the node is closing."""
         if self._held.pop(id(owner), None) is not None:
             self._tell(id(owner))
 
@@ -100,10 +100,13 @@ class Watchdog:
                     await asyncio.sleep(BEAT_S)
                     with contextlib.suppress(BlockingIOError):
                         if not channel.recv(1):
-                            raise ConnectionError("its process ended")
+                            raise ConnectionError("the watchdog process exited")
                         _log.warning(
                             "node_hung",
-                            hint="its connections were closed meanwhile; was it stopped, or its disk stuck?",
+                            hint=(
+                                "the watchdog closed this node's connections; check whether it was suspended or its "
+                                "disk stalled"
+                            ),
                         )
             finally:
                 self._channel = None
@@ -116,5 +119,5 @@ class Watchdog:
                 stdin=channel.fileno(),
                 stdout=subprocess.DEVNULL,
                 pass_fds=[stat.fileno()],
-                start_new_session=True,  # what stops the node's process group leaves it running
+                start_new_session=True,  # so that stopping the node's process group does not stop the watchdog
             )

@@ -1,7 +1,7 @@
-"""The program that `watchdog` starts beside a node: ends the node's connections for as long as the node hangs.
+"""Runs beside a node as its watchdog, and closes the node's connections for as long as the node hangs.
 
-It imports the standard library alone, so that it starts at once and stays small. Its standard input is a socket on
-which the node sends beats, and copies of its sockets; it ends when that socket does.
+It imports only the standard library, so that it starts quickly and stays small. Its standard input is a socket on which
+the node sends heartbeats and copies of its sockets. It exits when that socket closes.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ import struct
 import sys
 
 MESSAGE = struct.Struct("=Q")
-"""The key of a socket: to be held if a descriptor comes with it, else let go."""
+"""The key of a socket. The socket is held if a descriptor comes with the key, and released otherwise."""
 
 BEAT = 0
-"""In place of a key: the node's event loop turns."""
+"""Sent instead of a key, as a heartbeat of the node's event loop."""
 
 BEAT_S = 0.1
 LOOK_S = 0.05
-"""Between two looks at a node whose beat is overdue."""
+"""How often to check a node whose heartbeat is overdue."""
 
 BUSY_FACTOR = 20
-"""A node that computes, or waits for a processor, has so much longer than one that waits for a disk or a lock."""
+"""A node that is running or waiting for a CPU gets this many times longer than one blocked on a disk or lock."""
 
 
 class Silence:
-    """Judges a node whose beat is overdue. Counts looks, not time: if the whole machine stood still, nobody hung."""
+    """Decides whether a silent node hangs. It counts checks, not time, so a pause of the whole machine is no hang."""
 
     def __init__(self, timeout_s: float) -> None:
         self._looks_max = timeout_s / LOOK_S
@@ -36,7 +36,7 @@ class Silence:
         self._ticks = -1
 
     def hangs(self, state: str, ticks: int) -> bool:
-        """One more look: `state` and processor time of the event loop's thread, as in proc_pid_stat(5)."""
+        """Record one check, given the state and CPU time of the event loop's thread as in proc_pid_stat(5)."""
         self._looks += 1
         self._blocked_looks = self._blocked_looks + 1 if state != "R" and ticks == self._ticks else 0
         self._ticks = ticks
@@ -49,7 +49,7 @@ def _look_at(stat: int) -> tuple[str, int]:
 
 
 def _turn_away(node: socket.socket, held: list[socket.socket]) -> None:
-    """End all connections, and those that are made, until the node says something again."""
+    """Close all existing and new connections until the node sends another message."""
     poll = select.poll()
     poll.register(node, select.POLLIN)
     listeners = {}
@@ -68,7 +68,7 @@ def _turn_away(node: socket.socket, held: list[socket.socket]) -> None:
 
 
 def watch(node: socket.socket, stat: int, timeout_s: float) -> None:
-    """Return when the node is gone; `stat` is the open file in /proc that tells of its event loop's thread."""
+    """Watch until the node exits. `stat` is the open /proc file of its event loop's thread."""
     held: dict[int, socket.socket] = {}
     while True:
         silence, wait_s = Silence(timeout_s), BEAT_S + LOOK_S

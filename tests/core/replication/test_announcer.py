@@ -113,7 +113,7 @@ def test_a_roll_call_waits_only_for_a_node_that_has_just_died() -> None:
         for node.is_gone, waits in ((False, False), (True, True), (True, False)):
             await asyncio.sleep(RETRY_S)
             began_s = now_s()
-            await asyncio.gather(announcer.roll_call(), announcer.roll_call())
+            await asyncio.gather(announcer.probe_leaders(), announcer.probe_leaders())
             assert (now_s() - began_s > ROLL_CALL_S / 2) == waits
         await announcer.close()
 

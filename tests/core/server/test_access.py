@@ -450,11 +450,11 @@ async def test_acls_are_there_after_a_restart(tmp_path: Path, authority: Authori
         ({"resource_pattern_type": 2}, "literal or prefixed"),
         ({"resource_name": ""}, "1 to 249 characters"),
         ({"operation": 13}, "no such operation"),
-        ({"operation": Operation.IDEMPOTENT_WRITE}, "can't be done to a topic"),
+        ({"operation": Operation.IDEMPOTENT_WRITE}, "does not apply to a topic"),
         ({"operation": Operation.CLUSTER_ACTION}, "named in superusers"),
         ({"permission_type": 1}, "allows or denies"),
         ({"principal": "reader"}, "write User:NAME"),
-        ({"host": "reader.example"}, "no IP address"),
+        ({"host": "reader.example"}, "must be an IP address"),
         ({"resource_type": ResourceType.CLUSTER, "operation": Operation.ALTER}, "the cluster is called kafka-cluster"),
     ],
 )

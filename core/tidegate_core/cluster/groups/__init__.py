@@ -1,1 +1,1 @@
-"""Consumer groups: the classic rebalance protocol and committed offsets, kept in `__consumer_offsets`."""
+"""Implements consumer groups: the classic rebalance protocol, and committed offsets in `__consumer_offsets`."""

@@ -1,10 +1,10 @@
-"""The groups and committed offsets that one partition of `__consumer_offsets` keeps, without I/O.
+"""Holds the groups and committed offsets of one partition of `__consumer_offsets`, without I/O.
 
-What changes a group's members goes through `Group` and leaves as effects. What changes offsets is checked first, then
-written by the owner (`begin_write`), then told back here when it is committed (`end_write`), in the order of the log;
-so memory never holds what another node that takes over would not find.
+Membership changes go through `Group` and come out as effects. An offset change is validated first, then written by the
+owner (`begin_write`), and applied here only when it is committed (`end_write`), in log order. So memory never holds
+anything that the next coordinator would not find in the log.
 
-One coordinator serves one leadership of its partition: the next one begins with an empty one and the log.
+A coordinator serves one leader epoch of its partition. The next leader starts with an empty one and replays the log.
 """
 
 from __future__ import annotations
@@ -39,43 +39,43 @@ from tidegate_core.cluster.groups.records import (
 from tidegate_wire.kafka.messages import ErrorCode
 
 OFFSET_METADATA_BYTES_MAX: Final = 4096
-"""Kafka's default (offset.metadata.max.bytes): a note of the client, kept in memory for as long as the offset."""
+"""Kafka's default (offset.metadata.max.bytes). The client's metadata stays in memory as long as the offset does."""
 
 TopicPartition = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoordinatorLimits:
-    """What a coordinator takes and how long it keeps it."""
+    """Limits on what a coordinator accepts and how long it keeps it."""
 
     groups_max: int
-    """Groups in one coordinator: each is memory, and any client can make one by asking."""
+    """The most groups in one coordinator. Each takes memory, and any client can create one."""
     session_timeout_ms_min: int
     session_timeout_ms_max: int
     offsets_retention_ms: int
-    """A group without members is kept at least so long."""
+    """A group without members is kept for at least this long."""
 
 
 @dataclass(frozen=True, slots=True)
 class OffsetChange:
-    """A committed offset is set, or (None) gone."""
+    """Sets a committed offset, or deletes it if `committed` is None."""
 
     key: OffsetKey
     committed: CommittedOffset | None
 
     def to_record(self) -> tuple[bytes, bytes | None]:
-        """Key and value as they stand in the log."""
+        """Return the key and value to write to the log."""
         return encode_offset_key(self.key), None if self.committed is None else encode_offset(self.committed)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupRemoval:
-    """A group is gone, unless it has members again."""
+    """Removes a group, unless it has members again."""
 
     group_id: str
 
     def to_record(self) -> tuple[bytes, bytes | None]:
-        """Key and value as they stand in the log."""
+        """Return the key and value to write to the log."""
         return encode_group_key(self.group_id), None
 
 
@@ -83,7 +83,7 @@ Change = OffsetChange | GroupRemoval
 
 
 class Coordinator:
-    """Groups by id, offsets by group and partition. The owner empties `effects` after each call."""
+    """Holds groups by id, and offsets by group and partition. The owner empties `effects` after each call."""
 
     def __init__(self, rules: GroupRules, limits: CoordinatorLimits) -> None:
         self.groups: dict[str, Group] = {}
@@ -92,20 +92,22 @@ class Coordinator:
         self._rules = rules
         self._limits = limits
         self._replayed: dict[str, bytes] = {}
-        """The newest record of each group; read only when all are there."""
+        """The newest record of each group. These are decoded only at the end of the replay."""
         self._in_flight: dict[OffsetKey, int] = {}
-        """Commits that are written and not committed yet: what stands in `offsets` is not the last word for these."""
+        """Offset commits that are appended but not yet committed. Their entries in `offsets` may be about to change."""
         self._due: list[tuple[int, str]] = []
-        """A heap of when which group needs a tick; entries may be early (heartbeats move deadlines on), never late."""
+        """A heap of the groups' next tick times.
+
+        An entry may be early (heartbeats postpone deadlines), but never late.
+        """
         self._due_ms: dict[str, int] = {}
 
-    # From the log.
+    # Replaying the log.
 
     def replay(self, key: bytes, value: bytes | None) -> None:
-        """Take one record of the log, in order, before anything is served.
+        """Apply the next record of the log. All records are replayed before any request is served.
 
-        Raises:
-            GroupRecordError: it can't be read.
+        Raises GroupRecordError if the record can't be decoded.
         """
         named = decode_key(key)
         if isinstance(named, OffsetKey):
@@ -119,12 +121,10 @@ class Coordinator:
             self._replayed[named.group_id] = value
 
     def end_replay(self, now_ms: Callable[[], int]) -> Iterator[None]:
-        """The whole log was replayed: the groups begin to live, one with each step.
+        """Restore the groups after the replay, one group per iteration.
 
-        A member has its whole session timeout from then on: it may have been long without a coordinator.
-
-        Raises:
-            GroupRecordError: a group can't be read.
+        Each member gets a full session timeout, because it may have been without a coordinator for a long time. Raises
+        GroupRecordError if a group can't be decoded.
         """
         for group_id, value in self._replayed.items():
             group = Group.restore(decode_group(group_id, value), self._rules, now_ms())
@@ -140,13 +140,13 @@ class Coordinator:
     # Writing.
 
     def begin_write(self, changes: Iterable[Change]) -> None:
-        """The records of these changes are written."""
+        """Note that the records for these changes have been appended to the log."""
         for change in changes:
             if isinstance(change, OffsetChange):
                 self._in_flight[change.key] = self._in_flight.get(change.key, 0) + 1
 
     def end_write(self, changes: Iterable[Change], *, is_committed: bool) -> None:
-        """The records of these changes are committed, or never will be as far as this coordinator knows."""
+        """Apply these changes if their records were committed, and otherwise drop them."""
         for change in changes:
             if isinstance(change, OffsetChange):
                 count = self._in_flight.pop(change.key) - 1
@@ -186,7 +186,7 @@ class Coordinator:
     # Members.
 
     def join(self, request: JoinRequest, token: object, now_ms: int) -> None:
-        """JoinGroup; answered through `effects`."""
+        """Handle JoinGroup. The response comes through `effects`."""
         error = self._check_join(request)
         if error is not ErrorCode.none:
             result = JoinResult(error=error, member_id=request.member_id)
@@ -198,7 +198,7 @@ class Coordinator:
         group.join(request, token, now_ms)
         self._after(group)
         if group.generation == 0:
-            self._remove(request.group_id)  # where it was made for this request, which was refused
+            self._remove(request.group_id)  # in case the group was created only for this request, which was refused
 
     def _check_join(self, request: JoinRequest) -> ErrorCode:
         limits = self._limits
@@ -212,7 +212,7 @@ class Coordinator:
         return ErrorCode.none
 
     def sync(self, request: SyncRequest, token: object, now_ms: int) -> None:
-        """SyncGroup; answered through `effects`."""
+        """Handle SyncGroup. The response comes through `effects`."""
         group = self.groups.get(request.group_id)
         if group is None:
             result = SyncResult(error=ErrorCode.unknown_member_id)
@@ -231,7 +231,7 @@ class Coordinator:
         return group.heartbeat(member_id, instance_id, generation, now_ms)
 
     def leave(self, group_id: str, leaving: list[LeavingMember], now_ms: int) -> list[ErrorCode]:
-        """LeaveGroup; one answer for each."""
+        """Handle LeaveGroup, and return an error code for each member."""
         group = self.groups.get(group_id)
         if group is None:
             return [ErrorCode.unknown_member_id] * len(leaving)
@@ -240,7 +240,7 @@ class Coordinator:
         return errors
 
     def stored(self, group: Group, number: int, error: ErrorCode, now_ms: int) -> None:
-        """The write that a `StoreGroup` of this group asked for is done, or failed with `error`."""
+        """Tell the group that its `StoreGroup` write has finished, or has failed with `error`."""
         group.stored(number, error, now_ms)
         self._after(group)
 
@@ -249,7 +249,7 @@ class Coordinator:
     def check_commit(
         self, group_id: str, generation: int, member_id: str, instance_id: str | None, now_ms: int
     ) -> ErrorCode:
-        """Whether a commit may be written. A group without members comes into being when it is committed."""
+        """Check whether an offset commit is allowed. A commit to an unknown group creates it without members."""
         group = self.groups.get(group_id)
         if group is None:
             if generation >= 0:
@@ -264,7 +264,7 @@ class Coordinator:
         return self.offsets.get(group_id, {})
 
     def delete_group(self, group_id: str) -> ErrorCode | list[Change]:
-        """DeleteGroups: what to write, or why not."""
+        """Handle DeleteGroups: return the changes to write, or an error code."""
         group = self.groups.get(group_id)
         if group is None:
             return ErrorCode.group_id_not_found
@@ -275,7 +275,7 @@ class Coordinator:
     def delete_offsets(
         self, group_id: str, partitions: Iterable[TopicPartition]
     ) -> ErrorCode | tuple[list[Change], dict[TopicPartition, ErrorCode]]:
-        """OffsetDelete (KIP-496): what to write and an answer for each partition; or why nothing can be deleted."""
+        """Handle OffsetDelete (KIP-496): return the changes and each partition's result, or one error code."""
         group = self.groups.get(group_id)
         if group is None:
             return ErrorCode.group_id_not_found
@@ -301,7 +301,7 @@ class Coordinator:
     # Time.
 
     def next_deadline_ms(self) -> int | None:
-        """When `tick` has to be called at the latest."""
+        """Return the latest time at which `tick` must be called."""
         return self._due[0][0] if self._due else None
 
     def tick(self, now_ms: int) -> None:
@@ -315,16 +315,16 @@ class Coordinator:
             group.tick(now_ms)
             self._after(group)
             if group.generation == 0:
-                self._remove(group_id)  # nobody ever got in, and nothing of it was written
+                self._remove(group_id)  # no member ever joined, so nothing was written
 
-    # Sweeping: over some offsets at a time, since there may be very many.
+    # Expiry. It covers a few offsets per call, since there may be very many.
 
     def offsets_gone(
         self, group_id: str, partitions: Iterable[TopicPartition], is_gone: Callable[[str, CommittedOffset], bool]
     ) -> list[Change]:
-        """Take back those committed offsets for which `is_gone(topic, committed)` holds: what to write."""
+        """Return the changes that delete the offsets for which `is_gone(topic, committed)` is true."""
         offsets = self.offsets.get(group_id, {})
-        in_flight = self._in_flight  # a newer one is on its way
+        in_flight = self._in_flight  # skip offsets with a newer commit in flight
         return [
             OffsetChange(key, None)
             for topic, partition in partitions
@@ -334,10 +334,10 @@ class Coordinator:
         ]
 
     def surplus_groups(self) -> list[str]:
-        """The groups to forget so that half of `groups_max` is free for new ones: those unused for longest.
+        """Return the least recently used groups to delete, so that half of `groups_max` is free for new ones.
 
-        Time alone takes no group's place, unlike in Kafka (KIP-211): its next member would begin somewhere else and
-        miss events that are still there. So a clock that jumps takes none either.
+        Unlike in Kafka (KIP-211), age alone never expires a group's offsets: its next member would start elsewhere and
+        miss events that are still stored. So a clock jump expires nothing either.
         """
         surplus = len(self.groups) - self._limits.groups_max // 2
         if surplus <= 0:
@@ -345,7 +345,7 @@ class Coordinator:
         return heapq.nsmallest(surplus, filter(self._is_abandoned, self.offsets), key=self._last_used_ms)
 
     def offsets_expired(self, group_id: str, partitions: Iterable[TopicPartition]) -> list[Change]:
-        """Take back committed offsets of a surplus group, unless it has come back meanwhile: what to write."""
+        """Return the changes that delete a surplus group's offsets, unless the group is in use again."""
         return self.offsets_gone(group_id, partitions, lambda *_: True) if self._is_abandoned(group_id) else []
 
     def _is_abandoned(self, group_id: str) -> bool:
@@ -356,13 +356,13 @@ class Coordinator:
         )
 
     def _last_used_ms(self, group_id: str) -> int:
-        """When it committed last, or its last member left."""
+        """Return when the group last committed or lost its last member."""
         group = self.groups[group_id]
         committed_ms = max(committed.commit_time_ms for committed in self.offsets[group_id].values())
         return committed_ms if group.protocol_type is None else max(committed_ms, group.state_since_ms)
 
     def groups_expired(self, group_ids: Iterable[str]) -> list[Change]:
-        """Remove those groups that have held nothing for the retention time: what to write."""
+        """Return the changes that remove groups which have had no members or offsets for the retention time."""
         oldest_ms = self._oldest_ms()
         return [
             GroupRemoval(group_id)

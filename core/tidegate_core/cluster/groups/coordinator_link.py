@@ -1,8 +1,9 @@
-"""The way to a group's coordinator from any node: whoever is asked for a group's offsets has the coordinator say them.
+"""Forwards OffsetFetch requests to the group's coordinator, so that any node can answer them.
 
-A member that is given partitions asks once where to go on. librdkafka reads none of them, until the next rebalance, if
-that one request is refused because the coordinator has just moved (`rd_kafka_assignment_apply_offsets`). So it is not
-refused while somebody can answer it; and where nobody can, the client is told to ask again.
+A member asks for its committed offsets once after it is assigned partitions. If that request fails because the
+coordinator has just moved, librdkafka reads none of them until the next rebalance
+(`rd_kafka_assignment_apply_offsets`). So the request is forwarded instead of refused. If no node can answer, the client
+is told to retry.
 """
 
 from __future__ import annotations
@@ -25,17 +26,20 @@ if TYPE_CHECKING:
     from kio.schema.offset_fetch.v8.request import OffsetFetchRequestGroup
 
 COORDINATOR_WAIT_S: Final = 1.0
-"""How long a request waits for coordinators, and then at most as long for an answer. The connection's other requests
-wait with it, among them the heartbeat by whose answer the client learns that it has to look for another one."""
+"""How long a request waits for a coordinator, and then again for its response.
+
+The connection's other requests wait too, including the heartbeat that would tell the client to look for a new
+coordinator.
+"""
 
 RETRY_S: Final = 0.02
-"""Between two looks for a coordinator."""
+"""The pause between two attempts to find the coordinator."""
 
 _log = structlog.get_logger()
 
 
 class CoordinatorLink:
-    """Owned by a node; `groups` are those that it keeps itself."""
+    """Forwards a node's OffsetFetch requests. `groups` holds the groups that the node coordinates itself."""
 
     def __init__(self, node_id: NodeId, groups: GroupService, network: PeerNetwork) -> None:
         self._node_id = node_id
@@ -43,20 +47,16 @@ class CoordinatorLink:
         self._network = network
 
     async def offsets(self, asked: OffsetFetchRequestGroup, deadline_s: float) -> Any:
-        """What another node answers for a group, an OffsetFetchResponseGroup; None if this one keeps it.
+        """Return the OffsetFetchResponseGroup from the group's coordinator, or None if this node is the coordinator.
 
-        Args:
-            asked: The group, and which partitions.
-            deadline_s: Until when to look for a coordinator, by the loop's clock.
-
-        Raises:
-            KafkaError: INVALID_GROUP_ID; COORDINATOR_LOAD_IN_PROGRESS: nobody could say until then.
+        `deadline_s` is on the event loop's clock. Raises KafkaError with INVALID_GROUP_ID, or with
+        COORDINATOR_LOAD_IN_PROGRESS if no coordinator answered by the deadline.
         """
         group_id = asked.group_id
         loop = asyncio.get_running_loop()
         while not self._groups.serves(group_id):
             if loop.time() >= deadline_s:
-                reason = f"nobody can say just now how far the group {group_id!r} has read"
+                reason = f"the coordinator of group {group_id!r} is not available yet; try again"
                 raise KafkaError(ErrorCode.coordinator_load_in_progress, reason)
             leader = self._groups.leader_of(group_id)
             if leader is not None and leader != self._node_id:
@@ -67,9 +67,9 @@ class CoordinatorLink:
         return None
 
     async def _ask(self, node: NodeId, asked: OffsetFetchRequestGroup) -> Any:
-        """What `node` says of a group; None if it is not its coordinator, or did not answer."""
+        """Ask `node` for a group's offsets. Return None if it is not the coordinator or does not answer."""
         frame = request_frame(Api.OFFSET_FETCH, {"groups": [asked]})
-        try:  # the whole time, however little is left: a connection that is silent for so long is ended, for others too
+        try:  # use the full timeout even near the deadline, because a timeout closes the shared connection
             answer = await self._network.request(node, Channel.FORWARD, Forward(frame, THIS_NODE), COORDINATOR_WAIT_S)
         except PeerError as error:
             _log.debug("coordinator_not_reached", error=str(error))

@@ -1,15 +1,15 @@
-"""One consumer group: the classic rebalance protocol as a state machine, without I/O.
+"""Implements the classic rebalance protocol for one consumer group, as a state machine without I/O.
 
     EMPTY --join--> PREPARING_REBALANCE --all joined, or time is up--> COMPLETING_REBALANCE --leader's sync--> STABLE
       ^                     |      ^                                            |                               |
       +---- all left -------+      +---- join with news, leave, session over ---+-------------------------------+
 
-A join is answered when the new generation's beginning was written down, a sync when the leader's assignment was: so a
-coordinator that takes over knows every generation that any member was told, and never gives its number to another. Both
-come with a token, and their answers leave through `effects`. Time is given in (monotonic milliseconds for timeouts).
+A JoinGroup is answered once the new generation is persisted, and a SyncGroup once the leader's assignment is. So the
+next coordinator knows every generation that a member has seen, and never reuses its number. Both requests come with a
+token, and their responses leave through `effects`. The caller passes the time, in monotonic milliseconds.
 
-Sources: Kafka protocol guide, KIP-62 (rebalance timeout), KIP-134 (initial delay), KIP-345 (static
-members), KIP-394 (member id required), KIP-559 (protocol in SyncGroup), KIP-814 (skip assignment).
+Sources: Kafka protocol guide, KIP-62 (rebalance timeout), KIP-134 (initial delay), KIP-345 (static members), KIP-394
+(member id required), KIP-559 (protocol in SyncGroup), KIP-814 (skip assignment).
 """
 
 from __future__ import annotations
@@ -38,14 +38,17 @@ from tidegate_core.cluster.groups.messages import (
 from tidegate_wire.kafka.messages import ErrorCode
 
 NEW_MEMBER_TIMEOUT_MS: Final = 300_000
-"""How long a member that never synced is kept while its join waits: its client may be gone, and only a join that is
-answered lets us see that. Five minutes is the usual longest rebalance timeout."""
+"""How long a new member is kept while its JoinGroup waits.
+
+Its client may be gone, which shows only after the join is answered. Five minutes is the usual longest rebalance
+timeout.
+"""
 
 _GENERATION_MAX: Final = 2**31 - 1
 
 
 class GroupState(StrEnum):
-    """By the names that DescribeGroups uses."""
+    """The state of a group, named as in DescribeGroups."""
 
     EMPTY = "Empty"
     PREPARING_REBALANCE = "PreparingRebalance"
@@ -56,20 +59,20 @@ class GroupState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupRules:
-    """What all groups of a coordinator have in common."""
+    """The settings that all groups of a coordinator share."""
 
     initial_delay_ms: int
     """How long an empty group waits for more members before its first generation (KIP-134)."""
     members_max: int
     new_member_id: Callable[[str], str]
-    """Makes a member id that nobody had before; begins with the text given."""
+    """Returns a new, unique member id that starts with the given prefix."""
     wall_clock_ms: Callable[[], int]
     """Unix time."""
 
 
 @dataclass(slots=True)
 class _InitialDelay:
-    """The first generation of an empty group waits (KIP-134)."""
+    """Tracks the delay before the first generation of an empty group (KIP-134)."""
 
     remaining_ms: int
     """How much longer it may wait if members keep joining."""
@@ -104,7 +107,7 @@ class Group:
         self.group_id = group_id
         self.state = GroupState.EMPTY
         self.state_since_ms = rules.wall_clock_ms()
-        """Unix time of the last change of state: committed offsets expire some time after the group became empty."""
+        """Unix time of the last state change. Expiry counts from when the group became empty."""
         self.generation = 0
         self.protocol_type: str | None = None
         self.protocol_name: str | None = None
@@ -118,16 +121,16 @@ class Group:
         """PREPARING_REBALANCE: until when to wait for joins. COMPLETING_REBALANCE: for syncs."""
         self._initial: _InitialDelay | None = None
         self._told_generation = -1
-        """The generation whose beginning was written down, so that members know of it."""
+        """The last generation that was persisted and announced to the members."""
         self._assigned_generation = -1
-        """The generation whose leader brought its assignment."""
+        """The last generation for which the leader sent an assignment."""
         self._stores: dict[int, Callable[[ErrorCode, int], None]] = {}
-        """Writes under way, and the next step of each."""
+        """The writes in progress, each with the callback to run when it ends."""
         self._store_count = 0
 
     @classmethod
     def restore(cls, stored: StoredGroup, rules: GroupRules, now_ms: int) -> Group:
-        """A group as it was written down; without a leader, when a generation began: its members have to join again."""
+        """Restore a group from its record. A record without a leader is mid-rebalance, so members must rejoin."""
         group = cls(stored.group_id, rules)
         group.generation = stored.generation
         group.protocol_type = stored.protocol_type or None
@@ -144,7 +147,7 @@ class Group:
         return group
 
     def to_stored(self, *, is_assigned: bool) -> StoredGroup:
-        """The group as it is written down; before its assignment came, without a leader."""
+        """Return the group's record. It has no leader until the assignment has arrived."""
         return StoredGroup(
             group_id=self.group_id,
             protocol_type=self.protocol_type or "",
@@ -155,11 +158,11 @@ class Group:
             members=tuple(member.to_stored(self.protocol_name) for member in self.members),
         )
 
-    # What others may ask.
+    # Queries.
 
     @property
     def is_idle(self) -> bool:
-        """Nobody is in it, or about to be."""
+        """Whether the group has no members, pending joins or pending writes."""
         return self.state is GroupState.EMPTY and not self._pending_ids and not self._stores
 
     def subscribes_to(self, topic: str) -> bool:
@@ -167,7 +170,7 @@ class Group:
         return any(topic in subscribed_topics(member.metadata(self.protocol_name)) for member in self.members)
 
     def next_deadline_ms(self) -> int | None:
-        """When `tick` has to be called at the latest; None while nothing runs out."""
+        """Return the latest time at which `tick` must be called, or None if nothing can time out."""
         deadlines = list(self._pending_ids.values())
         deadlines += [member.deadline_ms for member in self.members if member.can_expire]
         if self.state is GroupState.PREPARING_REBALANCE or self._awaits_syncs():
@@ -175,26 +178,26 @@ class Group:
         return min(deadlines, default=None)
 
     def check_commit(self, generation: int, member_id: str, instance_id: str | None, now_ms: int) -> ErrorCode:
-        """Whether a commit of offsets may be taken. Without a generation only an empty group takes one."""
+        """Check whether an offset commit is allowed. Only an empty group accepts one without a generation."""
         if generation < 0 and member_id == NO_MEMBER and instance_id is None:
             return ErrorCode.none if self.state is GroupState.EMPTY else ErrorCode.unknown_member_id
         error = self.members.check(member_id, instance_id)
         if error is not ErrorCode.none:
             return error
         if generation != self.generation:
-            # A commit that waited behind the member's own JoinGroup could not know better. Kafka calls it illegal
-            # too, at which librdkafka gives up all its partitions, and what was handled of them comes again.
+            # A commit that was queued after the member's own JoinGroup carries the previous generation. Kafka returns
+            # ILLEGAL_GENERATION for it, which makes librdkafka give up all its partitions and process events again.
             crossed = generation == self.generation - 1 and not self.members[member_id].has_synced
             return ErrorCode.rebalance_in_progress if crossed else ErrorCode.illegal_generation
         if self.state is GroupState.COMPLETING_REBALANCE:
-            return ErrorCode.rebalance_in_progress  # its partitions may be another's by now
-        self.members[member_id].hear_of(now_ms)
+            return ErrorCode.rebalance_in_progress  # its partitions may belong to another member by now
+        self.members[member_id].renew_session(now_ms)
         return ErrorCode.none
 
     # JoinGroup.
 
     def join(self, request: JoinRequest, token: object, now_ms: int) -> None:
-        """Take a JoinGroup; answered through `effects`, now or when the next generation begins."""
+        """Handle JoinGroup. The response comes through `effects`, now or when the next generation begins."""
         if not self._supports(request.protocol_type, request.protocols):
             self._refuse_join(token, ErrorCode.inconsistent_group_protocol, request.member_id)
         elif request.member_id == NO_MEMBER:
@@ -256,7 +259,7 @@ class Group:
         first_answer_was_lost = is_told and not has_news
         is_content = self.state is GroupState.STABLE and not has_news and member.member_id != self.leader_id
         if first_answer_was_lost or is_content:
-            member.hear_of(now_ms)
+            member.renew_session(now_ms)
             self._answer_join(member, token)
             return
         waiting = member.take_join_token()
@@ -267,7 +270,7 @@ class Group:
         self._rebalance(now_ms)
 
     def _replace_static(self, member: Member, member_id: str, request: JoinRequest, token: object, now_ms: int) -> None:
-        """A static member starts again: it takes over its predecessor's place, which is fenced (KIP-345)."""
+        """Let a restarted static member replace its previous instance, which is fenced (KIP-345)."""
         self._refuse_waiting(member, ErrorCode.fenced_instance_id)
         leader_before = self.leader_id
         topics_before = subscribed_topics(member.metadata(self.protocol_name))
@@ -275,7 +278,7 @@ class Group:
             self.leader_id = member_id
         self.members.rename(member, member_id)
         member.update(request)
-        member.hear_of(now_ms)
+        member.renew_session(now_ms)
         if (
             self.state is not GroupState.STABLE
             or self.members.select_protocol(self.leader_id) != self.protocol_name
@@ -299,13 +302,13 @@ class Group:
     # SyncGroup, Heartbeat, LeaveGroup.
 
     def sync(self, request: SyncRequest, token: object, now_ms: int) -> None:
-        """Take a SyncGroup; answered through `effects` when the assignment is there and written down."""
+        """Handle SyncGroup. The response comes through `effects` once the assignment is persisted."""
         error = self._check_sync(request)
         if error is not ErrorCode.none:
             self._answer_sync(token, error)
             return
         member = self.members[request.member_id]
-        member.hear_of(now_ms)
+        member.renew_session(now_ms)
         member.has_synced = True
         if self.state is GroupState.STABLE:
             self._answer_sync(token, ErrorCode.none, member.assignment)
@@ -349,24 +352,24 @@ class Group:
                 token = member.take_sync_token()
                 if token is not None:
                     self._answer_sync(token, ErrorCode.none, member.assignment)
-                    member.hear_of(now_ms)
+                    member.renew_session(now_ms)
 
         self._store(on_stored, is_assigned=True)
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int, now_ms: int) -> ErrorCode:
-        """Take a Heartbeat; REBALANCE_IN_PROGRESS asks the member to join again."""
+        """Handle Heartbeat. REBALANCE_IN_PROGRESS tells the member to rejoin."""
         error = self.members.check(member_id, instance_id)
         if error is not ErrorCode.none:
             return error
         if generation != self.generation:
             return ErrorCode.illegal_generation
-        self.members[member_id].hear_of(now_ms)
+        self.members[member_id].renew_session(now_ms)
         if self.state is GroupState.PREPARING_REBALANCE:
             return ErrorCode.rebalance_in_progress
         return ErrorCode.none
 
     def leave(self, leaving: Iterable[LeavingMember], now_ms: int) -> list[ErrorCode]:
-        """Take a LeaveGroup; one answer for each."""
+        """Handle LeaveGroup, and return an error code for each member."""
         members_before = len(self.members)
         errors = [self._leave(member) for member in leaving]
         self._after_leaving(now_ms, has_left=len(self.members) < members_before)
@@ -401,7 +404,7 @@ class Group:
     # Time.
 
     def tick(self, now_ms: int) -> None:
-        """End what ran out: member ids never used, sessions, the waits for joins and syncs."""
+        """Expire unused member ids, sessions, and the waits for joins and syncs."""
         for member_id in [key for key, deadline_ms in self._pending_ids.items() if now_ms >= deadline_ms]:
             del self._pending_ids[member_id]
         syncs_are_over = self._awaits_syncs() and now_ms >= self._rebalance_deadline_ms
@@ -417,7 +420,7 @@ class Group:
             self._end_wait_for_joins(now_ms)
 
     def _awaits_syncs(self) -> bool:
-        """Not while all have asked and only the write of the leader's assignment is missing."""
+        """Return whether a member has yet to send its SyncGroup for this generation."""
         return self.state is GroupState.COMPLETING_REBALANCE and not all(member.has_synced for member in self.members)
 
     def _end_wait_for_joins(self, now_ms: int) -> None:
@@ -438,7 +441,7 @@ class Group:
     # Rebalance.
 
     def _rebalance(self, now_ms: int) -> None:
-        """Wait for everyone's join, unless that is going on already; go on at once if all are there."""
+        """Start a rebalance unless one is running, and complete it at once if all members have joined."""
         if self.state is GroupState.COMPLETING_REBALANCE:
             self._drop_assignments(ErrorCode.rebalance_in_progress)
         if self.state is not GroupState.PREPARING_REBALANCE:
@@ -493,7 +496,7 @@ class Group:
             token = member.take_join_token()
             if token is not None:
                 member.is_new = False
-                member.hear_of(now_ms)
+                member.renew_session(now_ms)
                 self._answer_join(member, token)
 
     def _refuse_joins(self, error: ErrorCode, now_ms: int) -> None:
@@ -501,7 +504,7 @@ class Group:
             token = member.take_join_token()
             if token is not None:
                 self._refuse_join(token, error, member.member_id)
-            if member.is_new:  # it never got in: let its client begin again
+            if member.is_new:  # it never became a member, so its client starts again
                 self._remove(member)
         self._rebalance(now_ms)
 
@@ -537,7 +540,10 @@ class Group:
         self.effects.append(JoinReply(token=token, result=self._joined(member, self.leader_id, members)))
 
     def _answer_replacement(self, member: Member, token: object, leader_before: str | None, *, may_skip: bool) -> None:
-        """No rebalance: a leader that can't be told to skip the assignment is told that its predecessor leads."""
+        """Answer a restarted static member without a rebalance.
+
+        A leader whose client can't skip the assignment is told that its previous instance still leads.
+        """
         if member.member_id == self.leader_id and may_skip:
             result = self._joined(member, member.member_id, self.members.as_joined(self.protocol_name), skip=True)
         else:
@@ -572,9 +578,9 @@ class Group:
         self.effects.append(StoreGroup(number=self._store_count, group=stored))
 
     def stored(self, number: int, error: ErrorCode, now_ms: int) -> None:
-        """The write that effect `StoreGroup` asked for is done, or failed with `error`."""
+        """Continue after a `StoreGroup` write has finished, or has failed with `error`."""
         self._stores.pop(number)(error, now_ms)
 
 
 def _take_no_step(_error: ErrorCode, _now_ms: int) -> None:
-    """Whether an empty group is written down changes nothing for it."""
+    """Do nothing: an empty group behaves the same whether or not its record was written."""

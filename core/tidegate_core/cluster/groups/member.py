@@ -1,4 +1,4 @@
-"""The members of one group: who they are, by which names, what they read, and which protocol they agree on."""
+"""Tracks the members of one group: their ids, their subscriptions and the protocol that they share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SUBSCRIPTION_HEAD = struct.Struct(">hi")  # version, number of topics
 
 @dataclass(slots=True, kw_only=True)
 class Member:
-    """A member; owned by its group."""
+    """One member of a consumer group."""
 
     member_id: str
     instance_id: str | None
@@ -27,30 +27,33 @@ class Member:
     rebalance_timeout_ms: int
     protocols: Protocols
     deadline_ms: int
-    """When its session ends, unless it is heard of."""
+    """When its session expires, unless it sends another request."""
     assignment: bytes = b""
     is_new: bool = True
-    """It never saw a generation begin."""
+    """True until its first JoinGroup is answered."""
     join_token: object | None = None
     sync_token: object | None = None
     has_synced: bool = False
-    """It asked for this generation's assignment."""
+    """Whether it has sent SyncGroup in this generation."""
 
     def metadata(self, protocol_name: str | None) -> bytes:
-        """Its metadata for one of its protocols; empty where it has none of that name."""
+        """Return the member's metadata for a protocol, or nothing if it lacks that protocol."""
         return next((metadata for name, metadata in self.protocols if name == protocol_name), b"")
 
     @property
     def can_expire(self) -> bool:
-        """Whoever waits for an answer of ours can't send heartbeats; a rebalance's own timeout ends that."""
+        """Whether the session can time out.
+
+        A member that waits for a response can't send heartbeats, so the rebalance timeout applies to it instead.
+        """
         return self.sync_token is None and (self.join_token is None or self.is_new)
 
-    def hear_of(self, now_ms: int) -> None:
-        """Begin its session timeout anew."""
+    def renew_session(self, now_ms: int) -> None:
+        """Restart the member's session timeout."""
         self.deadline_ms = now_ms + self.session_timeout_ms
 
     def update(self, request: JoinRequest) -> None:
-        """Take over what the member says of itself when it joins."""
+        """Copy the member's details from its JoinGroup request."""
         self.protocols = request.protocols
         self.session_timeout_ms = request.session_timeout_ms
         self.rebalance_timeout_ms = request.rebalance_timeout_ms
@@ -58,17 +61,17 @@ class Member:
         self.client_host = request.client_host
 
     def take_join_token(self) -> object | None:
-        """The join that waits, if one does; it waits no longer."""
+        """Remove and return the token of the waiting JoinGroup, if any."""
         token, self.join_token = self.join_token, None
         return token
 
     def take_sync_token(self) -> object | None:
-        """The sync that waits, if one does; it waits no longer."""
+        """Remove and return the token of the waiting SyncGroup, if any."""
         token, self.sync_token = self.sync_token, None
         return token
 
     def to_stored(self, protocol_name: str | None) -> StoredMember:
-        """The member as it is written down."""
+        """Return the member in its persisted form."""
         return StoredMember(
             member_id=self.member_id,
             instance_id=self.instance_id,
@@ -82,7 +85,7 @@ class Member:
 
     @classmethod
     def restore(cls, stored: StoredMember, protocol_name: str | None, now_ms: int) -> Member:
-        """A member as it was written down; it has its session timeout from now on to be heard of."""
+        """Restore a member from its persisted form, with a full session timeout from now."""
         return cls(
             member_id=stored.member_id,
             instance_id=stored.instance_id,
@@ -99,7 +102,7 @@ class Member:
 
 
 class Members:
-    """A group's members in the order in which they joined, by member id and, static ones, by instance id (KIP-345)."""
+    """A group's members in join order, indexed by member id and, if static, by instance id (KIP-345)."""
 
     __slots__ = ("_by_id", "_static_ids")
 
@@ -125,7 +128,7 @@ class Members:
         return None if instance_id is None else self.get(self._static_ids.get(instance_id))
 
     def check(self, member_id: str, instance_id: str | None) -> ErrorCode:
-        """Whether a request's member is one, and not replaced by another with its instance id."""
+        """Check that a request comes from a current member that has not been fenced."""
         if instance_id is not None:
             current = self._static_ids.get(instance_id)
             if current is None:
@@ -135,13 +138,13 @@ class Members:
         return ErrorCode.none if member_id in self._by_id else ErrorCode.unknown_member_id
 
     def add(self, member: Member) -> None:
-        """A new member, the last in order."""
+        """Add a member at the end of the order."""
         self._by_id[member.member_id] = member
         if member.instance_id is not None:
             self._static_ids[member.instance_id] = member.member_id
 
     def remove(self, member: Member) -> None:
-        """The member is gone."""
+        """Remove a member."""
         del self._by_id[member.member_id]
         if member.instance_id is not None:
             del self._static_ids[member.instance_id]
@@ -158,7 +161,7 @@ class Members:
         return set.intersection(*({name for name, _ in member.protocols} for member in self))
 
     def select_protocol(self, leader_id: str | None) -> str | None:
-        """Each member votes for the first of its protocols that all have; among equals the leader's order decides."""
+        """Choose the protocol. Each member votes for its first common one, and the leader's order breaks ties."""
         common = self.common_protocols()
         if not common:
             return None
@@ -167,7 +170,7 @@ class Members:
         return max((name for name, _ in first.protocols if name in common), key=votes.__getitem__)
 
     def as_joined(self, protocol_name: str | None) -> tuple[JoinedMember, ...]:
-        """All of them as their leader sees them."""
+        """Return the member list for the leader's JoinGroup response."""
         return tuple(
             JoinedMember(
                 member_id=member.member_id, instance_id=member.instance_id, metadata=member.metadata(protocol_name)
@@ -178,9 +181,9 @@ class Members:
 
 @lru_cache(maxsize=1024)  # the same bytes come with every join of a member
 def subscribed_topics(metadata: bytes) -> frozenset[str]:
-    """The topics a member reads; none where the metadata is not a subscription.
+    """Return the topics that a member subscribes to, or none if the metadata is not a subscription.
 
-    Every version begins with its number and the topics; what follows is passed over.
+    Every version starts with the version number and the topics. The rest is ignored.
     """
     view = memoryview(metadata)
     try:

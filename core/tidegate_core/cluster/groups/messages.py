@@ -1,4 +1,4 @@
-"""What members ask of a group and what they are told: the group requests without their versions and encodings."""
+"""Defines the requests, responses and effects of consumer groups, independent of wire versions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NO_GENERATION: Final = -1
 NO_MEMBER: Final = ""
 
 Protocols = tuple[tuple[str, bytes], ...]
-"""What a member supports, best first: the assignor's name, and its metadata (for consumers: the subscription)."""
+"""The protocols that a member supports, preferred first: each an assignor's name and its metadata (subscription)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,7 +30,7 @@ class JoinRequest:
     protocol_type: str
     protocols: Protocols
     knows_member_id: bool
-    """The client takes MEMBER_ID_REQUIRED for an answer (version 4, KIP-394)."""
+    """Whether the client understands MEMBER_ID_REQUIRED (version 4, KIP-394)."""
     may_skip_assignment: bool
     """The client knows what `skip_assignment` means (version 9, KIP-814)."""
 
@@ -55,13 +55,13 @@ class JoinResult:
     leader_id: str = NO_MEMBER
     member_id: str = NO_MEMBER
     members: tuple[JoinedMember, ...] = ()
-    """All of them for the leader, none for others."""
+    """All members in the leader's response. Empty for the other members."""
     skip_assignment: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncRequest:
-    """SyncGroup: wait for the leader's assignment, or, from the leader, bring it."""
+    """SyncGroup: the leader sends the assignment with it, and the other members wait for theirs."""
 
     group_id: str
     generation: int
@@ -92,7 +92,7 @@ class LeavingMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredMember:
-    """A member as it is written down."""
+    """The persisted form of a member."""
 
     member_id: str
     instance_id: str | None
@@ -106,21 +106,21 @@ class StoredMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredGroup:
-    """A group as it is written down: what lets its members go on after the coordinator started again."""
+    """The persisted form of a group, which lets its members continue after a coordinator change."""
 
     group_id: str
     protocol_type: str
     generation: int
     protocol_name: str | None
     leader_id: str | None
-    """None: no members, or the generation has begun and its assignment is not there yet."""
+    """None if the group is empty, or if this generation has no assignment yet."""
     state_since_ms: int
     members: tuple[StoredMember, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinReply:
-    """Effect: the request that came with `token` has its answer."""
+    """Effect: send this response to the JoinGroup that came with `token`."""
 
     token: object
     result: JoinResult
@@ -128,7 +128,7 @@ class JoinReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncReply:
-    """Effect: the request that came with `token` has its answer."""
+    """Effect: send this response to the SyncGroup that came with `token`."""
 
     token: object
     result: SyncResult
@@ -136,7 +136,7 @@ class SyncReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreGroup:
-    """Effect: write the group down, then tell it with `Group.stored(number, ...)`."""
+    """Effect: persist the group, then call `Group.stored(number, ...)`."""
 
     number: int
     group: StoredGroup

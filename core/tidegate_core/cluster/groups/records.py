@@ -1,12 +1,12 @@
-"""`__consumer_offsets`: the partition of a group, and its records, laid out so that the tools of Kafka read them.
+"""Encodes the records of `__consumer_offsets` in the format that Kafka's tools read, and maps groups to partitions.
 
     key    version (int16): 1 = committed offset: group, topic, partition; 2 = group: group
     value  committed offset, version 4 (flexible): offset, leader epoch, metadata, commit time, tag 0: topic id
            committed offset, version 3: the same without the topic id
            group, version 3: protocol type, generation, protocol, leader, state since, members
 
-A null value takes back what the key names. Values are written and read in these versions only; an offset whose topic
-id is not known is written in version 3.
+A null value is a tombstone. Only these value versions are written and read. An offset whose topic id is unknown is
+written in version 3.
 """
 
 from __future__ import annotations
@@ -40,25 +40,24 @@ OFFSETS_TOPIC_SETTINGS: Final = {
 
 
 class OffsetsTopic(Protocol):
-    """What the cluster says of the topic."""
+    """The cluster's view of the `__consumer_offsets` topic."""
 
     @property
     def partition_count(self) -> int:
-        """0 while there is no such topic. It never changes after: groups would belong to other partitions."""
+        """0 until the topic exists. It never changes afterwards, since that would move groups between partitions."""
 
     def leader_of(self, index: int) -> Leadership | None:
-        """Who leads a partition; None while nobody is known to."""
+        """Return a partition's leader, or None if none is known."""
 
     async def create(self) -> None:
-        """Make the topic, unless it is there already; `partition_count` says so when this returns.
+        """Create the topic unless it exists. `partition_count` is set when this returns.
 
-        Raises:
-            KafkaError, TidegateError: it can't be made now.
+        Raises KafkaError or TidegateError if it can't be created now.
         """
 
 
 def partition_of(group_id: str, partition_count: int) -> int:
-    """The partition that keeps a group, by Kafka's rule: the absolute value of Java's String.hashCode."""
+    """Return the partition that stores a group, by Kafka's rule: the absolute value of Java's String.hashCode."""
     encoded = group_id.encode("utf-16-be", "surrogatepass")
     value = 0
     for unit in struct.unpack(f">{len(encoded) // 2}H", encoded):
@@ -91,7 +90,7 @@ class GroupRecordError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class OffsetKey:
-    """Names a committed offset."""
+    """The key of a committed offset."""
 
     group_id: str
     topic: str
@@ -100,7 +99,7 @@ class OffsetKey:
 
 @dataclass(frozen=True, slots=True)
 class GroupKey:
-    """Names a group."""
+    """The key of a group's record."""
 
     group_id: str
 
@@ -111,11 +110,11 @@ class CommittedOffset:
 
     offset: int
     leader_epoch: int
-    """Of the last record read, -1 where the client did not say (KIP-320)."""
+    """The epoch of the last record read, or -1 if the client sent none (KIP-320)."""
     metadata: str
     commit_time_ms: int
     topic_id: UUID | None = None
-    """Tells the topic from a later one of the same name. None: written by a version that did not know it."""
+    """Distinguishes the topic from a later one with the same name. None in records of older versions."""
 
 
 def encode_offset_key(key: OffsetKey) -> bytes:
@@ -178,11 +177,7 @@ def encode_group(group: StoredGroup) -> bytes:
 
 
 def decode_key(key: bytes) -> OffsetKey | GroupKey:
-    """Read a key.
-
-    Raises:
-        GroupRecordError: it is neither an offset's nor a group's.
-    """
+    """Decode a record key. Raise GroupRecordError if it is neither an offset's nor a group's."""
     view = memoryview(key)
     try:
         (version,) = _INT16.unpack_from(view)
@@ -198,11 +193,7 @@ def decode_key(key: bytes) -> OffsetKey | GroupKey:
 
 
 def decode_offset(value: bytes) -> CommittedOffset:
-    """Read the value of a committed offset.
-
-    Raises:
-        GroupRecordError: it is none.
-    """
+    """Decode a committed offset. Raise GroupRecordError if the value is malformed."""
     view = memoryview(value)
     topic_id = None
     try:
@@ -232,7 +223,7 @@ def _topic_id(field: bytes) -> UUID:
 
 
 def _read_topic_id(view: memoryview, offset: int) -> UUID | None:
-    """From the tagged fields; those of other tags are passed over (KIP-915)."""
+    """Read the topic id from the tagged fields, and skip other tags (KIP-915)."""
     topic_id = None
     count, offset = read_uvarint(view, offset)
     for _ in range(count):
@@ -248,11 +239,7 @@ def _read_topic_id(view: memoryview, offset: int) -> UUID | None:
 
 
 def decode_group(group_id: str, value: bytes) -> StoredGroup:
-    """Read the value of a group.
-
-    Raises:
-        GroupRecordError: it is none.
-    """
+    """Decode a group's record. Raise GroupRecordError if the value is malformed."""
     view = memoryview(value)
     try:
         _check_version(_INT16.unpack_from(view)[0])

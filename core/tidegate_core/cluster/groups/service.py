@@ -1,4 +1,4 @@
-"""All groups that this node keeps: a shard for each partition of `__consumer_offsets` that it leads."""
+"""Runs the groups that this node coordinates, with a shard for each `__consumer_offsets` partition that it leads."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import BatchError
 
 EXPIRY_INTERVAL_S: Final = 600.0
-"""Kafka's (offsets.retention.check.interval.ms): the retention is counted in days."""
+"""Kafka's default (offsets.retention.check.interval.ms). The retention itself is measured in days."""
 
 _log = structlog.get_logger()
 
 
 class GroupService:
-    """The shards by partition. Whoever knows who leads calls `on_leader` and `on_follower`."""
+    """Holds the shards by partition. The replication layer calls `on_leader` and `on_follower`."""
 
     def __init__(
         self,
@@ -47,18 +47,18 @@ class GroupService:
         self._limits = limits
         self._topic = topic
         self._is_deleted = is_deleted
-        """Whether a topic of this id is known to be deleted; False also for one that is not known (yet)."""
+        """Returns whether the topic with this id is known to be deleted. False for an unknown id."""
         self._shards: dict[int, GroupShard] = {}
         self._loads: dict[int, asyncio.Task[None]] = {}
         self._one_load = asyncio.Lock()
-        """One partition is read at a time, so that everything else has its turn between any two pieces."""
+        """Partitions are loaded one at a time, so that other work can run between chunks."""
         self._tasks: dict[asyncio.Task[None], None] = {}
-        """Everything that runs, but not for ever."""
+        """All short-lived background tasks."""
         self._creation: asyncio.Task[None] | None = None
         self._expiry = asyncio.create_task(self._expire_offsets(), name="offsets-expiry")
 
     async def close(self) -> None:
-        """Stop everything; nothing is lost by it."""
+        """Stop all tasks and unload all shards. No committed data is lost."""
         self._expiry.cancel()
         for shard in self.shards:
             self._unload(shard)
@@ -66,10 +66,10 @@ class GroupService:
             task.cancel()
         await asyncio.gather(self._expiry, *self._tasks, return_exceptions=True)
 
-    # Who leads.
+    # Leadership changes.
 
     def on_leader(self, partition: Partition) -> None:
-        """This node leads a partition and knows what is committed in it: if it is one of ours, keep its groups."""
+        """Load the groups of a `__consumer_offsets` partition once this node leads it and knows its commit point."""
         if partition.topic != OFFSETS_TOPIC:
             return
         before = self._shards.get(partition.index)
@@ -80,13 +80,13 @@ class GroupService:
         self._loads[partition.index] = self._spawn(self._load(shard), "groups-load")
 
     def on_follower(self, partition: Partition) -> None:
-        """This node leads a partition no more: if it is one of ours, whoever waits is told so."""
+        """Unload the groups of a partition that this node no longer leads, and fail their waiting requests."""
         shard = self._shards.get(partition.index)
         if shard is not None and shard.partition is partition:
             self._unload(shard)
 
     async def loaded(self) -> None:
-        """Return when every partition that this node leads by now was read, or can't be."""
+        """Wait until every partition that this node now leads has loaded or failed to load."""
         await asyncio.gather(*self._loads.values(), return_exceptions=True)
 
     async def _load(self, shard: GroupShard) -> None:
@@ -125,47 +125,37 @@ class GroupService:
     # Finding groups.
 
     def shard_of(self, group_id: str) -> GroupShard:
-        """The shard that keeps a group.
+        """Return the shard that coordinates a group.
 
-        Raises:
-            KafkaError: INVALID_GROUP_ID; NOT_COORDINATOR, where another node may keep it;
-                COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, where this one does, but can't serve it.
+        Raises KafkaError with INVALID_GROUP_ID, with NOT_COORDINATOR if another node may be the coordinator, or with
+        COORDINATOR_LOAD_IN_PROGRESS or COORDINATOR_NOT_AVAILABLE if this node is but can't serve the group.
         """
         shard = self._shards.get(self._index_of(group_id))
         if shard is None:
-            raise KafkaError(ErrorCode.not_coordinator, f"this node does not keep the group {group_id!r}")
+            raise KafkaError(ErrorCode.not_coordinator, f"this node is not the coordinator of group {group_id!r}")
         shard.check_active()
         return shard
 
     def _index_of(self, group_id: str) -> int:
         if not group_id:
-            raise KafkaError(ErrorCode.invalid_group_id, "a group has a name")
+            raise KafkaError(ErrorCode.invalid_group_id, "the group id must not be empty")
         count = self._topic.partition_count
         return partition_of(group_id, count) if count else -1
 
     def serves(self, group_id: str) -> bool:
-        """Whether this node keeps a group, and can answer for it now.
-
-        Raises:
-            KafkaError: INVALID_GROUP_ID.
-        """
+        """Return whether this node coordinates the group and is ready. Raise KafkaError for an invalid id."""
         shard = self._shards.get(self._index_of(group_id))
         return shard is not None and shard.state is ShardState.ACTIVE
 
     def leader_of(self, group_id: str) -> NodeId | None:
-        """Who leads the partition that keeps a group; None while nobody is known to.
-
-        Raises:
-            KafkaError: INVALID_GROUP_ID.
-        """
+        """Return the leader of the group's partition, or None if unknown. Raise KafkaError for an invalid id."""
         leadership = self._topic.leader_of(self._index_of(group_id))
         return None if leadership is None else leadership.leader
 
     async def coordinator_of(self, group_id: str) -> NodeId:
-        """The node that keeps a group; the first one who asks has `__consumer_offsets` made.
+        """Return the group's coordinator. The first call creates `__consumer_offsets`.
 
-        Raises:
-            KafkaError: INVALID_GROUP_ID; COORDINATOR_NOT_AVAILABLE, while nobody is known to keep it.
+        Raises KafkaError with INVALID_GROUP_ID, or with COORDINATOR_NOT_AVAILABLE if no coordinator is known.
         """
         index = self._index_of(group_id)
         if index < 0:
@@ -174,14 +164,15 @@ class GroupService:
         shard = self._shards.get(index)
         leader = self.leader_of(group_id)
         if leader is None or (shard is not None and shard.state is ShardState.FAILED):
-            raise KafkaError(ErrorCode.coordinator_not_available, f"no node can keep the group {group_id!r} just now")
+            raise KafkaError(
+                ErrorCode.coordinator_not_available, f"group {group_id!r} has no coordinator at the moment; try again"
+            )
         return leader
 
     async def make_topic(self) -> None:
-        """Have `__consumer_offsets` made, if it is not there; whoever asks meanwhile waits for the same attempt.
+        """Create `__consumer_offsets` if it is missing. Concurrent callers share one attempt.
 
-        Raises:
-            KafkaError: COORDINATOR_NOT_AVAILABLE: it can't be made now; the message says why.
+        Raises KafkaError with COORDINATOR_NOT_AVAILABLE and the reason if it can't be created now.
         """
         if self._topic.partition_count:
             return
@@ -191,9 +182,11 @@ class GroupService:
             self._creation.add_done_callback(self._created)
         try:
             await asyncio.shield(self._creation)
-        except Exception as error:  # whatever it is, the client is to try again
+        except Exception as error:  # the client should retry after any error
             reason = refusal_of(error).message
-            raise KafkaError(ErrorCode.coordinator_not_available, f"{OFFSETS_TOPIC} can't be made: {reason}") from error
+            raise KafkaError(
+                ErrorCode.coordinator_not_available, f"could not create {OFFSETS_TOPIC}: {reason}"
+            ) from error
 
     def _created(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
@@ -203,17 +196,17 @@ class GroupService:
 
     @property
     def shards(self) -> list[GroupShard]:
-        """All of this node, whatever state they are in."""
+        """All shards of this node, in any state."""
         return list(self._shards.values())
 
-    # Offsets that are over.
+    # Deleting offsets.
 
     def is_gone(self, topic: str, committed: CommittedOffset) -> bool:
-        """Whether an offset was committed for a topic that was deleted; there may be another one of its name."""
+        """Return whether an offset belongs to a deleted topic, even if a new topic has the same name."""
         return self._is_deleted(committed.topic_id or id_of_old_topic(topic))
 
     def on_topics_deleted(self) -> None:
-        """Topics were deleted: what was committed for them is taken back, by each node for the groups it keeps."""
+        """Delete the committed offsets of deleted topics, for the groups that this node coordinates."""
         for shard in self._shards.values():
             if shard.state is ShardState.ACTIVE:  # the others do so when they are loaded
                 self._spawn(self._forget_offsets(shard), "groups-forget")

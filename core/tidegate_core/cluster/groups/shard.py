@@ -1,10 +1,10 @@
-"""One partition of `__consumer_offsets` at work while this node leads it: the asyncio shell around a `Coordinator`.
+"""Runs a `Coordinator` on asyncio for one partition of `__consumer_offsets`, while this node leads it.
 
     LOADING --replayed--> ACTIVE --leads no more--> UNLOADED
         +----can't be read---> FAILED ----------------^
 
-A shard serves one leadership, and is never loaded again. Whoever waits for an answer when it is unloaded is told
-NOT_COORDINATOR: whether what they wrote stays is for the next coordinator, who reads it in the log or does not.
+A shard serves one leader epoch and is never reloaded. Requests that are waiting when it is unloaded get
+NOT_COORDINATOR. Their writes take effect if the next coordinator finds them in the log.
 """
 
 from __future__ import annotations
@@ -40,28 +40,32 @@ from tidegate_wire.records import RecordBatchBuilder
 _log = structlog.get_logger()
 
 WRITE_RECORDS_MAX: Final = 1000
-"""In one batch, and between two turns of everything else on the loop: some ten milliseconds."""
+"""The most records in one batch. Writing them blocks the event loop for about 10 ms."""
 
 SWEPT_AT_ONCE: Final = 500
-"""Offsets, or groups, looked through between two turns. Well below `WRITE_RECORDS_MAX`: what is found is written at
-once, before anything else can be."""
+"""How many offsets or groups are checked before yielding to the event loop.
+
+It is well below `WRITE_RECORDS_MAX`, so that the resulting changes are appended in one batch before any other write.
+"""
 
 LOADED_AT_ONCE: Final = 500
-"""Records, or groups, between two turns of everything else on the loop: a few milliseconds. Counted, not timed, so that
-a run in simulated time repeats."""
+"""How many records or groups are loaded before yielding to the event loop, which takes a few milliseconds.
+
+It is a count and not a time, so that simulated runs are deterministic.
+"""
 
 LogRecord = tuple[bytes, bytes | None]
-"""Key and value; None takes back what the key names."""
+"""A key and a value. A value of None is a tombstone."""
 
-_COORDINATORS_WORDS: Final = {
+_COORDINATOR_ERRORS: Final = {
     ErrorCode.not_leader_or_follower: ErrorCode.not_coordinator,
     ErrorCode.kafka_storage_error: ErrorCode.coordinator_not_available,
 }
-"""What a partition's error is called by its coordinator, so that clients look for another one or try again."""
+"""Maps partition errors to coordinator errors, so that clients find another coordinator or retry."""
 
 
 class ShardState(Enum):
-    """What becomes of a shard."""
+    """The life cycle of a shard."""
 
     LOADING = auto()
     ACTIVE = auto()
@@ -70,7 +74,7 @@ class ShardState(Enum):
 
 
 class GroupShard:
-    """Writes what its coordinator wants written, in order, and says when it is committed; keeps its time."""
+    """Appends a coordinator's records in order, reports when they are committed, and runs its timer."""
 
     def __init__(self, partition: Partition, coordinator: Coordinator, wall_clock_ms: Callable[[], int]) -> None:
         self.partition = partition
@@ -87,16 +91,15 @@ class GroupShard:
         self._syncs: dict[asyncio.Future[SyncResult], SyncRequest] = {}
 
     async def load(self) -> None:
-        """Replay the partition; the shard serves when this returns.
+        """Replay the partition. The shard serves requests once this returns.
 
-        Raises:
-            GroupRecordError, BatchError: a record can't be read.
-            PartitionError: the log can't, or this node leads it no more.
+        Raises GroupRecordError or BatchError for an unreadable record, and PartitionError if the log is unreadable or
+        this node no longer leads it.
         """
         await self.partition.committed(self.partition.log_end_offset)
         count = 0
         for record in replay(self.partition):
-            assert record.key is not None  # a compacted topic takes no others
+            assert record.key is not None  # a compacted topic accepts only records with keys
             self.coordinator.replay(record.key, record.value)
             count += 1
             if count % LOADED_AT_ONCE == 0:
@@ -112,23 +115,27 @@ class GroupShard:
             _log.info("groups_loaded", partition=self.partition.index, epoch=self._epoch, records=count, groups=groups)
 
     def fail(self) -> None:
-        """The log can't be read: its groups are not available."""
+        """Mark the shard's groups as unavailable because its log can't be read."""
         self.state = ShardState.FAILED
 
     def check_active(self) -> None:
-        """Raise KafkaError unless the shard serves."""
+        """Raise KafkaError unless the shard is active."""
         match self.state:
             case ShardState.ACTIVE:
                 return
             case ShardState.LOADING:
-                raise KafkaError(ErrorCode.coordinator_load_in_progress, "the group's records are being read")
+                raise KafkaError(
+                    ErrorCode.coordinator_load_in_progress, "the coordinator is still loading the group; try again"
+                )
             case ShardState.FAILED:
-                raise KafkaError(ErrorCode.coordinator_not_available, "the group's records can't be read")
+                raise KafkaError(
+                    ErrorCode.coordinator_not_available, "the coordinator can't read the group's records; see its log"
+                )
             case ShardState.UNLOADED:
                 raise _moved()
 
     def unload(self) -> None:
-        """This node leads the partition no more: nothing is served from now on, and nobody is left waiting."""
+        """Stop serving after the loss of leadership, and fail every waiting request."""
         self.state = ShardState.UNLOADED
         if self._timer is not None:
             self._timer.cancel()
@@ -144,11 +151,11 @@ class GroupShard:
                 sync.set_result(SyncResult(error=ErrorCode.not_coordinator))
 
     async def ended(self) -> None:
-        """Return when it is at rest, after it was unloaded."""
+        """Wait until the unloaded shard's task has ended."""
         await asyncio.gather(self._committer, return_exceptions=True)
 
     def now_ms(self) -> int:
-        """The loop's clock, which coordinators count timeouts in."""
+        """Return the event loop's time, which the coordinator uses for timeouts."""
         return int(self._loop.time() * 1000)
 
     # Members.
@@ -165,7 +172,7 @@ class GroupShard:
             del self._joins[answer]
 
     async def sync(self, request: SyncRequest) -> SyncResult:
-        """SyncGroup; returns when the leader's assignment is written down."""
+        """Handle SyncGroup, and return once the leader's assignment is persisted."""
         answer: asyncio.Future[SyncResult] = self._loop.create_future()
         self._syncs[answer] = request
         try:
@@ -192,11 +199,10 @@ class GroupShard:
     # Writing.
 
     async def write(self, changes: Sequence[Change]) -> None:
-        """Write changes; when this returns they are committed and can be seen.
+        """Write changes, and return once they are committed and visible.
 
-        Raises:
-            KafkaError: they are not, or this node can't know: NOT_COORDINATOR where it leads the partition no more,
-                COORDINATOR_NOT_AVAILABLE where the disk failed.
+        Raises KafkaError if they were not committed or the outcome is unknown: NOT_COORDINATOR if this node lost the
+        leadership, COORDINATOR_NOT_AVAILABLE if the disk failed.
         """
         writes: list[asyncio.Future[None]] = []
         try:
@@ -218,7 +224,7 @@ class GroupShard:
         def on_committed(error: Exception | None) -> None:
             self.coordinator.end_write(changes, is_committed=error is None)
             if done.done():
-                return  # whoever asked is gone
+                return  # the caller was cancelled
             if error is None:
                 done.set_result(None)
             else:
@@ -229,7 +235,7 @@ class GroupShard:
         return done
 
     def _append(self, records: Iterable[LogRecord], on_committed: Callable[[Exception | None], None]) -> None:
-        """Raises: PartitionError, KafkaError."""
+        """Append the records as one batch. Raise PartitionError or KafkaError if that fails."""
         if self.state is ShardState.UNLOADED or self.partition.leader_epoch != self._epoch:
             raise _moved()
         now_ms = self._wall_clock_ms()
@@ -241,7 +247,7 @@ class GroupShard:
         self._has_writes.set()
 
     async def _follow_commits(self) -> None:
-        """One write after the other, in the log's order: memory changes in the order another node would replay."""
+        """Complete the writes in log order, so that memory changes in the order that a replay would use."""
         while True:
             await self._has_writes.wait()
             self._has_writes.clear()
@@ -251,11 +257,11 @@ class GroupShard:
                 self._writes.popleft()
                 try:
                     on_committed(error)
-                except Exception:  # our own mistake with one group: the others' writes go on
+                except Exception:  # a bug that affects one group must not stop the writes of the others
                     _log.exception("group_write_not_taken", partition=self.partition.index)
 
     def _settle(self) -> None:
-        """Do what the coordinator wants done."""
+        """Carry out the coordinator's pending effects."""
         effects = self.coordinator.effects
         while effects:
             group, effect = effects.pop(0)
@@ -276,7 +282,8 @@ class GroupShard:
             code = ErrorCode.none
             if error is not None:
                 code = _code_of(error)
-                if code is not ErrorCode.not_coordinator:  # which is no failure: it is about to be unloaded
+                # NOT_COORDINATOR only means that the shard is about to be unloaded
+                if code is not ErrorCode.not_coordinator:
                     _log.error("group_not_stored", group=group.group_id, error=str(error))
             self.coordinator.stored(group, effect.number, code, self.now_ms())
             self._settle()
@@ -284,24 +291,25 @@ class GroupShard:
         record = encode_group_key(effect.group.group_id), encode_group(effect.group)
         try:
             self._append([record], on_committed)
-        except Exception as error:  # whatever it is, the members have to be told
+        except Exception as error:  # the members need a response after any error
             self._loop.call_soon(on_committed, error)
 
     # Sweeping.
 
     async def expire(self) -> None:
-        """Write down that groups are gone which hold nothing, or whose room is needed.
-
-        Raises:
-            KafkaError: that can't be written now.
-        """
+        """Delete groups that are empty and expired, or whose room is needed. Raise KafkaError if the write fails."""
         coordinator = self.coordinator
         surplus = coordinator.surplus_groups()
         count = await self._sweep(surplus, coordinator.offsets_expired)
         for group_id in surplus:
             if group_id not in coordinator.offsets:
                 _log.warning(
-                    "group_forgotten", group=group_id, hint="room was needed: delete unused groups, or raise groups_max"
+                    "group_forgotten",
+                    group=group_id,
+                    hint=(
+                        "the group limit was near, so this unused group was deleted; delete unused groups, or raise "
+                        "groups_max"
+                    ),
                 )
         group_ids = list(coordinator.groups)
         for start in range(0, len(group_ids), SWEPT_AT_ONCE):
@@ -311,12 +319,9 @@ class GroupShard:
             _log.info("offsets_expired", partition=self.partition.index, records=count)
 
     async def forget_offsets(self, is_gone: Callable[[str, CommittedOffset], bool]) -> None:
-        """Write down that committed offsets are gone for which `is_gone(topic, committed)` holds.
+        """Delete the committed offsets for which `is_gone(topic, committed)` is true.
 
-        Commits that are being written are waited for first, and looked at too.
-
-        Raises:
-            KafkaError: that can't be written now.
+        Commits in flight are awaited first, so they are checked too. Raises KafkaError if the write fails.
         """
         await self._all_written()
         coordinator = self.coordinator
@@ -326,7 +331,7 @@ class GroupShard:
         )
 
     async def _all_written(self) -> None:
-        """Everything that was written before is committed, or failed."""
+        """Wait until every earlier write has been committed or has failed."""
         if not self._writes:
             return
         done: asyncio.Future[None] = self._loop.create_future()
@@ -382,12 +387,12 @@ class GroupShard:
 
 
 def _moved() -> KafkaError:
-    return KafkaError(ErrorCode.not_coordinator, "another node keeps this group, or nobody does just now")
+    return KafkaError(ErrorCode.not_coordinator, "this node is no longer the group's coordinator")
 
 
 def _code_of(error: Exception) -> ErrorCode:
     code = refusal_of(error).code
-    return _COORDINATORS_WORDS.get(code, code)
+    return _COORDINATOR_ERRORS.get(code, code)
 
 
 async def _error_of(awaitable: Awaitable[None]) -> Exception | None:

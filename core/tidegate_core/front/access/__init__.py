@@ -1,1 +1,1 @@
-"""Who a client is, and what Kafka's access control lists let it do (KIP-11, KIP-290)."""
+"""Authenticates clients and authorizes their requests with Kafka's ACLs (KIP-11, KIP-290)."""

@@ -1,7 +1,8 @@
-"""One client's login with PLAIN or SCRAM, from its handshake to its name. No I/O.
+"""Runs one client's SASL login with PLAIN or SCRAM, without I/O.
 
-Both are checked against the SCRAM credentials in the metadata, so no node keeps a password. A name that nobody has is
-taken through the same steps with a made-up credential: the answer does not tell which names there are.
+Both mechanisms are checked against the SCRAM credentials in the metadata, so no node stores a password. An unknown user
+goes through the same steps with a decoy credential, so the response does not reveal which users exist.
+
 Sources: KIP-43, KIP-84, KIP-152, RFC 4616.
 """
 
@@ -20,12 +21,10 @@ MECHANISMS: Final = ("PLAIN", *(scram.mechanism for scram in Scram))
 
 
 class LoginExchange:
-    """Takes a connection's frames until `user` or `refusal` is set.
+    """Handles a connection's frames until `user` or `refusal` is set.
 
-    Args:
-        users: The credentials of each name.
-        nonce: Never used before.
-        decoy_key: A secret that stays, from which the salts of unknown names are made.
+    `users` holds each user's credentials. `nonce` must be fresh. `decoy_key` is a stable secret from which the salts of
+    unknown users are derived.
     """
 
     def __init__(self, users: Mapping[str, Mapping[Scram, Credential]], *, nonce: bytes, decoy_key: bytes) -> None:
@@ -33,7 +32,7 @@ class LoginExchange:
         """Empty before the handshake."""
         self.user: str | None = None
         self.refusal = ""
-        """For the operator. The connection ends after the answer."""
+        """Why the login failed, for the log. The connection is closed after the response."""
         self._users, self._nonce, self._decoy_key = users, nonce, decoy_key
         self._is_bare = False
         """After a handshake of version 0, frames hold SASL's messages and nothing else."""
@@ -41,10 +40,9 @@ class LoginExchange:
         self._name = ""
 
     def answer(self, frame: memoryview) -> bytes:
-        """The frame that answers, if there is one. With PLAIN it takes milliseconds.
+        """Return the response frame, if any. Checking a PLAIN password takes milliseconds.
 
-        Raises:
-            MessageError: it is not the request that has to come next.
+        Raises MessageError if the frame is not the request that must come next.
         """
         if self._is_bare:
             said = self._step(bytes(frame))
@@ -52,7 +50,9 @@ class LoginExchange:
         header = decode_request_header(frame)
         expected = Api.SASL_AUTHENTICATE if self.mechanism else Api.SASL_HANDSHAKE
         if header.api_key != expected or not is_served(expected, header.api_version):
-            raise MessageError(f"it asks for API {header.api_key} without the login that this listener wants")
+            raise MessageError(
+                f"the client sent API {header.api_key} before logging in, but this listener requires a SASL login"
+            )
         request: Any = decode_request(header, frame.toreadonly())
         if self.mechanism:
             fields = self._authenticate(bytes(request.auth_bytes))
@@ -62,7 +62,9 @@ class LoginExchange:
 
     def _handshake(self, mechanism: str) -> Fields:
         if mechanism not in MECHANISMS:
-            self.refusal = f"it wants to log in with {mechanism[:40]!r}; there are {', '.join(MECHANISMS)}"
+            self.refusal = (
+                f"the client asked for SASL mechanism {mechanism[:40]!r}; supported are {', '.join(MECHANISMS)}"
+            )
             return {"error_code": ErrorCode.unsupported_sasl_mechanism, "mechanisms": MECHANISMS}
         self.mechanism = mechanism
         return {"error_code": ErrorCode.none, "mechanisms": MECHANISMS}
@@ -93,7 +95,7 @@ class LoginExchange:
     def _plain(self, message: bytes) -> bytes:
         parts = message.split(b"\0")
         if len(parts) != 3 or parts[0] not in (b"", parts[1]):
-            raise ScramError("not a message of PLAIN for the user's own name")
+            raise ScramError("the PLAIN message is malformed, or asks to act as another user")
         self._name = parts[1].decode(errors="replace")
         known = self._users.get(self._name, {})
         if not any((known.get(scram) or self._decoy(scram)).is_of(parts[2]) for scram in Scram):
@@ -101,6 +103,6 @@ class LoginExchange:
         return b""
 
     def _decoy(self, scram: Scram) -> Credential:
-        """No password has an empty stored key."""
+        """Return a credential for an unknown user. No password matches its empty stored key."""
         salt = hmac.digest(self._decoy_key, self._name.encode(), scram.digest)[:SALT_BYTES]
         return Credential(scram, salt, ITERATIONS_MIN, b"", b"")

@@ -1,7 +1,7 @@
-"""What each API takes, and what one client may do: decisions that are kept until an ACL changes.
+"""Lists the permissions that each API needs, and decides what one client may do.
 
-An API that is not in here is not served. Handlers ask for each topic, each group and the cluster; which operation that
-takes, they don't say.
+Decisions are cached until an ACL changes. An API that is not listed in `NEEDS` is not served. Handlers ask about a
+topic, a group or the cluster, and `NEEDS` supplies the operation.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ALTER, DESCRIBE = Operation.ALTER, Operation.DESCRIBE
 
 
 class Needs(NamedTuple):
-    """Operations on what a request is about; None where it is not about such a thing."""
+    """The operation that an API needs on each type of resource, or None if it does not touch that type."""
 
     topic: Operation | None = None
     group: Operation | None = None
@@ -33,12 +33,12 @@ class Needs(NamedTuple):
 
 NEEDS: Final[dict[int, Needs]] = {
     Api.API_VERSIONS: Needs(),
-    Api.METADATA: Needs(topic=DESCRIBE, cluster=DESCRIBE),  # the cluster's for what may be done to it alone
+    Api.METADATA: Needs(topic=DESCRIBE, cluster=DESCRIBE),  # the cluster's only to list its authorized operations
     Api.DESCRIBE_CLUSTER: Needs(cluster=DESCRIBE),  # the same
     Api.DESCRIBE_TOPIC_PARTITIONS: Needs(topic=DESCRIBE),
     # Records.
     Api.PRODUCE: Needs(topic=WRITE),
-    Api.INIT_PRODUCER_ID: Needs(topic=WRITE, cluster=Operation.IDEMPOTENT_WRITE),  # one of them, on any topic
+    Api.INIT_PRODUCER_ID: Needs(topic=WRITE, cluster=Operation.IDEMPOTENT_WRITE),  # either is enough, on any topic
     Api.FETCH: Needs(topic=READ),
     Api.LIST_OFFSETS: Needs(topic=DESCRIBE),
     Api.OFFSET_FOR_LEADER_EPOCH: Needs(topic=DESCRIBE),
@@ -52,11 +52,11 @@ NEEDS: Final[dict[int, Needs]] = {
     Api.OFFSET_COMMIT: Needs(group=READ, topic=READ),
     Api.OFFSET_FETCH: Needs(group=DESCRIBE, topic=DESCRIBE),
     Api.OFFSET_DELETE: Needs(group=DELETE, topic=READ),
-    Api.LIST_GROUPS: Needs(group=DESCRIBE, cluster=DESCRIBE),  # one of them
+    Api.LIST_GROUPS: Needs(group=DESCRIBE, cluster=DESCRIBE),  # either is enough
     Api.DESCRIBE_GROUPS: Needs(group=DESCRIBE),
     Api.DELETE_GROUPS: Needs(group=DELETE),
     # Topics and settings.
-    Api.CREATE_TOPICS: Needs(topic=CREATE, cluster=CREATE),  # one of them
+    Api.CREATE_TOPICS: Needs(topic=CREATE, cluster=CREATE),  # either is enough
     Api.DELETE_TOPICS: Needs(topic=DELETE),
     Api.CREATE_PARTITIONS: Needs(topic=ALTER),
     Api.DESCRIBE_CONFIGS: Needs(topic=Operation.DESCRIBE_CONFIGS, cluster=Operation.DESCRIBE_CONFIGS),
@@ -86,13 +86,13 @@ NEEDS: Final[dict[int, Needs]] = {
 
 
 DECISIONS_MAX: Final = 256
-"""That are kept for one connection, some 200 bytes each; one that asks for more has them made anew."""
+"""The most decisions cached per connection, about 200 bytes each. The cache is cleared when it is full."""
 
 REFUSALS_LOGGED_MAX: Final = 100
-"""Different ones, in REFUSALS_AGAIN_MS; more are only counted, or a client could fill the log."""
+"""The most distinct refusals logged per REFUSALS_AGAIN_MS. More are only counted, so a client can't flood the log."""
 
 REFUSALS_AGAIN_MS: Final = 300_000
-"""After this long each is logged anew: whoever looks at the log finds it."""
+"""After this time a refusal is logged again, so that it appears in the recent log."""
 
 _CODES: Final = {
     ResourceType.TOPIC: ErrorCode.topic_authorization_failed,
@@ -101,34 +101,37 @@ _CODES: Final = {
 }
 
 _NOT_NEEDED: Final = DESCRIBE, ResourceType.GROUP, "tidegate-without-group"
-"""librdkafka asks for it when the SDK reads without a group, and does well without: nothing for an operator to mend."""
+"""librdkafka asks for this when the SDK reads without a group. The refusal is harmless, so it is not logged."""
 
 _SUPERUSERS_ROLES: Final = ("node", "admin")
 _BRIDGE: Final = "Bridge:"
-"""Begins the principal of a certificate with that role. It has the rights of `_bridges_may`, whatever ACLs say."""
+"""The principal prefix of a bridge certificate. Its permissions come from `_bridges_may`, not from ACLs."""
 
 _log = structlog.get_logger()
 
 
 def principal_for(name: str | None, role: str | None, superusers: Sequence[str]) -> str | None:
-    """Whose rights a client has on a closed core; None: it may do everything. With `superusers` no role counts."""
+    """Return a client's principal on a closed core, or None for a superuser.
+
+    If `superusers` is set, certificate roles are ignored.
+    """
     if name in superusers if superusers else role in _SUPERUSERS_ROLES:
         return None
     return f"{_BRIDGE if role == 'bridge' and not superusers else 'User:'}{name or 'ANONYMOUS'}"
 
 
 def check_is_node(own: Certificate, superusers: Sequence[str]) -> None:
-    """Raise `ConfigError` where the nodes of a closed core would not take this certificate for one of theirs."""
+    """Raise `ConfigError` if the other nodes of a closed core would not accept this certificate as a node's."""
     if principal_for(own.name, own.role, superusers) is None:
         return
     if superusers:
         raise ConfigError(
             f"superusers lacks {own.name!r}, as this node's certificate names it: the other nodes would refuse it",
-            hint="name all core nodes there, the same on each",
+            hint="list all core nodes in superusers, with the same list on every node",
         )
     raise ConfigError(
         f"tls_certificate has the role {own.role}: the other nodes would refuse it",
-        hint="`tidegate pki issue NAME --role node` makes a node's",
+        hint="issue a node certificate with `tidegate pki issue NAME --role node`",
     )
 
 
@@ -141,7 +144,7 @@ def _bridges_may(operation: Operation, resource: ResourceType, name: str | None)
 
 
 class RefusalLog:
-    """Says once in a while who was refused what; owned by a node."""
+    """Logs a node's authorization failures, at a limited rate."""
 
     def __init__(self, clock_ms: Callable[[], int]) -> None:
         self._clock_ms = clock_ms
@@ -150,7 +153,7 @@ class RefusalLog:
         self._left_out = 0
 
     def note(self, principal: str, host: str, operation: Operation, resource: ResourceType, name: str) -> None:
-        """Somebody was refused something."""
+        """Log an authorization failure, unless it was logged recently."""
         now_ms = self._clock_ms()
         if not 0 <= now_ms - self._since_ms < REFUSALS_AGAIN_MS:
             if self._left_out:
@@ -169,7 +172,7 @@ class RefusalLog:
 
 
 class Rights:
-    """Of one client, who is no superuser, at one address."""
+    """The permissions of one client that is not a superuser, connecting from one address."""
 
     __slots__ = ("_acls", "_decisions", "_refusals", "_version", "host", "principal")
 
@@ -182,7 +185,7 @@ class Rights:
         self._decisions: dict[tuple[Operation | None, ResourceType, str | None], bool] = {}
 
     def allow(self, operation: Operation | None, resource: ResourceType, name: str | None) -> bool:
-        """Whether the client may do this, with name None: to any resource of the type."""
+        """Return whether the operation is allowed. With `name` None, any one resource of the type is enough."""
         if self._version != self._acls.version:
             self._decisions.clear()
             self._version = self._acls.version
@@ -208,11 +211,7 @@ class Rights:
         return decision
 
     def check(self, operation: Operation | None, resource: ResourceType, name: str) -> None:
-        """Let the operator hear of it if the client may not do this, and refuse.
-
-        Raises:
-            KafkaError: TOPIC_, GROUP_ or CLUSTER_AUTHORIZATION_FAILED.
-        """
+        """Log the refusal and raise KafkaError (..._AUTHORIZATION_FAILED) unless the operation is allowed."""
         if self.allow(operation, resource, name):
             return
         assert operation is not None
@@ -224,10 +223,10 @@ class Rights:
         raise KafkaError(_CODES[resource], f"{self.principal} may not {word} {what}: {why}")
 
     def operations(self, resource: ResourceType, name: str) -> int:
-        """All that the client may do to something, as a bit field (KIP-430)."""
+        """Return the operations that the client may perform on a resource, as a bit field (KIP-430)."""
         return sum(1 << operation for operation in OPERATIONS[resource] if self.allow(operation, resource, name))
 
 
 def all_operations(resource: ResourceType) -> int:
-    """What `Rights.operations` says of someone who may do everything."""
+    """Return what `Rights.operations` would return for a superuser."""
     return sum(1 << operation for operation in OPERATIONS[resource])

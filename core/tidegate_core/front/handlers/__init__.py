@@ -1,1 +1,1 @@
-"""What each Kafka request does; one module a subject, one function an API."""
+"""Handles Kafka requests, with one module per subject and one function per API."""

@@ -1,4 +1,4 @@
-"""ACLs: DescribeAcls, CreateAcls, DeleteAcls (KIP-140, KIP-290). The controller answers."""
+"""Handles DescribeAcls, CreateAcls and DeleteAcls on the controller (KIP-140, KIP-290)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _USER: Final = "User:"
 
 
 async def describe_acls(node: Node, request: DescribeAclsRequest, client: Client) -> Fields:
-    """The ACLs that a filter takes, together with those for the same resources."""
+    """Return the ACLs that match a filter, grouped by resource."""
     try:
         _check(node, client)
     except KafkaError as error:
@@ -55,7 +55,7 @@ async def describe_acls(node: Node, request: DescribeAclsRequest, client: Client
 
 
 async def create_acls(node: Node, request: CreateAclsRequest, client: Client) -> Fields:
-    """Put ACLs in force; one that can't be one keeps the others from nothing."""
+    """Create ACLs. An invalid one does not prevent the others."""
     results: list[Refusal] = []
     acls: list[Acl] = []
     for creation in request.creations:
@@ -75,7 +75,7 @@ async def create_acls(node: Node, request: CreateAclsRequest, client: Client) ->
 
 
 async def delete_acls(node: Node, request: DeleteAclsRequest, client: Client) -> Fields:
-    """Take back the ACLs that each filter takes."""
+    """Delete the ACLs that match each filter."""
     results = []
     for wanted in request.filters:
         refusal, removed = ACCEPTED, list[Acl]()
@@ -109,7 +109,7 @@ def _check(node: Node, client: Client) -> None:
     client.check_controller()
     if not node.settings.is_closed:
         raise KafkaError(
-            ErrorCode.security_disabled, "everybody may do everything here; ACLs are in force once superusers is set"
+            ErrorCode.security_disabled, "this cluster is open to every client; set superusers to enable ACLs"
         )
 
 
@@ -135,7 +135,7 @@ def _filter(asked: DescribeAclsRequest | DeleteAclsFilter) -> AclFilter:
 
 
 def acl_of(creation: AclCreation) -> Acl:
-    """The ACL that somebody wants; raises KafkaError INVALID_REQUEST where there can't be one."""
+    """Return the requested ACL. Raise KafkaError (INVALID_REQUEST) if it is invalid."""
     resource = _member(ResourceType, creation.resource_type, "ACLs are for topics, groups and the cluster")
     pattern = _member(PatternType, creation.resource_pattern_type, "a pattern is literal or prefixed")
     operation = _member(Operation, creation.operation, "there is no such operation")
@@ -144,20 +144,21 @@ def acl_of(creation: AclCreation) -> Acl:
     if operation is Operation.CLUSTER_ACTION:
         raise _invalid("ClusterAction is for core nodes, and those are named in superusers")
     if operation not in (Operation.ALL, *OPERATIONS[resource]):
-        raise _invalid(f"{operation.name} can't be done to a {resource.name.lower()}")
+        raise _invalid(f"operation {operation.name} does not apply to a {resource.name.lower()}")
     if resource is ResourceType.CLUSTER and name != CLUSTER:
         raise _invalid(f"the cluster is called {CLUSTER}, not {name!r}")
     if not 0 < len(name) <= NAME_CHARS_MAX:
-        raise _invalid(f"a name has 1 to {NAME_CHARS_MAX} characters; longer ones can be named by their beginning")
+        raise _invalid(f"a name must have 1 to {NAME_CHARS_MAX} characters; use a prefixed pattern for longer names")
     if not principal.startswith(_USER) or not 0 < len(principal) - len(_USER) <= NAME_CHARS_MAX:
         raise _invalid(
-            f"{principal[:100]!r} is nobody: write User:NAME, with a user's or a certificate's name, or User:*"
+            f"{principal[:100]!r} is not a valid principal: write User:NAME, with the name of a user or "
+            "certificate, or User:*"
         )
     if host != ANY_HOST:
         try:
             host = str(ip_address(host))
         except ValueError:
-            raise _invalid(f"{host[:100]!r} is no IP address, by which clients are known, nor *") from None
+            raise _invalid(f"the host must be an IP address or *, not {host[:100]!r}") from None
     return Acl(resource, pattern, name, principal, host, operation, permission)
 
 

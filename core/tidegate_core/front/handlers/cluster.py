@@ -1,4 +1,4 @@
-"""The cluster and this node: ApiVersions, DescribeCluster, producer ids, DescribeLogDirs."""
+"""Handles requests about the cluster and this node: ApiVersions, DescribeCluster, producer ids, DescribeLogDirs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _NOT_TOLD: Final = -(2**31)
 
 
 async def api_versions(_node: Node, _request: ApiVersionsRequest, _client: Client) -> Fields:
-    """What is served."""
+    """List the supported APIs and versions."""
     return api_versions_fields(ErrorCode.none)
 
 
@@ -46,7 +46,7 @@ def api_versions_fields(error: ErrorCode) -> Fields:
 
 
 async def describe_cluster(node: Node, request: DescribeClusterRequest, client: Client) -> Fields:
-    """The nodes (KIP-700); those that are not there only if they are asked for (KIP-1073)."""
+    """List the nodes (KIP-700). Offline nodes are included only on request (KIP-1073)."""
     if request.endpoint_type != _BROKERS:
         return {
             "error_code": ErrorCode.unsupported_endpoint_type,
@@ -76,7 +76,7 @@ async def describe_cluster(node: Node, request: DescribeClusterRequest, client: 
 
 
 async def unregister_broker(node: Node, request: UnregisterBrokerRequest, client: Client) -> Fields:
-    """Take a node out of the cluster that is gone for good and has no replicas; the controller answers."""
+    """Remove a node that is permanently gone and has no replicas. Runs on the controller."""
     try:
         client.check_cluster()
         client.check_controller()
@@ -88,7 +88,7 @@ async def unregister_broker(node: Node, request: UnregisterBrokerRequest, client
 
 
 async def init_producer_id(node: Node, request: InitProducerIdRequest, client: Client) -> Fields:
-    """A producer id that nobody had before, whatever id the request names; transactional ids are refused."""
+    """Return a new producer id, even if the request contains one. Transactional ids are refused."""
     if request.transactional_id is not None:
         refusal, producer_id = ErrorCode.transactional_id_authorization_failed, _NO_PRODUCER
     else:
@@ -105,13 +105,13 @@ async def init_producer_id(node: Node, request: InitProducerIdRequest, client: C
 
 
 def _as_coordinator(code: ErrorCode) -> ErrorCode:
-    """What clients of InitProducerId take for a reason to ask again: they know of no controller."""
+    """Map controller errors to the code that makes InitProducerId clients retry."""
     is_away = code in (ErrorCode.not_controller, ErrorCode.request_timed_out)
     return ErrorCode.coordinator_not_available if is_away else code
 
 
 async def allocate_producer_ids(node: Node, _request: AllocateProducerIdsRequest, client: Client) -> Fields:
-    """A block of producer ids for another node to give out (KIP-730); the controller answers."""
+    """Allocate a block of producer ids to another node (KIP-730). Runs on the controller."""
     try:
         _check_node(client)
         block = await node.controller.allocate_producer_ids()
@@ -121,7 +121,7 @@ async def allocate_producer_ids(node: Node, _request: AllocateProducerIdsRequest
 
 
 async def broker_registration(node: Node, request: BrokerRegistrationRequest, client: Client) -> Fields:
-    """Another node's further listeners; the controller answers."""
+    """Register another node's additional listeners. Runs on the controller."""
     try:
         _check_node(client)
         listeners = {one.name: Address.parse(str(Address(one.host, one.port))) for one in request.listeners}
@@ -133,7 +133,7 @@ async def broker_registration(node: Node, request: BrokerRegistrationRequest, cl
 
 def _check_node(client: Client) -> None:
     if not client.is_node:
-        raise KafkaError(ErrorCode.cluster_authorization_failed, "only the nodes of the cluster ask for this")
+        raise KafkaError(ErrorCode.cluster_authorization_failed, "only core nodes may send this request")
 
 
 async def describe_log_dirs(node: Node, request: DescribeLogDirsRequest, client: Client) -> Fields:

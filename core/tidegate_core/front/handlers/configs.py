@@ -1,4 +1,4 @@
-"""Settings: DescribeConfigs, AlterConfigs, IncrementalAlterConfigs. Topics' can be changed, the node's only read."""
+"""Handles DescribeConfigs, AlterConfigs and IncrementalAlterConfigs. Only topic settings can be changed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from kio.schema.incremental_alter_configs.v1.request import IncrementalAlterConfigsRequest
 
 _VERSION: Final = version("tidegate")
-"""Read at the start: the one that runs, whichever is installed later."""
+"""Read at startup, so that it is the running version even after another one is installed."""
 
 
 class ResourceType(IntEnum):
@@ -105,7 +105,8 @@ def _configs_of(node: Node, resource: Any, request: DescribeConfigsRequest) -> l
     if resource.resource_type == ResourceType.BROKER:
         return _node_configs(node, resource.resource_name)
     raise KafkaError(
-        ErrorCode.invalid_request, f"only topics and nodes have settings, nothing of type {resource.resource_type} has"
+        ErrorCode.invalid_request,
+        f"only topics and nodes have settings, and resource type {resource.resource_type} is neither",
     )
 
 
@@ -217,7 +218,8 @@ async def alter_configs(node: Node, request: AlterConfigsRequest, client: Client
 async def incremental_alter_configs(node: Node, request: IncrementalAlterConfigsRequest, client: Client) -> Fields:
     """Change some settings of a topic (KIP-339).
 
-    Those of a node can be taken back, of which there are none: `kafka-reassign-partitions` does so after every move.
+    Deleting a node's dynamic settings succeeds although it has none, because `kafka-reassign-partitions` does that
+    after every reassignment.
     """
     responses = []
     for resource in request.resources:
@@ -271,8 +273,8 @@ def _check_alterable(resource: Any) -> None:
     if resource.resource_type != ResourceType.TOPIC:
         raise KafkaError(
             ErrorCode.invalid_request,
-            "only topics' settings can be changed while nodes run; a node's are in its file, also how fast it sends "
-            "partitions that move (recovery_bytes_per_s)",
+            "only topic settings can be changed at run time; change node settings in the node's configuration "
+            "file, including the reassignment throttle (recovery_bytes_per_s)",
         )
     check_not_internal(resource.resource_name)
 
@@ -288,7 +290,7 @@ def _change_one(node: Node, settings: dict[str, str], config: Any) -> None:
         settings[name] = value
         return
     if operation not in (Operation.APPEND, Operation.SUBTRACT) or name not in _LIST_SETTINGS:
-        raise KafkaError(ErrorCode.invalid_config, f"{name}: operation {operation} is for lists, and this is none")
+        raise KafkaError(ErrorCode.invalid_config, f"{name}: operation {operation} applies only to list settings")
     current = settings.get(name) or node.settings.topic_defaults.get(name) or _KAFKA_DEFAULTS.get(name, "")
     items = [item for item in current.split(",") if item]
     for item in value.split(","):

@@ -1,4 +1,4 @@
-"""Fetch: records out of partitions, waiting for them up to the client's time if there are too few (long poll)."""
+"""Handles Fetch: reads records from partitions, and long-polls if there are too few."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _NEEDED: Final = NEEDS[Api.FETCH].topic
 
 _WHOLE: Final = -1
-"""The session epoch of a request that stands for itself (KIP-227)."""
+"""The session epoch of a full fetch without a session (KIP-227)."""
 
 
 class _Wanted(NamedTuple):
@@ -40,13 +40,13 @@ class _Fetched(NamedTuple):
     topics: list[tuple[str, list[FetchedPartition]]]
     size_bytes: int
     is_final: bool
-    """Something of it must not wait: an error."""
+    """Whether a partition has an error, so that the response must not wait."""
 
 
 async def fetch(node: Node, header: RequestHeader, request: FetchRequest, rights: Rights | None) -> list[bytes]:
-    """Answer a Fetch; `request` is of the client's own version, whose missing fields have their defaults here.
+    """Answer a Fetch. `request` has the client's version, and fields that it lacks take their defaults.
 
-    Without `rights` the client may do everything; else each look at the records asks them, however long it waited.
+    Without `rights`, the client may do everything. Otherwise they are checked at every read, also after a wait.
     """
     if getattr(request, "session_epoch", _WHOLE) > 0:  # 0 and -1 ask for everything, whatever the session id
         return encode_fetch(
@@ -119,11 +119,11 @@ async def _more(node: Node, wanted: list[_Wanted], deadline: float) -> bool:
     try:
         for topic, index, *_ in wanted:
             partition = node.partition(topic, index)
-            if partition.failure is None:  # else it has no more, and calls back at once
+            if partition.failure is None:  # a failed partition would call back at once
                 waits.append(partition.when_readable(partition.high_watermark, on_more))
         return await happened
     except KafkaError:
-        return True  # it was deleted meanwhile: reading again tells
+        return True  # the partition was deleted, which the next read reports
     finally:
         timer.cancel()
         for wait in waits:

@@ -1,4 +1,4 @@
-"""Consumer groups: what members and admins ask, translated to the groups' own words and back."""
+"""Handles consumer group requests by translating between Kafka's messages and the group coordinator."""
 
 from __future__ import annotations
 
@@ -46,8 +46,11 @@ if TYPE_CHECKING:
     from kio.schema.sync_group.v5.request import SyncGroupRequest
 
 MEMBER_METADATA_BYTES_MAX: Final = 1024 * 1024
-"""What a member may say of itself in all its protocols; it is kept in memory and told to the leader. A subscription to
-a thousand topics with long names takes a quarter of it."""
+"""The most metadata that a member may send in all its protocols.
+
+It is kept in memory and sent to the group leader. A subscription to a thousand topics with long names takes a quarter
+of it.
+"""
 
 _GROUP: Final = 0
 _NOT_TOLD: Final = -(2**31)
@@ -56,11 +59,11 @@ _NOBODY: Final = NodeId(-1), Address("", -1)
 _GROUP_TYPE: Final = "classic"
 
 
-# Who keeps a group.
+# Finding the coordinator.
 
 
 async def find_coordinator(node: Node, request: FindCoordinatorRequest, client: Client) -> Fields:
-    """The nodes that keep groups."""
+    """Return the coordinator of each group."""
     keys = request.coordinator_keys
     return {"coordinators": [await _coordinator(node, request.key_type, key, client) for key in keys]}
 
@@ -89,13 +92,15 @@ def _address_of(node: Node, node_id: NodeId, listener: str) -> Address:
     """Where the clients of a listener reach a node."""
     address = node.address_of(node_id, listener)
     if address is None:
-        raise KafkaError(ErrorCode.coordinator_not_available, f"node {node_id} has not told yet where it is")
+        raise KafkaError(
+            ErrorCode.coordinator_not_available, f"node {node_id} has not registered an address for this listener yet"
+        )
     return address
 
 
 def _check_key_type(key_type: int) -> None:
     if key_type != _GROUP:
-        raise KafkaError(ErrorCode.transactional_id_authorization_failed, "transactions are not served")
+        raise KafkaError(ErrorCode.transactional_id_authorization_failed, "transactions are not supported")
 
 
 # Members.
@@ -146,7 +151,7 @@ async def join_group(node: Node, request: JoinGroupRequest, client: Client) -> F
 
 
 async def sync_group(node: Node, request: SyncGroupRequest, client: Client) -> Fields:
-    """Get the assignment, or bring everyone's."""
+    """Return the member's assignment. The leader's request carries the assignments of all members."""
     try:
         client.check_group(request.group_id)
         shard = node.groups.shard_of(request.group_id)
@@ -206,7 +211,7 @@ async def leave_group(node: Node, request: LeaveGroupRequest, client: Client) ->
 
 
 async def offset_commit(node: Node, request: OffsetCommitRequest, client: Client) -> Fields:
-    """Write down how far the group has read; answered when that is on disk."""
+    """Commit a group's offsets, and respond once they are on disk."""
     group_id = request.group_id
     answers: dict[tuple[str, int], ErrorCode] = {}
     changes: list[OffsetChange] = []
@@ -267,7 +272,7 @@ def _offset_change(node: Node, group_id: str, topic: Topic, part: OffsetCommitRe
 
 
 async def offset_fetch(node: Node, request: OffsetFetchRequest, client: Client) -> Fields:
-    """How far groups have read: what their coordinators say, whichever node a client asks."""
+    """Return the groups' committed offsets, asking their coordinators if those are other nodes."""
     deadline_s = asyncio.get_running_loop().time() + COORDINATOR_WAIT_S  # of all groups together
     return {"groups": [await _group_offsets(node, group, client, deadline_s) for group in request.groups]}
 
@@ -329,7 +334,7 @@ def _offset_fields(partition: int, committed: CommittedOffset | None) -> Fields:
 
 
 async def offset_delete(node: Node, request: OffsetDeleteRequest, client: Client) -> Fields:
-    """Forget how far a group has read topics that nobody in it reads (KIP-496)."""
+    """Delete a group's offsets for topics that none of its members subscribes to (KIP-496)."""
     group_id = request.group_id
     refused = {topic.name: client.topic_error(topic.name) for topic in request.topics}
     partitions = [
@@ -370,8 +375,9 @@ async def offset_delete(node: Node, request: OffsetDeleteRequest, client: Client
 
 
 async def list_groups(node: Node, request: ListGroupsRequest, client: Client) -> Fields:
-    """All groups that this node keeps, or those in some states (KIP-518) or of some types (KIP-848); a client who may
-    not know of all of them sees the others.
+    """List the groups that this node coordinates and that the client may describe.
+
+    The request can filter by state (KIP-518) and by type (KIP-848).
     """
     sees_all = client.may_cluster()
     shards = node.groups.shards

@@ -1,4 +1,4 @@
-"""Metadata and DescribeTopicPartitions: the cluster as this node knows it; topics are made on demand."""
+"""Handles Metadata and DescribeTopicPartitions from this node's view of the cluster, and auto-creates topics."""
 
 from __future__ import annotations
 
@@ -24,24 +24,27 @@ if TYPE_CHECKING:
     from kio.schema.metadata.v12.request import MetadataRequest, MetadataRequestTopic
 
 ELECTION_WAIT_S: Final = 0.5
-"""How long an answer waits for leaders that are being elected, once for each; an election takes a part of it."""
+"""How long a response waits for a leader election, once per election. An election normally takes less."""
 
 PARTITIONS_DESCRIBED_MAX: Final = 2000
-"""In one answer, whatever the client would take, as in Kafka (max.request.partition.size.limit)."""
+"""The most partitions in one response, as in Kafka (max.request.partition.size.limit)."""
 
 NOBODY: Final = NodeId(-1)
 
 _TELL_CLUSTER_OPERATIONS: Final = range(8, 11)
-"""Versions of Metadata that say what may be done to the cluster; later ones leave it to DescribeCluster."""
+"""The Metadata versions that include the cluster's authorized operations. Later ones use DescribeCluster."""
 
 _NO_ELIGIBLE_REPLICAS: Final[Fields] = {"eligible_leader_replicas": (), "last_known_elr": ()}
-"""A majority elects; nobody else may lead. The protocol lets both be null, at which Apache Kafka's client fails."""
+"""Leaders are elected by majority, so these lists are empty.
+
+Null is valid too, but Apache Kafka's client fails on it.
+"""
 
 
 async def metadata(node: Node, request: MetadataRequest, client: Client) -> Fields:
-    """The nodes, and topics by name or all of them; a topic that is missing is made, if the client lets us.
+    """Return the nodes and the requested topics, creating missing topics if the client allows that.
 
-    Of all topics a client sees those that it may know of.
+    A request for all topics returns those that the client may describe.
     """
     if request.topics is None:
         topics = [
@@ -67,7 +70,7 @@ async def metadata(node: Node, request: MetadataRequest, client: Client) -> Fiel
 
 
 def can_be_shared(request: MetadataRequest, client: Client) -> bool:
-    """Whether everybody who is shown the same topics gets the same answer, whatever else they may do."""
+    """Return whether the response is independent of the client's other permissions, so that it can be cached."""
     if client.rights is None:
         return True
     if request.include_topic_authorized_operations or _tells_operations(client):
@@ -78,7 +81,7 @@ def can_be_shared(request: MetadataRequest, client: Client) -> bool:
 def topics_shown(
     node: Node, request: MetadataRequest, client: Client
 ) -> tuple[tuple[str | None, UUID | None], ...] | None:
-    """Names and ids of the topics that are asked for, or of which a client may know; None: all there are."""
+    """Return the names and ids of the topics in the response, or None for all topics."""
     if request.topics is not None:
         return tuple((topic.name, topic.topic_id) for topic in request.topics)
     if client.rights is None:
@@ -91,12 +94,12 @@ def _tells_operations(client: Client) -> bool:
 
 
 def cluster_operations(client: Client) -> int:
-    """What a client may do to the cluster; nothing, if it may not even know."""
+    """Return the client's authorized operations on the cluster, or 0 if it may not describe the cluster."""
     return client.operations(ResourceType.CLUSTER) if client.may_cluster() else 0
 
 
 def live_addresses(node: Node, listener: str) -> dict[NodeId, Address]:
-    """Where clients reach the nodes that are there, as far as this one can tell; Kafka leaves fenced ones out too."""
+    """Return the client addresses of the nodes that appear online. Kafka leaves out fenced brokers too."""
     addresses = client_addresses(node, listener)
     return {node_id: address for node_id, address in addresses.items() if node.replicas.is_alive(node_id)}
 
@@ -108,7 +111,7 @@ def client_addresses(node: Node, listener: str = "") -> dict[NodeId, Address]:
 
 
 def controller_id(node: Node) -> NodeId:
-    """Who leads the metadata, as far as this node knows."""
+    """Return the controller's id, as far as this node knows it."""
     leadership = node.leaders.get(METADATA_KEY)
     return NOBODY if leadership is None else leadership.leader
 
@@ -140,7 +143,7 @@ def _known_topic(node: Node, name: str) -> Topic:
 
 
 async def _await_elections(node: Node, topic: Topic) -> None:
-    """Clients ask at once when a leader dies, and then more and more rarely: let the first answer be of use."""
+    """Wait briefly for running elections, because clients back off more after each leaderless response."""
     keys = [key for index in range(topic.partition_count) if node.leaders.is_being_elected(key := topic.key(index))]
     if keys and not await node.leaders.known(keys, ELECTION_WAIT_S):
         node.leaders.give_up(keys)
@@ -151,7 +154,7 @@ async def _create_on_demand(node: Node, name: str, client: Client, *, creates: b
     if not creates:
         raise KafkaError(ErrorCode.unknown_topic_or_partition, f"there is no topic {name!r}")
     if not client.may_new_topic(name) and await node.link.is_usable(name, None, ELECTION_WAIT_S):
-        return  # somebody else had made it, and this node had not heard of it
+        return  # the topic already existed, but this node had not seen it yet
     client.check_new_topic(name)
     if name == OFFSETS_TOPIC:
         await node.groups.make_topic()
@@ -196,7 +199,7 @@ def _partition_fields(node: Node, topic: Topic, index: int) -> Fields:
 
 
 async def describe_topic_partitions(node: Node, request: DescribeTopicPartitionsRequest, client: Client) -> Fields:
-    """The partitions of topics, by name, so many at once (KIP-966); the cursor says where the next answer begins."""
+    """Return one page of the topics' partitions (KIP-966). The cursor marks the start of the next page."""
     names = sorted({topic.name for topic in request.topics} or filter(client.may_topic, node.image.topics))
     first = ("", 0) if request.cursor is None else (request.cursor.topic_name, int(request.cursor.partition_index))
     room = max(1, min(request.response_partition_limit, PARTITIONS_DESCRIBED_MAX))

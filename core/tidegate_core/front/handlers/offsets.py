@@ -1,4 +1,4 @@
-"""Positions in partitions: ListOffsets, OffsetForLeaderEpoch, DeleteRecords."""
+"""Handles ListOffsets, OffsetForLeaderEpoch and DeleteRecords."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ MAX_TIMESTAMP: Final = -3
 """KIP-734."""
 EARLIEST_LOCAL: Final = -4
 LATEST_TIERED: Final = -5
-"""Where the log begins on the node's own disk, and where it ends elsewhere (KIP-405): here all of it is on the disk."""
+"""The offsets of tiered storage (KIP-405). Here the whole log is on the node's own disk."""
 
 DELETED_POLL_S: Final = 0.01
-"""Between two looks at what followers have deleted; they say so with their next fetch."""
+"""How often to check the followers' log start offsets, which they report with each fetch."""
 
 _BEGINNINGS: Final = (EARLIEST, EARLIEST_LOCAL)
 _UNKNOWN: Final = -1
@@ -47,7 +47,7 @@ async def list_offsets(node: Node, request: ListOffsetsRequest, client: Client) 
             refusal, found = ACCEPTED, (_UNKNOWN, _UNKNOWN, _UNKNOWN)
             try:
                 client.check_topic(topic.name)
-                # Where the log begins is known at once: who reads from there needs no leader that can write.
+                # The log start offset is known at once, even if the leader can't commit yet.
                 partition_of = node.partition if part.timestamp in _BEGINNINGS else partial(_settled, node)
                 partition = partition_of(topic.name, part.partition_index, part.current_leader_epoch)
                 found = _find(partition, part.timestamp)
@@ -81,14 +81,14 @@ def _find(partition: Partition, timestamp_ms: int) -> tuple[int, int, int]:
     elif timestamp_ms >= 0:
         found = offset_for_time(partition, timestamp_ms)
     else:
-        raise KafkaError(ErrorCode.unsupported_version, f"a time of {timestamp_ms} has no meaning here")
+        raise KafkaError(ErrorCode.unsupported_version, f"timestamp {timestamp_ms} is not supported")
     if found is None:
         return _UNKNOWN, _UNKNOWN, _UNKNOWN
     return partition.client_offsets.from_log(found[0]), found[1], _UNKNOWN
 
 
 async def offset_for_leader_epoch(node: Node, request: OffsetForLeaderEpochRequest, client: Client) -> Fields:
-    """Up to where what a consumer read in an epoch is still there (KIP-320): see docs/adr/0014."""
+    """Return the offset up to which a consumer's reads in an epoch are still valid (KIP-320, docs/adr/0014)."""
     topics = []
     for topic in request.topics:
         partitions = []
@@ -113,7 +113,7 @@ async def offset_for_leader_epoch(node: Node, request: OffsetForLeaderEpochReque
 
 
 def _end_for_reader(partition: Partition, epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset]:
-    """Of an epoch that this log had, everything committed stands, and what was read was committed."""
+    """Return an epoch's end for a consumer. Consumers read only committed records, which are never truncated."""
     found, end = partition.end_offset_for_epoch(epoch)
     end = partition.client_offsets.from_log(end)
     return found, max(end, partition.client_span[1]) if found == epoch else end
@@ -147,7 +147,7 @@ async def delete_records(node: Node, request: DeleteRecordsRequest, client: Clie
 
 
 def _in_log(partition: Partition, offset: int) -> Offset:
-    """Up to where in the log a client wants to delete."""
+    """Translate the offset of a DeleteRecords request to a log offset."""
     offsets, high_watermark = partition.client_offsets, partition.high_watermark
     if offset == _TO_HIGH_WATERMARK:
         return high_watermark
@@ -159,7 +159,7 @@ def _in_log(partition: Partition, offset: int) -> Offset:
 
 
 async def _delete_before(node: Node, partition: Partition, offset: Offset, deadline_s: float) -> Offset:
-    """Raise the log's start, and wait for the followers in step to do so too; returns the lowest start of them all."""
+    """Raise the log start offset and wait for the in-sync followers. Return the lowest start among them."""
     replicas = node.replicas
     partition.delete_before(offset)
     hosted = replicas.hosted(partition.key)
@@ -167,15 +167,21 @@ async def _delete_before(node: Node, partition: Partition, offset: Offset, deadl
     replicas.sessions.watermark_moved(hosted)
     while (low := low_watermark(replicas, hosted)) < offset:
         if not partition.is_leader:
-            raise KafkaError(ErrorCode.not_leader_or_follower, "deleted here, and another node leads by now")
+            raise KafkaError(
+                ErrorCode.not_leader_or_follower,
+                "the records were deleted on this node, but the leader has changed; try again",
+            )
         if asyncio.get_running_loop().time() >= deadline_s:
-            raise KafkaError(ErrorCode.request_timed_out, "deleted here, and not yet on every replica in step")
+            raise KafkaError(
+                ErrorCode.request_timed_out,
+                "the records were deleted on the leader, but not yet on every in-sync replica",
+            )
         await asyncio.sleep(DELETED_POLL_S)
     return low
 
 
 def _settled(node: Node, topic: str, index: int, leader_epoch: int = -1) -> Partition:
-    """A partition that this node leads, and of which it knows what is committed."""
+    """Return a partition that this node leads and whose high watermark is established."""
     partition = node.partition(topic, index, leader_epoch)
     if not node.replicas.is_settled(partition):
         raise KafkaError(

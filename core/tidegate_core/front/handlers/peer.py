@@ -1,4 +1,4 @@
-"""What other nodes ask (`replication.messages`), on the port that clients use."""
+"""Handles requests from other core nodes (`replication.transport.messages`), on the same port as clients."""
 
 from __future__ import annotations
 
@@ -15,30 +15,26 @@ from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, RequestHeader
 
 NAMES_MAX: Final = 1000
-"""Client ids whose check is remembered; there are as many as there are nodes."""
+"""The most parsed client ids to cache. There is one per node."""
 
 _FRAME: Final = struct.Struct(">ii")
 
 
 class PeerServer:
-    """Checks who asks, and answers. `cluster_id` is None until this node belongs to a cluster."""
+    """Checks the sender of a peer request, and answers it. `cluster_id` is None until this node joins a cluster."""
 
     def __init__(self, cluster_id: str | None) -> None:
         self.cluster_id = cluster_id
         self.greeter: Greeter | None = None
         self.handler: PeerHandler | None = None
-        """None until there is something to answer with."""
+        """None until the node has started replication."""
         self.heard: dict[NodeId, tuple[UUID, float]] = {}
-        """From which directory a node asked last, and when (loop's clock)."""
+        """The data directory id and event loop time of each node's last request."""
         self._loop = asyncio.get_running_loop()
         self._names: dict[str, tuple[PeerName, NodeId]] = {}
 
     async def answer(self, header: RequestHeader, frame: memoryview) -> list[bytes | memoryview]:
-        """The answer to a node's request, as the buffers of a whole frame.
-
-        Raises:
-            MessageError: it is not the request of a node.
-        """
+        """Return the response frame for a peer request, as buffers. Raise MessageError if it is malformed."""
         name, asked = self._parse(header.client_id or "")
         message = decode(frame[header.body_offset :].toreadonly())
         buffers = encode(await self._answer(name, asked, message))
@@ -46,7 +42,7 @@ class PeerServer:
         return [_FRAME.pack(size_bytes, header.correlation_id), *buffers]
 
     def refuse(self, header: RequestHeader, principal: str) -> list[bytes | memoryview]:
-        """The answer to someone who is no node, or whom this one does not take for one."""
+        """Return the refusal for a sender that is not authorized as a core node."""
         reason = f"{principal} is not among the superusers of this node, as all core nodes have to be (or --role node)"
         buffers = encode(Refused(ErrorCode.cluster_authorization_failed, reason))
         return [_FRAME.pack(sum(map(len, buffers)) + 4, header.correlation_id), *buffers]

@@ -1,6 +1,6 @@
-"""Who leads a partition, and where its replicas are: ElectLeaders (KIP-460) and the reassignments (KIP-455).
+"""Handles ElectLeaders (KIP-460) and partition reassignments (KIP-455).
 
-A move is made by the leader; the controller, which answers, only says where to and notes that it has arrived.
+The partition's leader carries out a reassignment. The controller only records its target and its completion.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 PREFERRED: Final = 0
 
 ELECTIONS_AT_ONCE: Final = 20
-"""Each costs the clients of a partition a metadata request."""
+"""Limited because each election makes the partition's clients refresh their metadata."""
 
 _REASONS: Final = {
     ErrorCode.election_not_needed: "the preferred replica leads already",
-    ErrorCode.preferred_leader_not_available: "the preferred replica is not there, or lacks records",
-    ErrorCode.leader_not_available: "nobody leads the partition just now, and a majority elects whom it can",
+    ErrorCode.preferred_leader_not_available: "the preferred replica is offline or not in sync",
+    ErrorCode.leader_not_available: "the partition has no leader until a majority of its replicas elects one",
 }
 
 
@@ -55,9 +55,9 @@ async def elect_leaders(node: Node, request: ElectLeadersRequest, client: Client
             _check_type(request.election_type)
             key = _key(node, topic, index)
             async with gate, asyncio.timeout_at(deadline_s):
-                code = await node.caretaker.elect_preferred(key)
+                code = await node.balancer.elect_preferred(key)
         except TimeoutError:
-            return Refusal(ErrorCode.request_timed_out, "it was not done in time, and may be yet")
+            return Refusal(ErrorCode.request_timed_out, "the election timed out, but may still complete")
         except Exception as error:  # becomes this partition's answer
             return refusal_of(error)
         return ACCEPTED if code is ErrorCode.none else Refusal(code, _REASONS.get(code))
@@ -66,7 +66,7 @@ async def elect_leaders(node: Node, request: ElectLeadersRequest, client: Client
     results: dict[str, list[dict[str, Any]]] = {}
     for (topic, index), refusal in zip(wanted, refusals, strict=True):
         if request.topic_partitions is None and refusal.code is ErrorCode.election_not_needed:
-            continue  # nobody asked for this one
+            continue  # the request did not name this partition
         results.setdefault(topic, []).append(
             {"partition_id": index, "error_code": refusal.code, "error_message": refusal.message}
         )
@@ -80,7 +80,10 @@ async def elect_leaders(node: Node, request: ElectLeadersRequest, client: Client
 
 def _check_type(election_type: int) -> None:
     if election_type != PREFERRED:
-        raise KafkaError(ErrorCode.invalid_request, "a leader has every acknowledged record: no election is unclean")
+        raise KafkaError(
+            ErrorCode.invalid_request,
+            "unclean elections are not supported, because a leader must have every acknowledged record",
+        )
 
 
 def _key(node: Node, topic: str, index: int) -> ReplicaKey:
@@ -101,7 +104,7 @@ if TYPE_CHECKING:
 async def alter_partition_reassignments(
     node: Node, request: AlterPartitionReassignmentsRequest, client: Client
 ) -> Fields:
-    """Let partitions move to other nodes; no nodes at all takes a move back."""
+    """Start reassigning partitions to other nodes. A null replica list cancels a reassignment."""
     topics = []
     for topic in request.topics:
         partitions = []
@@ -140,7 +143,7 @@ async def _reassign(node: Node, topic: str, part: ReassignablePartition, *, allo
 async def list_partition_reassignments(
     node: Node, request: ListPartitionReassignmentsRequest, client: Client
 ) -> Fields:
-    """Partitions on their way: all of them, or those asked for."""
+    """List the reassignments in progress, for all partitions or the requested ones."""
     asked: dict[str, set[int] | None] = dict.fromkeys(node.image.topics)
     if request.topics is not None:
         asked = {topic.name: set(topic.partition_indexes) for topic in request.topics}

@@ -1,7 +1,7 @@
-"""Produce: records into partitions. Written at once, in the order received; answered when they are committed.
+"""Handles Produce: appends records in the order received, and responds once they are committed.
 
-acks=1 is answered like acks=all, after the commit: on this cluster an acknowledgement always means on disk. acks=0 gets
-no answer.
+acks=1 is treated like acks=all, so an acknowledgement always means that the records are on disk. acks=0 gets no
+response.
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ class ProduceInFlight:
 
     def __init__(self, request: ProduceRequest, size_bytes: int, received_s: float) -> None:
         self.size_bytes = size_bytes
-        """Of the request's frame."""
+        """The size of the request frame."""
         self.received_s = received_s
-        """When it was there (loop's clock)."""
+        """When it was received, on the event loop's clock."""
         self.error_code = 0
         """The last error of a partition; 0 while every partition took its records."""
         self._request = request
         self._results: list[ProduceResult] = []
         self._waits: list[tuple[int, Partition, Offset, LeaderEpoch]] = []
-        """Position in the results, partition, the offset it has to commit, and the epoch in which it was led."""
+        """For each partition: its position in the results, the offset to commit, and the leader epoch of the append."""
 
     def written(self, partition: Partition, appended: AppendResult, result: ProduceResult) -> None:
-        """A partition took its records."""
+        """Record that a partition appended its records."""
         self._waits.append((len(self._results), partition, appended.end_offset, appended.leader_epoch))
         self._results.append(result)
 
     def refused(self, topic: str, index: int, error: Exception) -> None:
-        """A partition did not."""
+        """Record that a partition refused its records."""
         code, message = refusal_of(error)
         self.error_code = code
         record_indexes = error.record_indexes if isinstance(error, InvalidRecord) else ()
@@ -72,7 +72,7 @@ class ProduceInFlight:
         return all(partition.has_committed(end, epoch) for _, partition, end, epoch in self._waits)
 
     async def committed(self) -> None:
-        """Return when every partition committed its records, or can't, or the client's time is over."""
+        """Wait until every partition has committed or failed, or until the request times out."""
         try:
             async with asyncio.timeout(max(self._request.timeout_ms, 1) / 1000):
                 while self._waits:
@@ -102,16 +102,15 @@ class ProduceInFlight:
 
 
 def begin_produce(node: Node, frame: memoryview, received_s: float, rights: Rights | None) -> ProduceInFlight:
-    """Write the records of a request; nothing waits here. Without `rights` the client may do everything.
+    """Append the records of a request without waiting. Without `rights`, the client may do everything.
 
-    Raises:
-        MessageError: the frame is not a Produce request.
+    Raises MessageError if the frame is not a Produce request.
     """
     request = decode_produce(frame)
     produce = ProduceInFlight(request, len(frame), received_s)
     refusal = _refusal_of_all(request)
     now_ms = node.clock_ms()
-    may_resume = not is_from_bridge(frame)  # an edge has to learn that what it sent before is not here
+    may_resume = not is_from_bridge(frame)  # an edge must learn that its earlier batches are missing
     for topic, index, records in request.partitions:
         if refusal is not None:
             produce.refused(topic, index, refusal)
@@ -134,10 +133,11 @@ def begin_produce(node: Node, frame: memoryview, received_s: float, rights: Righ
 def _refusal_of_all(request: ProduceRequest) -> KafkaError | None:
     if request.version < PRODUCE_SERVED_FROM:
         return KafkaError(
-            ErrorCode.unsupported_for_message_format, "only record batches are taken (Produce 3, Kafka 0.11)"
+            ErrorCode.unsupported_for_message_format,
+            "only record batches are supported; use a client for Kafka 0.11 or later (Produce version 3)",
         )
     if request.acks not in _ACKS:
         return KafkaError(ErrorCode.invalid_required_acks, f"acks is -1, 0 or 1, not {request.acks}")
     if request.transactional_id is not None:
-        return KafkaError(ErrorCode.transactional_id_authorization_failed, "transactions are not served")
+        return KafkaError(ErrorCode.transactional_id_authorization_failed, "transactions are not supported")
     return None

@@ -1,7 +1,7 @@
-"""DescribeQuorum (KIP-595, KIP-836): who votes on a partition, and how far each is. Its leader answers.
+"""Handles DescribeQuorum (KIP-595, KIP-836), AddRaftVoter and RemoveRaftVoter (KIP-853).
 
-Kafka describes the metadata's quorum; here every partition has one, and all are described by the name of their topic.
-AddRaftVoter and RemoveRaftVoter (KIP-853) change the metadata's; those of the others follow their reassignments.
+In Kafka only the metadata has a quorum. Here every partition has one, which its leader describes under the topic's
+name. Only the metadata's voters are changed directly. The voters of other partitions follow their reassignments.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 _LISTENER: Final = "PLAINTEXT"
 
 REMOVAL_TIMEOUT_S: Final = 4.0
-"""For a RemoveRaftVoter, which names no time: an answer before whoever passed it on gives up."""
+"""The timeout of RemoveRaftVoter, which carries none. It ends before the forwarding node gives up."""
 
 
 async def describe_quorum(node: Node, request: DescribeQuorumRequest, client: Client) -> Fields:
-    """Voters and learners of partitions; a node that does not lead one says who does."""
+    """Describe the voters and learners of partitions. A node that is not the leader reports who is."""
     topics = []
     for topic in request.topics:
         name = topic.topic_name
@@ -47,7 +47,7 @@ async def describe_quorum(node: Node, request: DescribeQuorumRequest, client: Cl
 
 
 async def add_raft_voter(node: Node, request: AddRaftVoterRequest, client: Client) -> Fields:
-    """Let a node vote on the metadata; where it listens the cluster knows from itself. The controller answers."""
+    """Add a metadata voter, at the address that the node has registered. Runs on the controller."""
 
     async def add() -> None:
         await node.voter_changes.add(
@@ -61,7 +61,7 @@ async def add_raft_voter(node: Node, request: AddRaftVoterRequest, client: Clien
 
 
 async def remove_raft_voter(node: Node, request: RemoveRaftVoterRequest, client: Client) -> Fields:
-    """Let a node vote on the metadata no more; the controller answers."""
+    """Remove a metadata voter. Runs on the controller."""
 
     async def remove() -> None:
         await node.voter_changes.remove(NodeId(request.voter_id), request.voter_directory_id, REMOVAL_TIMEOUT_S)
@@ -106,7 +106,7 @@ def _quorum_or_error(node: Node, topic: str, index: int, client: Client) -> dict
             "observers": [],
         }
     observers = [one for one in quorum.observers if one.node in node.image.nodes]
-    if key == METADATA_KEY:  # every node follows it, also one that this leader has never heard
+    if key == METADATA_KEY:  # every node follows the metadata, even one that has not contacted this leader
         unheard = sorted(node.image.nodes.keys() - {one.node for one in (*quorum.voters, *observers)})
         observers += [
             ReplicaProgress(node=one, end_offset=Offset(-1), last_fetch_ms=-1, last_caught_up_ms=-1) for one in unheard
@@ -126,7 +126,7 @@ def _quorum_or_error(node: Node, topic: str, index: int, client: Client) -> dict
 def _quorum(node: Node, key: ReplicaKey) -> QuorumState:
     quorum = describe(node.replicas, key)
     if quorum is None:
-        raise KafkaError(ErrorCode.not_leader_or_follower, "another node leads the partition, or nobody just now")
+        raise KafkaError(ErrorCode.not_leader_or_follower, "this node is not the partition's leader")
     return quorum
 
 

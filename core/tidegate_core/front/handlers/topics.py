@@ -1,4 +1,4 @@
-"""Topics: CreateTopics, DeleteTopics, CreatePartitions. The controller answers."""
+"""Handles CreateTopics, DeleteTopics and CreatePartitions on the controller."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SOURCE_DEFAULT: Final = 5
 
 
 async def create_topics(node: Node, request: CreateTopicsRequest, client: Client) -> Fields:
-    """Make topics; each is made or refused by itself."""
+    """Create topics. Each one succeeds or fails independently."""
     times = Counter(wanted.name for wanted in request.topics)
     made: list[tuple[str, Refusal, Topic | None]] = []
     for wanted in request.topics:
@@ -52,7 +52,7 @@ async def create_topics(node: Node, request: CreateTopicsRequest, client: Client
 
 
 async def _leaders_found(node: Node, topics: Iterable[Topic], client_waits: timedelta) -> None:
-    """Wait until the partitions of these topics can be used, as long as the client would; they will be anyway."""
+    """Wait until the topics' partitions have leaders, but no longer than the client's timeout."""
     timeout_s = min(client_waits.total_seconds(), LEADERS_WAIT_S)
     deadline_s = asyncio.get_running_loop().time() + timeout_s
     for topic in topics:
@@ -62,7 +62,7 @@ async def _leaders_found(node: Node, topics: Iterable[Topic], client_waits: time
 
 def _new_topic(node: Node, wanted: CreatableTopic, client: Client, *, is_once: bool) -> NewTopic:
     if not is_once:
-        raise KafkaError(ErrorCode.invalid_request, f"topic {wanted.name!r} stands in the request twice")
+        raise KafkaError(ErrorCode.invalid_request, f"topic {wanted.name!r} appears twice in the request")
     if not client.is_node:
         check_not_internal(wanted.name)
     settings = {config.name: config.value for config in wanted.configs if config.value is not None}

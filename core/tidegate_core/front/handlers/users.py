@@ -1,4 +1,4 @@
-"""Users and their SCRAM credentials (KIP-554), which the controller answers for; and logins where none is expected."""
+"""Handles SCRAM credentials on the controller (KIP-554), and refuses SASL requests where no login is expected."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ SALT_BYTES_MAX: Final = 256
 
 
 async def sasl_handshake(_node: Node, _request: Any, _client: Client) -> Fields:
-    """On a listener without a login, or after one: no mechanism is offered. Clients report that as a refusal."""
+    """Refuse a handshake on a listener without login, or after the login, by offering no mechanism."""
     return {"error_code": ErrorCode.unsupported_sasl_mechanism, "mechanisms": ()}
 
 
 async def sasl_authenticate(_node: Node, _request: Any, _client: Client) -> Fields:
-    """As `sasl_handshake`."""
+    """Refuse an unexpected SaslAuthenticate request."""
     return {"error_code": ErrorCode.illegal_sasl_state, "error_message": "no login is expected on this connection"}
 
 
 async def describe_client_quotas(_node: Node, _request: Any, client: Client) -> Fields:
-    """Nobody has a quota; `kafka-configs` asks before it describes users."""
+    """Report that there are no quotas. `kafka-configs` asks for them before it describes users."""
     try:
         client.check_cluster()
     except KafkaError as error:
@@ -62,7 +62,7 @@ async def describe_credentials(node: Node, request: DescribeUserScramCredentials
 
 
 async def alter_credentials(node: Node, request: AlterUserScramCredentialsRequest, client: Client) -> Fields:
-    """Set and delete credentials; of each user all or none."""
+    """Set and delete credentials. The changes for one user are atomic."""
     by_user: dict[str, list[Any]] = {}
     change: Any
     for change in (*request.deletions, *request.upsertions):
@@ -88,7 +88,9 @@ def _checked(node: Node, client: Client, name: str, changes: list[Any]) -> dict[
     checked: dict[Scram, Credential | None] = {}
     for change in changes:
         if change.mechanism not in list(Scram):
-            raise KafkaError(ErrorCode.unsupported_sasl_mechanism, "there are SCRAM-SHA-256 and SCRAM-SHA-512")
+            raise KafkaError(
+                ErrorCode.unsupported_sasl_mechanism, "the mechanism must be SCRAM-SHA-256 or SCRAM-SHA-512"
+            )
         scram = Scram(change.mechanism)
         if scram in checked:
             raise KafkaError(ErrorCode.duplicate_resource, f"{scram.mechanism} is changed twice")
@@ -98,11 +100,11 @@ def _checked(node: Node, client: Client, name: str, changes: list[Any]) -> dict[
 
 def _credential(scram: Scram, wanted: Any) -> Credential:
     if not ITERATIONS_MIN <= wanted.iterations <= ITERATIONS_MAX:
-        raise _unacceptable(f"iterations are {ITERATIONS_MIN} to {ITERATIONS_MAX}")
+        raise _unacceptable(f"iterations must be from {ITERATIONS_MIN} to {ITERATIONS_MAX}")
     if not 0 < len(wanted.salt) <= SALT_BYTES_MAX:
         raise _unacceptable(f"a salt has 1 to {SALT_BYTES_MAX} bytes")
     if len(wanted.salted_password) != hashlib.new(scram.digest).digest_size:
-        raise _unacceptable(f"the salted password is not one of {scram.mechanism}")
+        raise _unacceptable(f"the salted password has the wrong length for {scram.mechanism}")
     return Credential.of(scram, bytes(wanted.salted_password), bytes(wanted.salt), wanted.iterations)
 
 

@@ -173,7 +173,7 @@ class Announcer:
             news[key] = None
             self._has_news[node].set()
 
-    async def roll_call(self) -> None:
+    async def probe_leaders(self) -> None:
         """Return when all nodes that answered so far have done so once more, or after `ROLL_CALL_S`."""
         lately_s = asyncio.get_running_loop().time() - ROLL_CALL_S
         answers = []

@@ -62,7 +62,7 @@ class LeaderBalancer:
         self._network = network
         self._target = target
         self._moved = moved
-        self._task = asyncio.create_task(self._run(), name="caretaker")
+        self._task = asyncio.create_task(self._run(), name="balancer")
         self._handing_over: dict[ReplicaKey, asyncio.Task[None]] = {}
 
     async def close(self) -> None:
