@@ -172,7 +172,7 @@ class ClusterNode:
                 clock_ms=clock_ms,
                 link=link,
                 voter_changes=VoterChanges(replicas, metadata.image),
-                metadata_caught_up=membership.in_line,
+                metadata_caught_up=membership.metadata_caught_up,
                 refusals=RefusalLog(clock_ms),
                 scrub=scrubber.stats,
                 producer_ids=ProducerIds(link.allocate_producer_ids),
