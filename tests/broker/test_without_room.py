@@ -43,3 +43,21 @@ def test_what_is_for_the_host_waits_for_a_page_and_not_for_room(count, retain):
         assert site.server.journal.kept >= page
         assert valve.read() == [Puback(packet_id=n + 1) for n in range(count)]
     assert len(taken) == 2 * count
+
+
+def test_a_topic_without_room_pauses_only_its_publishers_and_sheds_qos_0():
+    site = Site()
+    camera, door = site.connect("camera"), site.connect("door")
+    site.disk.refuses_some, site.disk.refuses = True, lambda topic: site.disk.refuses_some and topic == "picture"
+    camera.send(
+        Publish(topic="picture", payload=b"shed"), Publish(topic="picture", payload=b"held", qos=1, packet_id=1)
+    )
+    door.send(Publish(topic="alarm", payload=b"open", qos=1, packet_id=2))
+    site.wait(1)
+    site.commit()
+    assert (camera.read(), door.read(), site.stored) == ([], [Puback(packet_id=2)], [b"open"])
+    assert [loss.topic for loss in site.disk.losses] == ["picture"]
+    site.disk.refuses_some = False
+    site.wait(1)
+    site.commit()
+    assert (camera.read(), site.stored) == ([Puback(packet_id=1)], [b"open", b"held"])

@@ -205,7 +205,9 @@ class ServerConnection:
                 self._link.abort()
         elif self._waits_for_intake:
             # It may last for weeks, in which nobody would see the client die; one that lives gets no PINGRESP either.
-            if not self._ingress.host.has_room and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
+            host = self._ingress.host
+            is_stalled = host.refuses_some or not host.has_room
+            if is_stalled and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
                 stats.keep_alive_timeouts += 1
                 self.disconnect(ReasonCode.SERVER_BUSY, "no room for what it publishes", now_s)
         elif not self.output.is_held and self not in self._clients.yielded:
@@ -376,10 +378,12 @@ class ServerConnection:
         """The fast ways, for a run of plain PUBLISH or of PUBACK packets; returns whether anything has changed."""
         first_byte = self._decoder.first_byte
         if first_byte >> 4 == 3:
-            if not self._publisher.must_wait(first_byte >> 1 & 3):
+            qos = first_byte >> 1 & 3
+            refused_topic = self._publisher.refused_topic(qos)
+            if not (refused_topic or self._publisher.must_wait(qos)):
                 return not first_byte & 0x0D and self._publisher.take_plain(now_s)
             self._stats.read_pauses += 1
-            self._ingress.intake.pause(self._publisher)
+            self._ingress.intake.pause(self._publisher, refused_topic)
             self._waits_for_intake = True
             return True
         if first_byte == 0x40 and (packet_ids := self._decoder.take_pubacks()):

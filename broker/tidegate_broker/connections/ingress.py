@@ -42,7 +42,8 @@ class Ingress:
 
     def tick(self, now_s: float) -> None:
         """Record the shed messages when that is due."""
-        if self._shed and (self.host.has_room or now_s >= self._shed_due_s):
+        has_room = self.host.has_room and not self.host.refuses_some
+        if self._shed and (has_room or now_s >= self._shed_due_s):
             self._shed_due_s = now_s + _SHED_INTERVAL_S
             self.write_down_shed()
 

@@ -7,7 +7,7 @@ is needed. Either all messages of a group are acknowledged, or none.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from typing import Final, Protocol
 
 from tidegate_broker.limits import EndpointLimits
@@ -103,6 +103,8 @@ class Intake:
         self._appending: list[Group] = []
         """Taken, and neither appended nor failed yet."""
         self._paused: dict[Sender, None] = {}
+        self._refused: dict[Sender, str] = {}
+        """Publishers that wait until the host has room for a topic."""
 
     @property
     def is_full(self) -> bool:
@@ -153,13 +155,23 @@ class Intake:
         group.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
         self._stats.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
 
-    def pause(self, publisher: Sender) -> None:
-        """`publisher` stops until something was appended and there is room."""
-        self._paused[publisher] = None
+    def pause(self, publisher: Sender, refused_topic: str = "") -> None:
+        """`publisher` stops until the host takes `refused_topic`, or else until an append has made room."""
+        if refused_topic:
+            self._refused[publisher] = refused_topic
+        else:
+            self._paused[publisher] = None
+
+    def resume_refused(self, refuses: Callable[[str], bool], now_s: float) -> None:
+        """Resume the publishers whose topics the host takes again."""
+        for publisher, topic in list(self._refused.items()):
+            if not refuses(topic) and self._refused.pop(publisher, None):
+                publisher.resume(now_s)
 
     def forget(self, publisher: Sender) -> None:
         """`publisher` is gone; what it sent before stays."""
         self._paused.pop(publisher, None)
+        self._refused.pop(publisher, None)
 
     def take(self) -> Group | None:
         """The next group for `append`, or None where nothing waits."""

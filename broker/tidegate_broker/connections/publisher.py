@@ -106,6 +106,12 @@ class Publisher:
         waiting = self._unacknowledged + self._session.qos2_count
         return qos > 0 and (waiting >= _STALLED_MESSAGES_MAX or self._intake.is_overfull) and self._needs_intake()
 
+    def refused_topic(self, qos: int) -> str:
+        """The topic of the next PUBLISH, if that has to stay unread because the host has no room for this topic."""
+        if not (qos and self._host.refuses_some) or (topic := self._decoder.peek_topic()) is None:
+            return ""
+        return next(filter(self._host.refuses, [topic] if topic else self._aliases.values()), "")
+
     def _needs_intake(self) -> bool:
         """Whether the next PUBLISH may have to be held."""
         topic = self._decoder.peek_topic()
@@ -114,7 +120,7 @@ class Publisher:
     def take_lone(self, data: bytes, now_s: float) -> bool:
         """Take what was read if it is one plain PUBLISH, which is not worth a `Burst`; returns whether it was."""
         message = self._decoder.decode_lone(data, self.client_id)
-        if message is None or self._unjudged or len(data) > self._limits.payload_bytes_max:
+        if message is None or self._unjudged or self._host.refuses_some or len(data) > self._limits.payload_bytes_max:
             return False
         is_event = self._host.is_event(message.topic)
         if (is_event or self.groups) and (
@@ -139,7 +145,7 @@ class Publisher:
     def take_plain(self, now_s: float) -> bool:
         """Take the plain PUBLISH packets at the decoder's head, all in one go; returns whether there were any."""
         intake, limits = self._intake, self._limits
-        if self._unjudged or intake.is_full:
+        if self._unjudged or intake.is_full or self._host.refuses_some:
             return False
         group = intake.open_group()
         messages_max = limits.group_messages_max - group.count
@@ -349,7 +355,7 @@ class Publisher:
         else:
             if state is None:
                 self._broker.publish(message, now_s)
-            if group is not None and not qos and self._ingress.must_shed:
+            if group is not None and not qos and (self._ingress.must_shed or self._host.refuses(message.topic)):
                 self._ingress.shed(message, now_s)
             elif group is not None:
                 self._append(group, message, message.content_bytes, now_s)

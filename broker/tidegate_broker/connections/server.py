@@ -100,6 +100,7 @@ class Server:
         if self._had_room and not has_room:
             self.intake.resume_paused(now_s, is_stalled=True)
         self._had_room = has_room
+        self.intake.resume_refused(self.host.refuses, now_s)
         if not self.host.can_keep:
             self.outputs.release(self.journal.page, now_s)
         self.ingress.tick(now_s)

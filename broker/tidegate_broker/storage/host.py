@@ -43,6 +43,13 @@ class Host(Protocol):
         """False while `append` waits for what may take weeks."""
 
     @property
+    def refuses_some(self) -> bool:
+        """Whether `refuses` may be true of any topic."""
+
+    def refuses(self, topic: str, /) -> bool:
+        """Whether there is no room for the events of this topic, while there may be for others."""
+
+    @property
     def can_keep(self) -> bool:
         """False while even `keep` waits for room: clients are then served from memory."""
 
@@ -75,6 +82,7 @@ class MemoryHost:
     is_durable = False
     own_topics: tuple[str, ...] = ()
     has_room = True
+    refuses_some = False
     can_keep = True
     event_bytes_max = sys.maxsize
 
@@ -88,6 +96,10 @@ class MemoryHost:
     def is_event(self, _topic: str, /) -> bool:
         """All are."""
         return True
+
+    def refuses(self, _topic: str, /) -> bool:
+        """It has room for all topics or for none."""
+        return False
 
     def take_own(self, _message: ReceivedMessage, /) -> None:
         """It has no topics of its own."""

@@ -135,6 +135,15 @@ class BrokerStore:
         return not self._log.blocked
 
     @property
+    def refuses_some(self) -> bool:
+        """See `Host`."""
+        return bool(self._log.refusing)
+
+    def refuses(self, topic: str, /) -> bool:
+        """See `Host`."""
+        return self.refuses_some and self.is_event(topic) and self._router.stream_of(topic) in self._log.refusing
+
+    @property
     def can_keep(self) -> bool:
         """See `Host`."""
         return not self._log.out_of_space
