@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
 import time
 from collections import Counter
@@ -13,7 +14,7 @@ from typing import Final, Literal, TypeVar
 
 import structlog
 
-from tidegate import Consumer, Event, StreamPartition
+from tidegate import Consumer, ConsumerLimits, Event, StreamPartition
 from tidegate.errors import (
     CommitRefusedError,
     StreamTruncatedError,
@@ -35,6 +36,11 @@ STOP_TIMEOUT_S: Final = 15.0
 
 SOURCES_CHECK_INTERVAL_S: Final = 5.0
 LAG_TIMEOUT_S: Final = 3.0
+CONSUMER_LIMITS: Final = ConsumerLimits(batch_events_max=10_000, partition_fetch_bytes_max=1024 * 1024)
+"""A sink works in large batches, so it reads in larger steps than the SDK's default."""
+
+GC_THRESHOLD: Final = 500_000
+"""A batch is many objects without cycles. With Python's default, the collector would search each batch many times."""
 
 T = TypeVar("T")
 
@@ -78,6 +84,7 @@ class Runner:
         Raises:
             TidegateError: the core or the destination refuses the sink, or a setting is wrong.
         """
+        gc.set_threshold(GC_THRESHOLD)
         async with observable(self, self._settings.metrics_listen) as metrics_at:
             self._announce = partial(
                 announce_ready, self._settings.ready_file, listen=None, group=self._group, metrics=metrics_at
@@ -134,6 +141,7 @@ class Runner:
             until_end=settings.until_end,
             wait_for_streams=True,
             skip_unreadable=settings.skip_unreadable,
+            limits=CONSUMER_LIMITS,
             on_assign=self._on_assign,
             client_options={
                 "client.id": "tidegate-sink",

@@ -14,7 +14,7 @@ TIME_MS_MIN: Final = -62_135_596_800_000
 TIME_MS_MAX: Final = 9_000_000_000_000_000
 """A time in the year 287,168. PostgreSQL, TimescaleDB and DuckDB count microseconds, and fail soon after it."""
 
-_BIGINT_MAX: Final = 2**63 - 1
+SEQUENCE_MAX: Final = 2**63 - 1
 
 
 def storable_time_ms(time_ms: int | None) -> int | None:
@@ -27,7 +27,7 @@ def storable_time_ms(time_ms: int | None) -> int | None:
 def storable_sequence(event: Event) -> int | None:
     """The event's sequence, or None if it does not fit in 64 bits."""
     sequence = event.sequence
-    return None if sequence is None or sequence > _BIGINT_MAX else sequence
+    return None if sequence is None or sequence > SEQUENCE_MAX else sequence
 
 
 def json_of(event: Event) -> bytes | None:

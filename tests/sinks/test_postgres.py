@@ -76,7 +76,7 @@ async def test_the_table_is_a_hypertable_where_timescaledb_exists():
     programs = postgres_programs()
     if programs is None or not list(programs.parent.glob("lib/timescaledb*.so")):
         pytest.skip("this PostgreSQL has no TimescaleDB; TIDEGATE_POSTGRES_BIN can name one that has")
-    with Postgres("-c", "shared_preload_libraries=timescaledb", "-c", "timescaledb.telemetry_level=off") as server:
+    with Postgres("--shared_preload_libraries=timescaledb", "--timescaledb.telemetry_level=off", "--jit=off") as server:
         dsn = server.new_database()
         query(dsn, "CREATE EXTENSION timescaledb")
         await assert_stores_hostile_events(dsn)

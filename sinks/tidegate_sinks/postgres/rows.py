@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from tidegate import Event
-from tidegate_sinks.values import json_of, storable_sequence, storable_time_ms
+from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, json_of, storable_sequence, storable_time_ms
 
 COLUMNS: Final = {
     "edge": "text",
@@ -29,13 +29,15 @@ COPY_TRAILER: Final = b"\xff\xff"
 
 _NULL: Final = b"\xff\xff\xff\xff"
 _ROW_START: Final = struct.pack("!h", len(COLUMNS))
-_POSTGRES_EPOCH_MS: Final = 946_684_800_000
+_POSTGRES_EPOCH_US: Final = 946_684_800_000_000
+_BACKSLASH: Final = ord("\\")
 _JSONB_VERSION: Final = 1
 _ESCAPED_NUL: Final = re.compile(rb"(?<!\\)(?:\\\\)*+\\u0000")
 """Valid JSON that jsonb can't store."""
 
 _length = struct.Struct("!i").pack
 _length_and_bigint = struct.Struct("!iq").pack
+_three_bigints_and_length = struct.Struct("!iqiqiqi").pack
 _length_and_version = struct.Struct("!ib").pack
 
 SeriesKey = tuple[str, str, str, str]
@@ -52,23 +54,20 @@ def encode_rows(events: Iterable[Event], *, with_json: bool = True) -> tuple[lis
         beginning = beginnings.get(key)
         if beginning is None:
             beginning = beginnings[key] = _ROW_START + b"".join(map(_text, key))
-        sequence, payload = storable_sequence(event), event.payload
+        event_id, payload = event.id.replace("\0", "\\x00").encode(), event.payload
+        sequence, event_ms, receive_ms = event.sequence, event.event_time_ms, event.receive_time_ms
+        if sequence and receive_ms and sequence <= SEQUENCE_MAX and 0 <= event_ms <= TIME_MS_MAX >= receive_ms:
+            event_us, receive_us = event_ms * 1000 - _POSTGRES_EPOCH_US, receive_ms * 1000 - _POSTGRES_EPOCH_US
+            numbers = _three_bigints_and_length(8, sequence, 8, event_us, 8, receive_us, len(payload))
+        else:  # the general form of the same, which takes three times as long
+            numbers = _bigint(storable_sequence(event)) + _time(event_ms) + _time(receive_ms) + _length(len(payload))
         json = json_of(event) if with_json else None
-        if json is not None and b"\\u0000" in json and _ESCAPED_NUL.search(json):
-            json = None
-        row = last_rows[key] = b"".join(
-            (
-                beginning,
-                _text(event.id),
-                _NULL if sequence is None else _length_and_bigint(8, sequence),
-                _timestamp(event.event_time_ms),
-                _timestamp(event.receive_time_ms),
-                _length(len(payload)),
-                payload,
-                _NULL if json is None else _length_and_version(len(json) + 1, _JSONB_VERSION),
-                json or b"",
-            )
-        )
+        if json is None or (_BACKSLASH in json and _ESCAPED_NUL.search(json)):
+            json_start, json = _NULL, b""
+        else:
+            json_start = _length_and_version(len(json) + 1, _JSONB_VERSION)
+        row = b"".join((beginning, _length(len(event_id)), event_id, numbers, payload, json_start, json))
+        last_rows[key] = row
         rows.append(row)
     return rows, last_rows
 
@@ -79,6 +78,10 @@ def _text(text: str) -> bytes:
     return _length(len(encoded)) + encoded
 
 
-def _timestamp(time_ms: int | None) -> bytes:
+def _time(time_ms: int | None) -> bytes:
     time_ms = storable_time_ms(time_ms)
-    return _NULL if time_ms is None else _length_and_bigint(8, (time_ms - _POSTGRES_EPOCH_MS) * 1000)
+    return _bigint(None if time_ms is None else time_ms * 1000 - _POSTGRES_EPOCH_US)
+
+
+def _bigint(number: int | None) -> bytes:
+    return _NULL if number is None else _length_and_bigint(8, number)
