@@ -86,6 +86,7 @@ SANS_IO = (
     "wire/tidegate_wire/mqtt/topics.py",
     "runtime/tidegate_runtime/observability/metric.py",
     "wire/tidegate_wire/records/**/*.py",
+    "wire/tidegate_wire/sparkplug/*.py",
     "wire/tidegate_wire/uplink/*.py",
 )
 """Protocol code: clock, randomness and bytes are given in."""

@@ -29,8 +29,10 @@ from tidegate_wire.mqtt.packets import (
     ProtocolVersion,
     Puback,
     Pubcomp,
+    Publish,
     Pubrec,
     Pubrel,
+    Suback,
 )
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 from tidegate_wire.mqtt.states import ClientConnection
@@ -180,7 +182,16 @@ class DeviceLink:
     def on_accepted(self, connection: _Connection, receive_maximum: int) -> None:
         """`connection` has its CONNACK."""
         self._connection = connection
+        self.on_opened()
         self.network.listener.on_connected(self.index, receive_maximum)
+
+    def on_opened(self) -> None:
+        """Send what has to precede the samples on a new connection. A plain device has nothing."""
+
+    def on_message(self, message: Publish) -> None:
+        """Handle a message from the broker. A plain device subscribes to nothing."""
+        if self._connection is not None:
+            self._connection.abort(f"the broker sent a {type(message).__name__}")
 
     def on_lost(self, connection: _Connection) -> None:
         """`connection` is gone."""
@@ -307,7 +318,9 @@ class _Connection(asyncio.Protocol):
                 self.abort(f"the broker refused an event: {packet.reason_code.name.lower()}")
             case Connack() if not self.accepted.done():
                 self._on_connack(packet)
-            case Pingresp():
+            case Publish():
+                self._link.on_message(packet)
+            case Pingresp() | Suback():
                 pass
             case Disconnect():
                 self.abort(f"the broker closed the session: {packet.reason_code.name.lower()}")

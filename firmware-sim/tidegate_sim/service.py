@@ -127,6 +127,15 @@ def _traces(settings: SimSettings) -> list[Trace]:
 
 def _make_links(settings: SimSettings, setups: list[DeviceSetup], network: Network) -> list[DeviceLink]:
     targets = [MqttUrl.parse(url) for url in settings.target]
+    if (group := settings.sparkplug_group) is not None:
+        try:
+            from tidegate_sim.sparkplug_node import SparkplugLink  # noqa: PLC0415 # protobuf is optional
+        except ModuleNotFoundError as error:
+            raise ConfigError("Sparkplug nodes need protobuf", hint="pip install 'tidegate[sparkplug]'") from error
+        return [
+            SparkplugLink(network, index=index, setup=setup, group=group, target=targets[index % len(targets)])
+            for index, setup in enumerate(setups)
+        ]
     return [
         DeviceLink(
             network,

@@ -81,6 +81,12 @@ class SimSettings(BaseModel):
         pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
         description="What the devices' names begin with: d gives d-0001, d-0002, ...; fleets need different ones.",
     )
+    sparkplug_group: str | None = Field(
+        None,
+        pattern=r"^[^/+#\x00]{1,256}$",
+        description="Make each device a Sparkplug B edge node in this group. Sparkplug has its own topics and uses"
+        " QoS 0, so `topic` is ignored and there is no ledger.",
+    )
     qos: int = Field(1, ge=1, le=2, description="The QoS of each PUBLISH.")
     mqtt_version: Literal["3.1.1", "5"] = Field("3.1.1", description="The version of MQTT to speak.")
     window: int = Field(
@@ -147,6 +153,12 @@ class SimSettings(BaseModel):
     def _tls_has_an_identity(self) -> Self:
         if self.tls_identity is None and any(MqttUrl.parse(target).is_tls for target in self.target):
             raise ValueError("a target is mqtts://: set tls_certificate, tls_key and tls_authorities")
+        return self
+
+    @model_validator(mode="after")
+    def _sparkplug_has_no_acknowledgements(self) -> Self:
+        if self.sparkplug_group is not None and (self.ledger is not None or self.qos != 1):
+            raise ValueError("Sparkplug nodes publish with QoS 0, which has no acknowledgements: remove ledger and qos")
         return self
 
     @property

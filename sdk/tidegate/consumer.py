@@ -21,7 +21,7 @@ from tidegate import kafka_settings, sigterm
 from tidegate.batching import BatchIterator, BatchLimits
 from tidegate.cluster_identity import ClusterIdentity
 from tidegate.errors import CommitRefusedError, ConfigError, UnreachableError
-from tidegate.event import Event, StreamPartition
+from tidegate.event import Event, StreamPartition, require_protobuf
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
 from tidegate.progress import Progress, lost_partition
@@ -79,6 +79,7 @@ class Consumer:
         on_revoke: Called with partitions that the group has taken away. It may be async.
         skip_unreadable: Skip a record batch that can't be read, log it and count it in `skipped_events`. Tidegate's
             own streams are always read this way.
+        sparkplug: Follow the births of Sparkplug B nodes, so that `Event.sparkplug()` resolves aliases.
         wait_for_streams: A stream that is not there yet counts as empty, and is read when its first event comes.
         handler_timeout_s: In a group: after so long over one event the consumer stops holding on to its partitions.
             None: it keeps them however long it takes, and names the event in the log every `max.poll.interval.ms`.
@@ -108,6 +109,7 @@ class Consumer:
         on_assign: AssignHook | None = None,
         on_revoke: RevokeHook | None = None,
         skip_unreadable: bool = False,
+        sparkplug: bool = False,
         wait_for_streams: bool = False,
         handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
@@ -133,6 +135,10 @@ class Consumer:
         kafka_settings.check(self._options, auto_commit=auto_commit)
         if handler_timeout_s is not None and not (group and handler_timeout_s > 0):
             raise ConfigError("handler_timeout_s: more than 0, and only with a group")
+        if sparkplug:
+            require_protobuf()
+        self._sparkplug = sparkplug
+        self._annotate: Callable[[list[Event]], None] = lambda _events: None
         self._auto_commit = auto_commit
         self._wait_for_streams = wait_for_streams
         self._handler_timeout_s = handler_timeout_s
@@ -162,6 +168,10 @@ class Consumer:
     async def __aenter__(self) -> Self:
         assert self._thread is None, "a consumer is opened once"
         self._reader = KafkaReader(self._options, wait_for_streams=self._wait_for_streams)
+        if self._sparkplug:
+            from tidegate.sparkplug_reader import SparkplugReader  # noqa: PLC0415 # protobuf is optional
+
+            self._annotate = SparkplugReader(self._options, self._reader.stop).annotate
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="tidegate-consumer")
         self._committed_s = time.monotonic()
         try:
@@ -346,7 +356,7 @@ class Consumer:
         if self._reading is None:
             reader = self._open_reader()
             commits = self._progress.uncommitted() if self._auto_commit else {}
-            self._reading = self._start_call(lambda: reader.read(events_max, timeout_s, commits))
+            self._reading = self._start_call(lambda: self._annotated(reader.read(events_max, timeout_s, commits)))
         held = await self._finish_reading()
         if self._unannounced_revoked and self._on_revoke is not None:
             await _result(self._on_revoke(list(self._unannounced_revoked)))
@@ -356,6 +366,10 @@ class Consumer:
             for position in (starts or {}).values():
                 kafka_settings.check_position(position)
             await self._call(lambda: self._open_reader().begin(held, starts or {}))
+
+    def _annotated(self, reading: Reading) -> Reading:
+        self._annotate(reading.events)
+        return reading
 
     def _check_not_awaited(self) -> None:
         if self._awaited:

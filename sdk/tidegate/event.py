@@ -5,12 +5,17 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import cache
+from importlib.util import find_spec
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, overload
 
-from tidegate.errors import PayloadError
+from tidegate.errors import ConfigError, PayloadError
+from tidegate_wire.sparkplug.message import Context, SparkplugError
+from tidegate_wire.sparkplug.message import Message as SparkplugMessage
+from tidegate_wire.sparkplug.topics import parse_topic
 from tidegate_wire.uplink.event import (
     HEADER_CLOCK,
     HEADER_CONTENT_TYPE,
@@ -72,6 +77,8 @@ class Event:
     """All headers of the record: Tidegate's own, then the MQTT 5 user properties."""
     deleted: bool = False
     """The record has no value, not even an empty one: a tombstone, which deletes its key."""
+    sparkplug_context: Context | None = field(default=None, repr=False, compare=False)
+    """What `sparkplug()` needs to resolve aliases. A consumer with `sparkplug=True` sets it in Sparkplug events."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.headers, LazyHeaders):
@@ -189,6 +196,26 @@ class Event:
         except (ValueError, RecursionError) as error:
             raise PayloadError(f"{self._name()}: the payload is not JSON: {error}") from error
 
+    def sparkplug(self) -> SparkplugMessage | None:
+        """The payload as a Sparkplug B message, or None if the topic is not that of a Sparkplug node or device.
+
+        Aliases are resolved only if the event comes from a consumer with `sparkplug=True`.
+
+        Raises:
+            PayloadError: the payload is malformed or too large.
+            ConfigError: protobuf is not installed.
+        """
+        topic = parse_topic(self.topic)
+        if topic is None:
+            return None
+        require_protobuf()
+        from tidegate_wire.sparkplug.codec import decode  # noqa: PLC0415 # protobuf is optional
+
+        try:
+            return decode(topic, self.payload, self.sparkplug_context or Context(), self.receive_time_ms)
+        except SparkplugError as error:
+            raise PayloadError(f"{self._name()}: the payload is not Sparkplug B: {error}") from error
+
     def _own_header(self, name: str) -> bytes:
         """The first header of that name: the edge writes its own before those that a device may choose."""
         headers: Any = self.headers
@@ -202,6 +229,18 @@ class Event:
 
     def _name(self) -> str:
         return f"{self.stream}[{self.partition}] offset {self.offset}"
+
+
+@cache
+def has_protobuf() -> bool:
+    """Whether Sparkplug B payloads can be decoded."""
+    return find_spec("google") is not None and find_spec("google.protobuf") is not None
+
+
+def require_protobuf() -> None:
+    """Raise `ConfigError` unless Sparkplug B payloads can be decoded."""
+    if not has_protobuf():
+        raise ConfigError("decoding Sparkplug B needs protobuf", hint="pip install 'tidegate[sparkplug]'")
 
 
 def _number(text: bytes) -> int | None:
@@ -290,6 +329,7 @@ class _Draft:
     payload: bytes
     headers: Sequence[Header]
     deleted: bool
+    sparkplug_context: Context | None
 
 
 def to_event(message: Message[Any, Any], stream: str, partition: int, offset: int) -> Event:
@@ -307,6 +347,7 @@ def to_event(message: Message[Any, Any], stream: str, partition: int, offset: in
     draft.payload = value or b""
     draft.headers = headers
     draft.deleted = value is None
+    draft.sparkplug_context = None
     draft.__class__ = Event
     event: Event = draft
     return event

@@ -108,6 +108,7 @@ def test_the_topic_settings_are_those_that_topics_are_created_with() -> None:
         EDGES_STREAM: internal_streams.TOPIC,
         BRIDGES_STREAM: internal_streams.TOPIC,
         BATCHES_STREAM: batch_traces.TOPIC,
+        "tidegate.births": internal_streams.TOPIC,
         LOSS_STREAM: streams.StreamPolicy((), partitions=7).spec(LOSS_STREAM),
         "tidegate.commands": downlink.COMMANDS_TOPIC,
         "tidegate.outcomes": downlink.OUTCOMES_TOPIC,

@@ -57,13 +57,13 @@ def java_command(main_class: str, *arguments: str, options: Sequence[str] = BRIE
     """What starts a class of Apache Kafka; skips the test where there is no Java, or no way to the jars."""
     java = require_peer("java")
     logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
-    return [java, *options, logging, "-cp", f"{_jars()}/*", main_class, *arguments]
+    return [java, *options, logging, "-cp", f"{maven_jars(POM, 'apache-kafka')}/*", main_class, *arguments]
 
 
-def _jars() -> Path:
+def maven_jars(pom: Path, name: str) -> Path:
     """The folder with the jars. Several test processes may ask at once: the first gets them, the others wait."""
-    wanted = hashlib.sha256(POM.read_bytes()).hexdigest()[:12]
-    jars = ROOT / "build" / f"apache-kafka-{wanted}"
+    wanted = hashlib.sha256(pom.read_bytes()).hexdigest()[:12]
+    jars = ROOT / "build" / f"{name}-{wanted}"
     if jars.exists():
         return jars
     maven = require_peer("mvn")
@@ -73,7 +73,7 @@ def _jars() -> Path:
         if not jars.exists():
             partial = jars.with_suffix(".part")
             shutil.rmtree(partial, ignore_errors=True)
-            command = [maven, "--quiet", "--batch-mode", "--file", str(POM), "dependency:copy-dependencies"]
+            command = [maven, "--quiet", "--batch-mode", "--file", str(pom), "dependency:copy-dependencies"]
             for _ in range(DOWNLOAD_TRIES):  # Maven keeps what it has, and gets the rest
                 result = subprocess.run(
                     [*command, f"-DoutputDirectory={partial}"],
@@ -85,7 +85,7 @@ def _jars() -> Path:
                 if result.returncode == 0:
                     break
             else:
-                peer_is_missing(f"Maven can't get Apache Kafka:\n{result.stdout[-2000:]}")
+                peer_is_missing(f"Maven can't get {name}:\n{result.stdout[-2000:]}")
             partial.rename(jars)
     return jars
 

@@ -10,7 +10,7 @@ import pytest
 
 _PACKAGES = (
     "mosquitto mosquitto-clients kcat strace iproute2 nftables xfsprogs e2fsprogs faketime prometheus tmux chromium "
-    "zsh fish systemd sqlite3 openssl curl default-jre-headless maven"
+    "zsh fish systemd sqlite3 openssl curl default-jdk-headless maven"
 )
 """Of Debian, with all the programs that tests ask for."""
 

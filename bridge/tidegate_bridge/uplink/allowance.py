@@ -22,9 +22,9 @@ class Allowance:
         """Return how long the edge must wait for its next token, or 0 if it has one. `now_s` is monotonic."""
         return max(0.0, (self._missing(edge, now_s) + 1 - self._burst) / self._per_s)
 
-    def take(self, edge: str, now_s: float) -> None:
-        """Take one token."""
-        self._used[edge] = (self._missing(edge, now_s) + 1, now_s)
+    def take(self, edge: str, now_s: float, tokens: int = 1) -> None:
+        """Take tokens, even more than the edge has."""
+        self._used[edge] = (self._missing(edge, now_s) + tokens, now_s)
         self._used.move_to_end(edge)
         if len(self._used) > EDGES_MAX:
             self._used.popitem(last=False)

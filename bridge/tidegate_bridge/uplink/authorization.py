@@ -1,7 +1,8 @@
 """Authorizes a batch before it is produced: checks its producer id, stream and partition.
 
 Usually the bridge knows all three, and the batch passes at once. If the bridge must ask the core first, the batch
-waits. The edge's later batches with that producer id wait too, so that they stay in order.
+waits. The edge's later batches with that producer id wait too, so that they stay in order. A batch with Sparkplug births
+waits in the same way while they are copied.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from tidegate_bridge.errors import Backoff, Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
 from tidegate_bridge.uplink.batch_checks import STREAM_NOT_ALLOWED, CheckedBatch, check_partition, check_stream, refuse
+from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_wire.errors import TidegateError
@@ -42,6 +44,7 @@ class Admission:
         streams: StreamFinder,
         submit: Submit,
         *,
+        births: Births,
         retry_ms: int,
         chance: Chance,
     ) -> None:
@@ -50,6 +53,7 @@ class Admission:
         self._streams = streams
         self._policy = streams.policy
         self._submit = submit
+        self._births = births
         self._retry_ms = retry_ms
         self._chance = chance
         self._queues: dict[tuple[str, int], deque[tuple[CheckedBatch, Settled]]] = {}
@@ -61,7 +65,7 @@ class Admission:
         queue = self._queues.get(key)
         if queue is not None:
             queue.append((batch, settled))
-        elif self._is_known(batch):
+        elif self._is_known(batch) and not batch.may_have_births:
             self._decide(batch, settled)
         else:
             self._queues[key] = deque([(batch, settled)])
@@ -109,6 +113,8 @@ class Admission:
         while queue:
             failure = None if self._is_known(queue[0][0]) else await self._ask(queue[0][0])
             if failure is None:
+                if queue[0][0].may_have_births and self._refusal(queue[0][0]) is None:
+                    await self._births.keep(queue[0][0])
                 self._decide(*queue.popleft())
                 continue
             if not failure.retriable:

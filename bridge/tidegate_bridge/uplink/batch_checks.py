@@ -79,6 +79,8 @@ class CheckedBatch:
     """The size of the records after decompression."""
     last_sequence: int = 0
     """The header `sequence` of the last record. It is known once the records are checked."""
+    may_have_births: bool = False
+    """Whether the records may hold a Sparkplug birth."""
 
     def ack(self, *, offset: int | None = None, error: AckError | None = None) -> Ack:
         """The answer to this batch."""

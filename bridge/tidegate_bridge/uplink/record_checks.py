@@ -65,14 +65,15 @@ def check_records(batch: CheckedBatch) -> Generator[None, None, CheckedBatch | A
     try:
         payload = memoryview(batch.record_batch)[HEADER_BYTES:]
         is_compressed = batch.header.compression is Compression.ZSTD
-        records = _Records(batch, decompress_portable_zstd(payload) if is_compressed else bytes(payload))
+        data = decompress_portable_zstd(payload) if is_compressed else bytes(payload)
+        records = _Records(batch, data)
         yield from records.check()
     except BatchError as error:
         return refuse(WRONG_EDGE if isinstance(error, _WrongEdgeError) else MALFORMED, str(error))
     if (renamed := records.renamed()) is not None:
         record_batch = replace_records(batch.header, renamed)
         batch = replace(batch, record_batch=record_batch, header=BatchHeader.parse(record_batch))
-    return replace(batch, last_sequence=records.last_sequence)
+    return replace(batch, last_sequence=records.last_sequence, may_have_births=b"BIRTH/" in data)
 
 
 class _Records:

@@ -32,6 +32,7 @@ from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, Bat
 from tidegate_bridge.status.edge_reports import EdgeReports
 from tidegate_bridge.uplink.authorization import Admission
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
+from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
 from tidegate_bridge.uplink.producers import Producers
@@ -153,11 +154,13 @@ class UplinkService:
             retry_ms=settings.retry_ms,
             chance=chance,
         )
+        self._births = Births(self.client, chance=chance)
         self._admission = Admission(
             self.client,
             self._producers,
             streams,
             self._dispatcher.submit,
+            births=self._births,
             retry_ms=settings.retry_ms,
             chance=chance,
         )
@@ -181,6 +184,7 @@ class UplinkService:
             asyncio.create_task(self._reports.run()),
             asyncio.create_task(self._report()),
             asyncio.create_task(self._journeys.run()),
+            asyncio.create_task(self._births.run()),
             asyncio.create_task(self.downlink.run()),
             asyncio.create_task(self._read_producers()),
             asyncio.create_task(self._producers.run(self.roster.is_away)),
@@ -384,7 +388,9 @@ class UplinkService:
             self._reports.put(self._name, self._own_report(online=False, before=now, now=now).encode())
         with contextlib.suppress(TidegateError, TimeoutError):
             async with closing_timeout(GOODBYE_S):
-                await asyncio.gather(self._presences.writer.flush(), self._reports.flush(), self._producers.flush())
+                await asyncio.gather(
+                    self._presences.writer.flush(), self._reports.flush(), self._producers.flush(), self._births.flush()
+                )
 
     def _own_report(self, *, online: bool, before: Distribution, now: Distribution) -> BridgeReport:
         stats = self.stats

@@ -18,7 +18,7 @@ import typer
 from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
-from tidegate_wire.errors import ConfigError
+from tidegate_wire.errors import ConfigError, TidegateError
 
 if TYPE_CHECKING:
     from tidegate.event import Event
@@ -34,6 +34,9 @@ Examples:
 Print the events of a stream as they come, until Ctrl-C. A line is: event time, partition and offset, edge, device,
 MQTT topic, payload. What a terminal would obey is shown escaped. With --json a line is an object whose payload is
 text, or payload_base64 where it is not UTF-8.
+
+With the extra `sparkplug` installed, a Sparkplug B payload is shown as its metrics. With --json they are in the
+field sparkplug, or the field sparkplug_error says why they are not.
 """
 
 
@@ -92,16 +95,23 @@ async def _tail(
     skip_unreadable: bool,
 ) -> None:
     from tidegate import Consumer  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+    from tidegate.event import has_protobuf  # noqa: PLC0415 # as above
 
     to_line = _json_line if as_json else _text_line
     left = count
     with _ended_with_stdout():
         async with Consumer(
-            stream, core=core, start=start, timeout_s=timeout_s, login=login, skip_unreadable=skip_unreadable
+            stream,
+            core=core,
+            start=start,
+            timeout_s=timeout_s,
+            login=login,
+            skip_unreadable=skip_unreadable,
+            sparkplug=has_protobuf(),
         ) as consumer:
             async for events in consumer.batches():
                 shown: Sequence[Event] = events if left is None else events[:left]
-                sys.stdout.write("".join([to_line(event) for event in shown]))
+                sys.stdout.writelines(map(to_line, shown))
                 sys.stdout.flush()
                 if left is not None:
                     left -= len(shown)
@@ -112,7 +122,19 @@ async def _tail(
 def _text_line(event: Event) -> str:
     time = _time(event.event_time_ms) or f"{event.event_time_ms} ms"
     who = printable(f"{event.edge or '-'} {event.device or '-'} {event.topic or '-'}")
-    return f"{time} {event.partition}:{event.offset} {who} {printable(event.payload)}\n"
+    return f"{time} {event.partition}:{event.offset} {who} {_payload_text(event)}\n"
+
+
+def _payload_text(event: Event) -> str:
+    try:
+        message = event.sparkplug()
+    except TidegateError as error:
+        return f"{printable(event.payload)} ({printable(_problem(error))})"
+    return printable(event.payload if message is None else message.summary())
+
+
+def _problem(error: TidegateError) -> str:
+    return f"{error}: {error.hint}" if error.hint else str(error)
 
 
 def _json_line(event: Event) -> str:
@@ -134,6 +156,11 @@ def _json_line(event: Event) -> str:
         fields["payload"] = event.payload.decode()
     except UnicodeDecodeError:
         fields["payload_base64"] = base64.b64encode(event.payload).decode()
+    try:
+        if (message := event.sparkplug()) is not None:
+            fields["sparkplug"] = message.to_json()
+    except TidegateError as error:
+        fields["sparkplug_error"] = _problem(error)
     return json.dumps(fields) + "\n"  # ASCII only, so nothing in it can reach a terminal as a command
 
 
