@@ -142,6 +142,7 @@ class Runner:
             wait_for_streams=True,
             skip_unreadable=settings.skip_unreadable,
             limits=CONSUMER_LIMITS,
+            sparkplug=True,
             on_assign=self._on_assign,
             client_options={
                 "client.id": "tidegate-sink",

@@ -13,6 +13,8 @@ import confluent_kafka.admin
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from tests.bridge.conftest import Stage
+from tests.bridge.test_births import check_aliases_resolve
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
@@ -118,3 +120,11 @@ def test_events_are_tailed_and_topics_are_as_the_bridge_wants_them(kafka: Apache
     resource = of_admin.ConfigResource(of_admin.ConfigResource.Type.TOPIC, "tidegate.edges")
     admin = AdminClient({"bootstrap.servers": str(kafka.address)})
     assert admin.describe_configs([resource])[resource].result(30)["cleanup.policy"].value == "compact"
+
+
+async def test_sparkplug_aliases_resolve(kafka: ApacheKafka, tmp_path: Path) -> None:
+    stage = Stage(tmp_path)
+    try:
+        await check_aliases_resolve(kafka.address, await stage.bridge_port(kafka.address))
+    finally:
+        await stage.close()

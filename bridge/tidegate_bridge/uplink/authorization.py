@@ -1,8 +1,8 @@
 """Authorizes a batch before it is produced: checks its producer id, stream and partition.
 
 Usually the bridge knows all three, and the batch passes at once. If the bridge must ask the core first, the batch
-waits. The edge's later batches with that producer id wait too, so that they stay in order. A batch with Sparkplug births
-waits in the same way while they are copied.
+waits. The edge's later batches with that producer id wait too, so that they stay in order. A batch with Sparkplug
+births waits in the same way while they are copied.
 """
 
 from __future__ import annotations

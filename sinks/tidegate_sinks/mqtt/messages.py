@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from tidegate import Event
+from tidegate_sinks.values import sparkplug_json
 
 _NONCHARACTERS: Final = "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
 _FORBIDDEN: Final = rf"\x00-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}"
@@ -34,7 +35,7 @@ class Message(NamedTuple):
         return max(sizes) <= _STRING_BYTES_MAX and packet_bytes <= packet_bytes_max
 
 
-def message_of(event: Event, prefix: str | None) -> Message:
+def message_of(event: Event, prefix: str | None, *, decodes_sparkplug: bool = False) -> Message:
     """The message for EDGE/TOPIC. A record that did not come from an edge goes to STREAM/KEY."""
     topic = _escape(_FORBIDDEN_IN_TOPIC, f"{event.edge or event.stream}/{event.topic or event.device}")
     properties = [
@@ -43,10 +44,11 @@ def message_of(event: Event, prefix: str | None) -> Message:
         ("tidegate-event-time-ms", str(event.event_time_ms)),
         *event.user_properties,
     ]
+    decoded = sparkplug_json(event, with_transient=True) if decodes_sparkplug else None
     return Message(
         topic=f"{prefix}/{topic}" if prefix else topic,
-        payload=event.payload,
-        content_type=_escape(_FORBIDDEN_IN_TEXT, event.content_type or ""),
+        payload=decoded or event.payload,
+        content_type="application/json" if decoded else _escape(_FORBIDDEN_IN_TEXT, event.content_type or ""),
         user_properties=[
             (_escape(_FORBIDDEN_IN_TEXT, name), _escape(_FORBIDDEN_IN_TEXT, value)) for name, value in properties
         ],

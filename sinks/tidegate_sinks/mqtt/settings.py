@@ -42,6 +42,9 @@ class MqttSettings(SinkSettings):
         default=None, examples=["sites"], description="Publish to PREFIX/EDGE/TOPIC. Unset: EDGE/TOPIC."
     )
     retain: bool = Field(default=False, description="Publish retained messages, so new subscribers get last values.")
+    sparkplug: Literal["json", "raw"] = Field(
+        default="json", description="Publish Sparkplug B payloads as JSON with named metrics, or unchanged."
+    )
     start: Literal["earliest", "latest"] = Field(
         default="earliest", description="Whether the first run publishes the stream's history, or only new events."
     )

@@ -116,7 +116,9 @@ class MqttTarget:
         while events and not self._closing.is_set():
             window = 1 if self._disconnects else connection.window  # one at a time reveals an event that is to blame
             while len(sent) < min(window, len(events)):
-                message = message_of(events[len(sent)], self._settings.topic_prefix)
+                message = message_of(
+                    events[len(sent)], self._settings.topic_prefix, decodes_sparkplug=self._settings.sparkplug == "json"
+                )
                 sent.append(connection.publish(message) if message.fits(connection.packet_bytes_max) else None)
             if sent[0] is None:
                 self._skip("the message is larger than the broker allows")

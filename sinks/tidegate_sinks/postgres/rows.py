@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from tidegate import Event
-from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, json_of, storable_sequence, storable_time_ms
+from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, is_historical, json_of, storable_sequence, storable_time_ms
 
 COLUMNS: Final = {
     "edge": "text",
@@ -67,8 +67,9 @@ def encode_rows(events: Iterable[Event], *, with_json: bool = True) -> tuple[lis
         else:
             json_start = _length_and_version(len(json) + 1, _JSONB_VERSION)
         row = b"".join((beginning, _length(len(event_id)), event_id, numbers, payload, json_start, json))
-        last_rows[key] = row
         rows.append(row)
+        if event.sparkplug_context is None or b'"historical":' not in json or not is_historical(event):
+            last_rows[key] = row
     return rows, last_rows
 
 

@@ -1,4 +1,4 @@
-"""The sink's tables and its view, and the code that creates and checks them."""
+"""The sink's tables and views, and the code that creates and checks them."""
 
 from __future__ import annotations
 
@@ -41,6 +41,21 @@ _DEFINITIONS: Final = {
             edge text, streams text[], complete_up_to timestamptz NOT NULL, PRIMARY KEY (edge, streams)
         )
     """,
+    # A device can publish any JSON under a Sparkplug topic, so every cast is guarded.
+    "metrics": """
+        CREATE VIEW {metrics} AS
+        SELECT
+            CASE WHEN metric->>'time_ms' ~ '^[0-9]+$' AND length(metric->>'time_ms') < 16
+                THEN to_timestamp((metric->>'time_ms')::bigint / 1000.0) ELSE event_time
+            END AS time,
+            edge, json->>'group' AS group_id, json->>'node' AS node_id, json->>'device' AS device_id,
+            coalesce(metric->>'name', 'alias ' || (metric->>'alias')) AS name, metric->>'type' AS type,
+            metric->'value' AS value, metric->>'unit' AS unit, metric ? 'historical' AS historical,
+            device, topic, stream, event_time, receive_time, id
+        FROM {events},
+            jsonb_array_elements(CASE WHEN jsonb_typeof(json->'metrics') = 'array' THEN json->'metrics' END) AS metric
+        WHERE topic LIKE 'spBv1.0/%' AND json ? 'birth_known'
+    """,
     # The CASE keeps a number that no float can hold from failing the whole query.
     "fields": """
         CREATE VIEW {fields} AS
@@ -66,6 +81,16 @@ _DEFINITIONS: Final = {
                 END AS value
             FROM nodes WHERE jsonb_typeof(node) = 'number'
         ) AS numbers
+        WHERE NOT (topic LIKE 'spBv1.0/%' AND json ? 'birth_known')
+        UNION ALL
+        SELECT time, edge, device, topic, concat_ws('/', nullif(device_id, ''), name),
+            CASE
+                WHEN jsonb_typeof(value) <> 'number' THEN NULL
+                WHEN abs(value::numeric) < 1e-307 THEN 0
+                WHEN abs(value::numeric) <= 1.797e308 THEN value::double precision
+            END,
+            stream, receive_time
+        FROM {metrics} WHERE jsonb_typeof(value) = 'number' AND topic !~ '^[^/]*/[^/]*/[ND](CMD|DEATH)/'
     """,
 }
 

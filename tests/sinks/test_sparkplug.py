@@ -1,0 +1,54 @@
+"""What the sinks make of Sparkplug B events."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from tests.sinks.rig import batch_of, event, page
+from tests.sinks.test_postgres import opened
+from tests.support.markdown import programs_of
+from tests.support.postgres import query
+from tidegate_sinks.mqtt.messages import message_of
+from tidegate_sinks.values import json_of
+from tidegate_wire.sparkplug.codec import encode, read_definitions
+from tidegate_wire.sparkplug.message import Context, Metric
+
+CONTEXT = Context(read_definitions(encode([Metric("level", "Int16", 0, alias=1, unit="cm")])))
+
+
+def data(offset, *metrics, payload=None):
+    plain = event(offset, payload or encode(metrics), topic="spBv1.0/g/DDATA/n/tank")
+    return replace(plain, sparkplug_context=CONTEXT)
+
+
+def test_transient_metrics_are_republished_but_not_stored():
+    one = data(0, Metric(None, "Int16", -12, alias=1), Metric("a\0\\u0000", "Boolean", True, is_transient=True))
+    assert [(metric["name"], metric["value"]) for metric in json.loads(json_of(one))["metrics"]] == [("level", -12)]
+    published = json.loads(message_of(one, None, decodes_sparkplug=True).payload)
+    assert [metric["name"] for metric in published["metrics"]] == ["level", "a\\x00\\u0000"]
+    assert message_of(one, None).payload == one.payload
+    assert message_of(data(1, payload=b"\xff"), None, decodes_sparkplug=True).payload == b"\xff"
+
+
+@pytest.mark.peer("postgres")
+async def test_metrics_become_rows_and_historical_ones_do_not_replace_the_last(dsn):
+    imitation = b'{"birth_known": 1, "metrics": [1, {"time_ms": "x", "value": 1e999}]}'
+    events = [
+        data(0, payload=b"\xff"),
+        data(1, payload=imitation),
+        data(2, Metric(None, "Int16", -12, 2_000, alias=1), Metric("note", "String", "\0", 2**64 - 1)),
+        data(3, Metric(None, "Int16", 5, 1_000, alias=1, is_historical=True)),
+    ]
+    async with opened(dsn) as target:
+        await target.write(batch_of(events[:3]))
+        await target.write(batch_of(events[3:]))
+    assert query(dsn, "SELECT count(*) FROM readings") == [(4,)]
+    fields = "SELECT field, value, extract(epoch FROM event_time) FROM readings_fields ORDER BY event_time"
+    assert query(dsn, fields)[:2] == [("tank/level", 5, 1), ("tank/level", -12, 2)]
+    assert query(dsn, "SELECT payload FROM readings_last") == [(events[2].payload,)]
+    (current,) = programs_of(page("sparkplug", {"readings": "readings"}), "sql")
+    assert [row[1:5] for row in query(dsn, current)][:2] == [
+        ("n", "tank", "level", -12),
+        ("n", "tank", "note", "\\x00"),
+    ]
