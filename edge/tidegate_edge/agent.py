@@ -16,6 +16,7 @@ from tidegate_edge.devices.access import DeviceAccess, device_access
 from tidegate_edge.devices.broker_store import BrokerStore
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
+from tidegate_edge.devices.uplink_topics import publish_uplink_topics
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings, ListenerSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
@@ -91,6 +92,7 @@ class Agent:
         store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
         endpoint, addresses = await self._serve_devices(store, rules, downlink)
         self._chores.append(asyncio.create_task(downlink.run(endpoint), name="downlink"))
+        self._chores.append(asyncio.create_task(store.keep_recording_losses()))
         for name, policy in settings.stream_policies.items():
             if policy.age_ms_max is not None:
                 self._chores.append(asyncio.create_task(self._log.keep_dropping_expired(name, policy.age_ms_max)))
@@ -99,6 +101,9 @@ class Agent:
         )
         uplink = Uplink(self._log, status, self._uplink_options(), downlink)
         self._uplink = asyncio.create_task(uplink.run(), name="uplink")
+        if settings.sys_interval_s:
+            topics = publish_uplink_topics(endpoint, uplink, self._log, settings.sys_interval_s)
+            self._chores.append(asyncio.create_task(topics))
         self.running = Running(
             log=self._log, endpoint=endpoint, uplink=uplink, downlink=downlink, store=store, addresses=addresses
         )
@@ -130,6 +135,8 @@ class Agent:
             chore.cancel()
         if self._endpoint is not None:
             await self._endpoint.close()
+        if self.running is not None:
+            await self.running.store.close()
         if self._uplink is not None:
             self._uplink.cancel()
             with suppress(asyncio.CancelledError, Exception):

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_broker.limits import EndpointLimits
 from tidegate_edge.devices.acl_file import Dialect
+from tidegate_edge.devices.device_topic import DeviceTopic
+from tidegate_edge.devices.exception_filter import ExceptionRule
+from tidegate_edge.devices.rate_limit import RateRule
+from tidegate_edge.devices.screening import IntakePolicy
 from tidegate_edge.event_log.schema import STREAMS_MAX
 from tidegate_edge.event_log.settings import LogSettings
 from tidegate_edge.stream_policy import PRIORITY_DEFAULT, PRIORITY_MAX, StreamPolicy, WhenFull
@@ -30,6 +35,10 @@ MESSAGE_BYTES_DEFAULT: Final = 1_000_000
 _PACKET_SPARE_BYTES: Final = 48_576
 """For topic and properties beside a payload; with the default that makes packets of 1 MiB."""
 _MIB: Final = 1024 * 1024
+
+_PATH_LENGTH_MAX: Final = 256
+_FieldPath = Annotated[str, Field(min_length=1, max_length=_PATH_LENGTH_MAX)]
+_Threshold = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 _STREAM_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,248}")
 """What may be a Kafka topic, but for `.` and `..`."""
@@ -54,6 +63,17 @@ def _check_filters(topics: tuple[str, ...]) -> tuple[str, ...]:
         except MqttError as error:
             raise ValueError(f"{topic_filter!r} is not a topic filter: {error}") from error
     return topics
+
+
+def _with_dotted_keys(table: dict[object, object], prefix: str = "") -> dict[str, object]:
+    """TOML reads `a.b = 1` as a table within a table. This turns it back into the path that was meant."""
+    paths: dict[str, object] = {}
+    for key, value in table.items():
+        if isinstance(value, dict) and value and len(prefix) < _PATH_LENGTH_MAX:
+            paths |= _with_dotted_keys(value, f"{prefix}{key}.")
+        else:
+            paths[f"{prefix}{key}"] = value
+    return paths
 
 
 class StreamSettings(BaseModel):
@@ -98,6 +118,72 @@ class StreamSettings(BaseModel):
         examples=["drop_oldest"],
         description="What happens to this stream at its own limit or at one of the edge's; unset: the edge's when_full",
     )
+    device_topic: str | None = Field(
+        default=None,
+        max_length=1_024,
+        examples=["zigbee2mqtt/{device}"],
+        description="Takes the device's name from the topic; unset: the device is the MQTT client id",
+    )
+    time_field: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=_PATH_LENGTH_MAX,
+        examples=["last_seen"],
+        description="The dotted path of the JSON field with the event time: Unix time or ISO 8601",
+    )
+    deadband: dict[_FieldPath, _Threshold] | None = Field(
+        default=None,
+        max_length=256,
+        examples=[{"temperature": 0.2}],
+        description="JSON fields and thresholds. An event is stored only if one of the fields has changed by that much",
+    )
+    interval_s_min: float | None = Field(
+        default=None,
+        ge=0,
+        le=2**32,
+        examples=[10],
+        description="At most one event of each device and topic is stored in this time; the others are filtered",
+    )
+    interval_s_max: float | None = Field(
+        default=None,
+        gt=0,
+        le=2**32,
+        examples=[900],
+        description="After this time, the next event of a device and topic is stored even if it is within the deadband",
+    )
+    device_events_per_s_max: float | None = Field(
+        default=None,
+        gt=0,
+        le=2**32,
+        examples=[10],
+        description="The average rate at which one device may add events. More are dropped, with a loss record",
+    )
+    device_bytes_per_s_max: float | None = Field(
+        default=None,
+        gt=0,
+        le=2**62,
+        examples=[10_000],
+        description="The same for the bytes of payloads, topics and properties",
+    )
+    device_burst_s: float = Field(
+        default=60.0, gt=0, le=2**32, description="A device may send this many seconds' worth of its rate at once"
+    )
+    mqtt_headers: bool = Field(
+        default=True, description="Whether headers mark a retained message, a will and a message expiry"
+    )
+
+    @property
+    def intake_policy(self) -> IntakePolicy:
+        """What is applied to an event before it is stored."""
+        exception = ExceptionRule(self.deadband or {}, self.interval_s_min or 0.0, self.interval_s_max or math.inf)
+        rate = RateRule(self.device_events_per_s_max, self.device_bytes_per_s_max, self.device_burst_s)
+        return IntakePolicy(
+            device_topic=None if self.device_topic is None else DeviceTopic(self.device_topic),
+            time_field=self.time_field,
+            exception=exception if exception.deadband or exception.interval_s_min else None,
+            rate=rate if rate.events_per_s or rate.bytes_per_s else None,
+            mqtt_headers=self.mqtt_headers,
+        )
 
     @property
     def policy(self) -> StreamPolicy:
@@ -119,6 +205,24 @@ class StreamSettings(BaseModel):
     @classmethod
     def _topics(cls, topics: tuple[str, ...]) -> tuple[str, ...]:
         return _check_filters(topics)
+
+    @field_validator("device_topic")
+    @classmethod
+    def _device_topic(cls, pattern: str | None) -> str | None:
+        if pattern is not None:
+            DeviceTopic(pattern)
+        return pattern
+
+    @field_validator("deadband", mode="before")
+    @classmethod
+    def _deadband(cls, table: object) -> object:
+        return _with_dotted_keys(table) if isinstance(table, dict) else table
+
+    @model_validator(mode="after")
+    def _intervals_are_in_order(self) -> Self:
+        if (self.interval_s_min or 0.0) > (self.interval_s_max or math.inf):
+            raise ValueError(f"interval_s_min of the stream {self.name} is greater than its interval_s_max")
+        return self
 
 
 class ListenerSettings(BaseModel):

@@ -122,7 +122,7 @@ class Wills:
         self._erase(client_id)
         access = self._rules[pending.rules]
         if access is None or access.may_publish(pending.client, pending.message.topic):
-            self._publish(pending.message, now_s)
+            self._publish(replace(pending.message, is_will=True), now_s)
         else:
             self._stats.publishes_refused += 1
 

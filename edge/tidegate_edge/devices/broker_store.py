@@ -15,7 +15,7 @@ import time
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import lru_cache
 from itertools import chain
 from typing import Final, NoReturn
@@ -27,12 +27,16 @@ from tidegate_broker.stats import Warnings
 from tidegate_broker.storage import journal
 from tidegate_broker.storage.journal import Changes, Kept, Loss, Page, Row
 from tidegate_edge.commands.downlink import Downlink
+from tidegate_edge.devices import withheld
 from tidegate_edge.devices.router import Route, Router
+from tidegate_edge.devices.screening import Screening
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
+from tidegate_edge.event_log.event import Incoming
 from tidegate_edge.event_log.state import LossReason
 from tidegate_edge.event_log.transaction import Transaction, committed_notes
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
+from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.messages import Arrival
 from tidegate_wire.mqtt.topics import filter_matches
@@ -45,6 +49,7 @@ TABLES: Final = {
     **journal.TABLES,
     "devices": ("device", "last_event_time_ms"),
     "applied_settings": ("device", "version, error"),
+    withheld.TABLE: withheld.COLUMNS,
 }
 _SHAPES: Final = {
     table: ((key.count(",") + 2, columns.count(",") + 1), (key.count(",") + 2, 0))
@@ -53,7 +58,11 @@ _SHAPES: Final = {
 """The lengths of key and row of a change that sets a row, and of one that removes it."""
 _NEWER_TABLES: Final = ("clock", "retained_scans")
 """Earlier versions skip a whole note that names a table they don't know, so these get a note of their own."""
-_LOSS_KINDS: Final[dict[str, LossReason]] = {journal.NO_ROOM: "backlog_full", journal.FORBIDDEN: "refused"}
+_LOSS_KINDS: Final[dict[str, LossReason]] = {
+    journal.NO_ROOM: "backlog_full",
+    journal.FORBIDDEN: "refused",
+    withheld.OVER_RATE: "rate_limit",
+}
 _SELECT_WINDOW: Final = "SELECT * FROM repeats WHERE device = ?"
 
 NOTES_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -66,6 +75,10 @@ APPLIED_MAX: Final = 10_000
 _TOPICS_REMEMBERED: Final = 8_192
 _LOOK_INTERVAL_S: Final = 0.05
 """How often a start that waits for its fold looks whether the disk has room for it at all."""
+_LOSS_PAUSE_S_MIN: Final = 5.0
+_LOSS_PAUSE_S_MAX: Final = 600.0
+_CLOSE_TIMEOUT_S: Final = 5.0
+_OVER_RATE_HINT: Final = "repair the device, or raise the stream's rate limit or its device_burst_s"
 
 _DEFLATED: Final = b"z"
 _DEFLATED_BYTES_MAX: Final = 512
@@ -103,6 +116,9 @@ class BrokerStore:
         self._router = Router(
             [Route(stream=stream.name, filters=stream.topics) for stream in settings.streams], settings.default_stream
         )
+        self.screening = Screening({stream.name: stream.intake_policy for stream in settings.streams})
+        self._withheld_lock = asyncio.Lock()
+        """The counts of withheld events must reach the disk in order, but a change can overtake a waiting group."""
         self._forward = [topic_filter.split("/") for topic_filter in settings.forward]
         self._local = [topic_filter.split("/") for topic_filter in settings.local]
         self._goes_up = lru_cache(_TOPICS_REMEMBERED)(self._judge_topic)
@@ -127,6 +143,7 @@ class BrokerStore:
             folding.cancel()
         kept = await self._log.query(read_tables if is_folded else _fold_in_memory)
         self.applied.update((device, Applied(*said)) for device, *said in kept["applied_settings"])
+        self.screening.withheld = withheld.Withheld(kept[withheld.TABLE])
         return kept
 
     @property
@@ -155,7 +172,7 @@ class BrokerStore:
 
     def event_bytes(self, message: ReceivedMessage) -> int:
         """See `Host`."""
-        return batch_bytes(self._settings.id, message)
+        return batch_bytes(self._settings.id, message) + self.screening.added_bytes_max
 
     def is_event(self, topic: str, /) -> bool:
         """See `Host`."""
@@ -176,11 +193,34 @@ class BrokerStore:
         """See `Host`."""
         now_ms = time.time_ns() // 1_000_000
         events = self._router.events(arrivals, now_ms)
-        heard = self._devices.heard_in(events)
-        await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
-        self._devices.note(heard)
+        if self.screening.policies:
+            await self._append_screened(events, receipts, now_ms)
+        else:
+            heard = self._devices.heard_in(events)
+            await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
+            self._devices.note(heard)
         if self._is_fold_due():
             await self._log.change(_Fold(self._log))
+
+    async def keep_recording_losses(self) -> NoReturn:
+        """Write loss records for events over a rate limit. While a flood lasts, the pauses grow, to keep them few.
+
+        Raises:
+            EventLogFailed: the log can't be written.
+        """
+        pause_s = _LOSS_PAUSE_S_MIN
+        while True:
+            if self.screening.withheld.has_losses:
+                await self._write_withheld()
+                pause_s = min(2 * pause_s, _LOSS_PAUSE_S_MAX)
+            else:
+                pause_s = _LOSS_PAUSE_S_MIN
+            await asyncio.sleep(pause_s)
+
+    async def close(self) -> None:
+        """Write the last counts of withheld events, unless the disk is full or has failed."""
+        with suppress(TidegateError, TimeoutError):
+            await asyncio.wait_for(self._write_withheld(), _CLOSE_TIMEOUT_S)
 
     async def keep(self, page: Page) -> None:
         """See `Host`."""
@@ -192,6 +232,35 @@ class BrokerStore:
         await self._log.change(_KeepPage(notes, [*others, _Fold(self._log)] if self._is_fold_due() else others))
         async with self._pages_in_order:
             await self._downlink.flush_urgent()  # answers are acknowledged with the page
+
+    async def _append_screened(self, events: list[Incoming], receipts: Sequence[tuple[Row, Row]], now_ms: int) -> None:
+        screening = self.screening
+        async with self._withheld_lock:
+            try:
+                screened = screening.apply(events, time.monotonic(), is_clock_right=not self._log.clock())
+                heard = self._devices.heard_in(screened.heard)
+                changes = [*receipts, *self._devices.changes(heard, now_ms)]
+                # Withheld QoS 0 messages cause no write of their own. Their counts go with the next commit.
+                if screened.passed or changes or any(any(one.packet_ids) for one in events):
+                    await self._log.append(screened.passed, self._note([*changes, *screening.withheld.changes()]))
+                    screening.withheld.commit()
+            except BaseException:
+                screening.roll_back()
+                raise
+        self._devices.note(heard, screened.clients)
+
+    async def _write_withheld(self) -> None:
+        async with self._withheld_lock:
+            counts = self.screening.withheld
+            losses, changes = counts.take_losses(), counts.changes()
+            if not (losses or changes):
+                return
+            for stream, loss in losses:
+                facts = {"stream": stream, "device": loss.client_id, "events": loss.messages}
+                log.warning("device_over_rate_limit", **facts, hint=_OVER_RATE_HINT)
+            counts.commit()  # the change is applied even if this task is cancelled, and a failure ends the log
+            records = [self._loss_record(loss, stream) for stream, loss in losses]
+            await self._log.change(_KeepPage([self._note(changes)], records))
 
     def _take_applied(self, device: str, payload: bytes) -> None:
         try:
@@ -227,9 +296,9 @@ class BrokerStore:
             self._notes_bytes = 0
         return is_due
 
-    def _loss_record(self, loss: Loss) -> LoseMessage:
+    def _loss_record(self, loss: Loss, stream: str = "") -> LoseMessage:
         return LoseMessage(
-            stream=self._router.stream_of(loss.topic) or self._settings.default_stream,
+            stream=stream or self._router.stream_of(loss.topic) or self._settings.default_stream,
             device=loss.client_id,
             topic=loss.topic,
             size_bytes=loss.size_bytes,

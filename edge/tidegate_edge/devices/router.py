@@ -1,27 +1,22 @@
-"""Which stream an event goes to, and what the log takes of a received message."""
+"""Turns received messages into events, and finds the stream of each. It does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Final
 
+from tidegate_edge.devices.event_time import time_of_properties
 from tidegate_edge.event_log.event import Event, EventBurst, Incoming
 from tidegate_wire.columns import distinct
 from tidegate_wire.mqtt.messages import Arrival, Burst
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
-from tidegate_wire.uplink.event import device_headers
-
-TIME_PROPERTY: Final = "time"
-"""The MQTT 5 user property in which a device says when an event happened."""
-
-EVENT_TIME_MS_MIN: Final = 946_684_800_000
-EVENT_TIME_MS_MAX: Final = 4_102_444_800_000
-"""The years 2000 to 2099: what lies outside is a clock that was never set, or seconds taken for milliseconds."""
+from tidegate_wire.uplink.event import HEADER_RETAIN, device_headers
 
 _BURST_MIN: Final = 4
 """Fewer events are encoded sooner one by one."""
+
+_ONLY_RETAINED: Final = ((HEADER_RETAIN, "1"),)
 
 TOPICS_REMEMBERED: Final = 8_192
 """Topics whose stream is remembered; then all are looked up again."""
@@ -69,8 +64,15 @@ class Router:
                 events += self._by_stream(one, now_ms)
             elif (stream := self.stream_of(one.topic)) is not None:
                 time_ms, headers = now_ms, None
-                if one.user_properties or one.content_type is not None:
-                    time_ms, headers = _event_time_ms(one.user_properties, now_ms), device_headers(one)
+                if (
+                    one.user_properties
+                    or one.content_type is not None
+                    or one.message_expiry_interval_s is not None
+                    or one.is_will
+                ):
+                    time_ms, headers = time_of_properties(one.user_properties) or now_ms, device_headers(one)
+                elif one.retain:
+                    headers = _ONLY_RETAINED
                 device, topic = one.client_id, one.topic
                 events.append(
                     Event(stream, device, topic, time_ms, now_ms, one.payload, one.packet_id, headers, one.dup)
@@ -93,26 +95,3 @@ class Router:
             if any(filter_matches(pattern, levels) for pattern in filters):
                 return stream
         return self._default_stream
-
-
-def _event_time_ms(properties: Sequence[tuple[str, str]], now_ms: int) -> int:
-    text = next((value for name, value in properties if name == TIME_PROPERTY), None)
-    if text is None:
-        return now_ms
-    time_ms = _parse_time_ms(text)
-    return now_ms if time_ms is None else time_ms
-
-
-def _parse_time_ms(text: str) -> int | None:
-    """Milliseconds since the Unix epoch, or ISO 8601 (UTC where no offset stands); None for anything else."""
-    try:
-        if text.isascii() and text.isdigit() and len(text) <= 13:
-            time_ms = int(text)
-        else:
-            moment = datetime.fromisoformat(text)
-            if moment.tzinfo is None:
-                moment = moment.replace(tzinfo=UTC)
-            time_ms = round(moment.timestamp() * 1000)
-    except (ValueError, OverflowError):
-        return None
-    return time_ms if EVENT_TIME_MS_MIN <= time_ms < EVENT_TIME_MS_MAX else None

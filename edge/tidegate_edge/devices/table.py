@@ -33,6 +33,8 @@ class DeviceTable:
         self._kept_ms: dict[str, int] = {}
         """When each was last written to the table `devices`."""
         self._forgotten: list[str] = []
+        self._clients: dict[str, str] = {}
+        """The client id of each device whose name came from a topic."""
 
     def restore(self, rows: Iterable[Row]) -> None:
         """Begin with the table `devices`."""
@@ -56,8 +58,9 @@ class DeviceTable:
                 changes.append((("devices", device), (time_ms,)))
         return changes
 
-    def note(self, heard: Heard) -> None:
-        """The group was stored."""
+    def note(self, heard: Heard, clients: Mapping[str, str] | None = None) -> None:
+        """The group was stored. `clients` has the client id of each device whose name came from a topic."""
+        self._clients.update(clients or ())
         counts, last_ms = self._counts, self._last_ms
         for device, (count, time_ms) in heard.items():
             counts[device] = counts.pop(device, 0) + count
@@ -65,6 +68,7 @@ class DeviceTable:
         for device in list(islice(counts, max(0, len(counts) - DEVICES_MAX))):
             del counts[device], last_ms[device]
             self._kept_ms.pop(device, None)
+            self._clients.pop(device, None)
             self._forgotten.append(device)
 
     def __len__(self) -> int:
@@ -75,7 +79,7 @@ class DeviceTable:
         return tuple(
             DeviceStatus(
                 name=device,
-                connected=device in connected,
+                connected=self._clients.get(device, device) in connected,
                 events=self._counts[device],
                 last_event_time_ms=self._last_ms[device],
             )

@@ -38,6 +38,8 @@ class ReceivedMessage:
     payload_format_indicator: int | None = None
     """0: bytes, 1: the payload is UTF-8."""
     message_expiry_interval_s: int | None = None
+    is_will: bool = False
+    """The broker published it for a client whose connection was lost."""
 
     @property
     def has_properties(self) -> bool:

@@ -1,12 +1,12 @@
 """How an event is laid out as a Kafka record. The edge writes it, the SDK reads it, everyone else moves bytes.
 
-key        the device (MQTT client id), UTF-8
+key        the device (its MQTT client id, or what the stream's `device_topic` finds), UTF-8
 value      the MQTT payload, untouched
 timestamp  event time, ms since the Unix epoch
 headers    `edge` the edge's id, `topic` the MQTT topic, `sequence` the edge's number for the event in its stream,
            `received` receive time in ms since the Unix epoch (numbers as decimal ASCII, so that any Kafka tool
-           shows them), `content-type` if the message has one, then the MQTT 5 user properties as they came; one that
-           would hide a header of ours has `user.` before its name
+           shows them), the `mqtt-` headers that apply, `content-type` if the message has one, then the MQTT 5 user
+           properties as they came; one that would hide a header of ours has `user.` before its name
 """
 
 from __future__ import annotations
@@ -26,9 +26,18 @@ HEADER_CONTENT_TYPE: Final = "content-type"
 HEADER_CLOCK: Final = "edge-clock"
 """Follows `received` while the edge's clock is known to be wrong: the ms that it is ahead, or `CLOCK_UNSET`."""
 CLOCK_UNSET: Final = "unset"
+HEADER_CLIENT: Final = "mqtt-client"
+"""The publisher's client id, if the key was taken from the topic."""
+HEADER_RETAIN: Final = "mqtt-retain"
+HEADER_WILL: Final = "mqtt-will"
+HEADER_EXPIRY: Final = "mqtt-expiry-s"
+MQTT_HEADERS: Final = frozenset({HEADER_RETAIN, HEADER_WILL, HEADER_EXPIRY})
+"""They describe the PUBLISH packet. A stream can turn them off."""
 
 USER_PREFIX: Final = "user."
-_TAKEN: Final = re.compile(r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock)")
+_TAKEN: Final = re.compile(
+    r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock|mqtt-(client|retain|will|expiry-s))"
+)
 """Our names, and those that the prefix makes of them: these get it once more, so that it can be undone."""
 
 EVENT_OVERHEAD_BYTES: Final = 170
@@ -60,8 +69,14 @@ def partition_for(key: str, partitions: int) -> int:
 
 def device_headers(message: ReceivedMessage) -> tuple[tuple[str, str], ...]:
     """The headers that follow the edge's own. A user property `content-type` stands in for a missing content type."""
-    headers = [] if message.content_type is None else [(HEADER_CONTENT_TYPE, message.content_type)]
-    free = None if headers else HEADER_CONTENT_TYPE
+    headers = [(HEADER_RETAIN, "1")] if message.retain else []
+    if message.is_will:
+        headers.append((HEADER_WILL, "1"))
+    if message.message_expiry_interval_s is not None:
+        headers.append((HEADER_EXPIRY, str(message.message_expiry_interval_s)))
+    if message.content_type is not None:
+        headers.append((HEADER_CONTENT_TYPE, message.content_type))
+    free = HEADER_CONTENT_TYPE if message.content_type is None else None
     for name, value in message.user_properties:
         headers.append((USER_PREFIX + name if name != free and _TAKEN.fullmatch(name) else name, value))
     return tuple(headers)
