@@ -1,4 +1,4 @@
-"""docs/how-to/sites.md is typed, from nothing, while the sites take events; none is lost, doubled or out of order."""
+"""Runs the pages on a secured gateway while the sites take events. No event may be lost, duplicated or reordered."""
 
 import json
 import re
@@ -8,7 +8,6 @@ import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 
@@ -18,12 +17,12 @@ from tests.support.certificates import Authority
 from tests.support.clock import JumpingClock
 from tests.support.fleet import fleet_of
 from tests.support.machines import is_quoted, steps_of
-from tests.support.markdown import programs_of
+from tests.support.markdown import how_to, programs_of
 from tests.support.peers import require_peer
 from tests.support.tmpfs import small_disk
 from tidegate_runtime.tls.identity import read_certificate
 
-PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "sites.md").read_text(encoding="utf-8")
+PAGE = how_to("secured-gateway", "sites", "device-certificates", "readers", "maintain-gateway", "revoke", "remove-site")
 MACHINES = {
     f"{kind}-{number}": f"10.0.{network}.{number}"
     for network, (kind, count) in enumerate({"core": 4, "plant": 10, "bridge": 2}.items())
@@ -35,7 +34,7 @@ EAGER = {"TIDEGATE_EDGE_RECONNECT_DELAY_S_MAX": 2, "TIDEGATE_EDGE_PRESENCE_INTER
 SCRAPED = {"core-1": 9103, "core-2": 9103, "core-4": 9103, "bridge-1": 9102, "bridge-2": 9102}
 OF_THE_HOST = ("disk_size_bytes", "elections_won_total", "produce_seconds_bucket")
 """Metrics that tell how full and how busy this machine is; test_alert_causes.py has their alerts."""
-SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## "))
+SECTIONS = dict(section.split("\n", 1) for section in re.split(r"\n##? ", PAGE))
 TROUBLES = dict(re.findall(r"(?m)^\| (.*) \| (.*) \|$(?!\n\|-)", SECTIONS["When something is wrong"]))
 """By cause, what the page says comes of it."""
 
@@ -392,7 +391,7 @@ BEFORE = {
 }
 """What happens before the command that has these words; below, after a section."""
 AFTER = {
-    "Add a site": sites_run,
+    "Add many sites": sites_run,
     "Renewal": all_show_new_certificates,
     "Back up and restore": only_what_no_backup_has_is_gone,
     "When something is wrong": all_goes_wrong,

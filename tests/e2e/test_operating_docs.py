@@ -21,7 +21,17 @@ from tidegate_edge.event_log.schema import PAGE_BYTES
 ROOT = Path(__file__).parents[2]
 PAGES = {
     name: next(ROOT.glob(f"docs/*/{name}.md")).read_text(encoding="utf-8")
-    for name in ("sizing", "install", "streams-and-groups", "removal", "cluster", "upgrade", "edge-disk", "alerts")
+    for name in (
+        "sizing",
+        "install",
+        "private-gateway",
+        "streams-and-groups",
+        "removal",
+        "cluster",
+        "upgrade",
+        "edge-disk",
+        "alerts",
+    )
 }
 TEXT = "\n".join(PAGES.values())
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]

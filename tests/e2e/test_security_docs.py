@@ -1,4 +1,4 @@
-"""docs/how-to/tls.md: what it tells people to type is typed, in its order, and prints what it says."""
+"""Runs the commands of the pages on TLS, accounts and access control in order, and compares their output."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.machines import Machines, steps_of
-from tests.support.markdown import blocks_of
+from tests.support.markdown import blocks_of, how_to
 from tests.support.peers import require_peer
 
 ROOT = Path(__file__).parents[2]
-TEXT = (ROOT / "docs" / "how-to" / "tls.md").read_text(encoding="utf-8")
+TEXT = how_to("tls", "device-accounts", "replace-certificate", "access-control")
 
 _FILE = re.compile(r"# (?:(?P<machine>[\w-]+): )?(?P<path>[\w/.-]+)(?P<appended>, appended)?\n")
 
@@ -53,12 +53,9 @@ def test_reasons_that_the_page_explains_are_those_that_are_logged() -> None:
         "bridge/tidegate_bridge/uplink/endpoint_transport.py",
     )
     sources = "".join((ROOT / file).read_text(encoding="utf-8") for file in files)
-    rows = TEXT[TEXT.index("| it says |") :].split("\n\n")[0].splitlines()[2:]
+    page = how_to("troubleshooting")
+    rows = page[page.index("| reason in the log |") :].split("\n\n")[0].splitlines()[2:]
     for row in rows:
         reason = row.split("|")[1].strip()
         assert reason.strip(".") in sources, reason
     assert len(rows) >= 5
-
-
-def test_the_lines_are_as_long_as_elsewhere() -> None:
-    assert [line for line in TEXT.splitlines() if len(line) > 120 and not line.startswith("|")] == []

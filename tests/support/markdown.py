@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 _FENCED = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _INDENTED = re.compile(r"^ {4}.*$", re.MULTILINE)
@@ -19,6 +20,12 @@ class Block:
 
     language: str
     text: str
+
+
+def how_to(*names: str) -> str:
+    """The text of these pages of docs/how-to, in this order."""
+    folder = Path(__file__).parents[2] / "docs" / "how-to"
+    return "\n".join((folder / f"{name}.md").read_text(encoding="utf-8") for name in names)
 
 
 def blocks_of(text: str) -> list[Block]:

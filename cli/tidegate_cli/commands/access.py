@@ -58,7 +58,7 @@ Examples:
   tidegate acl list --core 127.0.0.1:9092
   tidegate acl remove anna --all --core 127.0.0.1:9092
 
-Say what users and certificates may do. ACLs are in force on a closed core (docs/how-to/tls.md);
+Say what users and certificates may do. ACLs are in force on a closed core (docs/how-to/access-control.md);
 what none allows is refused.
 """
 

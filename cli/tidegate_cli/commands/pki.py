@@ -108,7 +108,7 @@ def issue(
             typer.echo(f"{setting} = {json.dumps(str(file.absolute()), ensure_ascii=False)}")
         if role is None and not has_node(directory):
             say(f"warning: no node here has --role node, so unless superusers is set, {name} may do all on the core")
-            say("hint: for an edge, type it again with --renew --role edge; docs/how-to/tls.md, 'Who may do what'")
+            say("hint: for an edge, type it again with --renew --role edge; see docs/how-to/access-control.md")
 
 
 def show(

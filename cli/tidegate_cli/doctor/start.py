@@ -80,7 +80,7 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
     own = read_certificate(identity.certificate)
     if not (superusers or own.role):
         found = "none: each certificate of tls_authorities that lacks `--role edge` reads and writes every stream"
-        remedy = "roles in certificates, or superusers: docs/how-to/tls.md, 'Close an open cluster'"
+        remedy = "roles in certificates, or superusers: docs/how-to/access-control.md, 'Close an open cluster'"
         return warning("access rules", found, remedy)
     try:
         check_is_node(own, superusers)

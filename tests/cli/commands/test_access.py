@@ -1,4 +1,4 @@
-"""`tidegate user` and `tidegate acl`, as docs/how-to/login.md types them, and with the mistakes that people make."""
+"""`tidegate user` and `tidegate acl`, as docs/how-to/users.md types them, and with the mistakes that people make."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 from tests.support.processes import wait_until
 from tidegate_cli.commands import make_app
 
-PAGE = (Path(__file__).parents[3] / "docs" / "how-to" / "login.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "how-to" / "users.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")

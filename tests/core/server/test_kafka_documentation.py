@@ -1,4 +1,4 @@
-"""docs/how-to/kafka.md names the APIs that are served, and the tools that tests run."""
+"""docs/reference/kafka.md names the APIs that are served, and the tools that tests run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.apache_kafka import POM, TOOLS
 from tidegate_core.protocol.versions import VERSIONS, Api
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs" / "how-to" / "kafka.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference" / "kafka.md").read_text(encoding="utf-8")
 TESTS = "".join(
     (ROOT / "tests" / "interop" / name).read_text(encoding="utf-8")
     for name in ("test_apache_kafka_tools.py", "test_kafka_acls.py")
