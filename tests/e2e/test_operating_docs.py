@@ -153,10 +153,10 @@ def test_the_severity_of_an_alert_is_the_one_in_the_rules() -> None:
 
 
 def test_the_extras_are_those_of_the_project_with_what_they_bring() -> None:
-    rows = dict(re.findall(r"^\| `(\w+)` \| .*? \|(.*)\|$", TEXT[TEXT.index("| extra |") :], re.MULTILINE))
+    rows = dict(re.findall(r"^\| `([\w-]+)` \| .*? \|(.*)\|$", TEXT[TEXT.index("| extra |") :], re.MULTILINE))
     extras = {name: words for name, words in PROJECT["optional-dependencies"].items() if name not in {"dev", "all"}}
     for name, requirements in extras.items():
-        plain = {re.split(r"[>=<]", one)[0] for one in requirements if not one.startswith("tidegate[")}
+        plain = {re.split(r"[>=<\[]", one)[0] for one in requirements if not one.startswith("tidegate[")}
         nested = {name for one in requirements for name in re.findall(r"tidegate\[(.*)\]", one)}
         named = set(re.findall(r"[\w-]+", rows[name])) - {"and"}
         assert named == plain | {each for one in nested for each in one.split(",")}, name
