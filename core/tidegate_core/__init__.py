@@ -1,1 +1,1 @@
-"""The replicated cluster of partitioned logs that speaks the Kafka protocol."""
+"""Implements the core: a replicated cluster of partitioned logs that speaks the Kafka protocol."""

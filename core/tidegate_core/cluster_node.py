@@ -1,4 +1,4 @@
-"""A core node without its socket: all its parts, put together. A simulator starts it on a network of its own."""
+"""Assembles a core node from its components, without the sockets, so that a simulator can supply the network."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tidegate_core.cluster.metadata.controller_link import ControllerLink, Produ
 from tidegate_core.cluster.metadata.image import NodeInfo
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
 from tidegate_core.cluster.replication.election.vote_store import VoteStore
-from tidegate_core.cluster.replication.placement.leader_balancer import LeaderBalancer, leave_politely
-from tidegate_core.cluster.replication.placement.node_health import Room
+from tidegate_core.cluster.replication.placement.leader_balancer import LeaderBalancer, hand_over_all
+from tidegate_core.cluster.replication.placement.node_health import DiskSpace
 from tidegate_core.cluster.replication.placement.quorum import VoterChanges
 from tidegate_core.cluster.replication.placement.reconciler import Reconciler
 from tidegate_core.cluster.replication.replicas import Change, ReplicaManager, ReplicationRules
@@ -65,7 +65,7 @@ _log = structlog.get_logger()
 
 
 class ClusterNode:
-    """Made by `start`; answers other nodes (`PeerHandler`)."""
+    """A running core node, created by `start`. It answers other nodes as their `PeerHandler`."""
 
     def __init__(self, node: Node, membership: Membership, info: NodeInfo, stack: AsyncExitStack) -> None:
         self.node = node
@@ -86,13 +86,11 @@ class ClusterNode:
         clock_ms: Callable[[], int],
         was_founded: bool,
     ) -> ClusterNode:
-        """Open everything under `data_dir`, which belongs to a cluster, and begin to take part.
+        """Open a data directory that belongs to a cluster, and start replicating.
 
-        `was_founded`: it belonged to the cluster before this start, so its votes have to be there.
-
-        Raises:
-            PartitionDamaged, BatchError: the metadata can't be read, and nobody else has it.
-            OSError: the disk.
+        `was_founded` means that it belonged to the cluster before this start, so its votes must exist. Raises
+        PartitionDamaged or BatchError if the metadata is unreadable and no other node has it, and OSError for disk
+        errors.
         """
         node_id = data_dir.node_id
         async with AsyncExitStack() as stack:
@@ -109,7 +107,7 @@ class ClusterNode:
                 votes,
                 network,
                 rules=_rules(settings),
-                room=Room(data_dir.path, settings.disk_free_bytes_min, asyncio.get_running_loop().time),
+                room=DiskSpace(data_dir.path, settings.disk_free_bytes_min, asyncio.get_running_loop().time),
                 seal=RollbackMarker(data_dir.path),
                 random=random,
                 wall_clock_ms=clock_ms,
@@ -189,16 +187,16 @@ class ClusterNode:
             return cls(node, membership, info, stack.pop_all())
 
     async def joined(self) -> None:
-        """Return when the cluster knows this node, and it has what it is to have."""
+        """Wait until this node is registered and has its assigned replicas."""
         await self.membership.register(self._info)
         await self.membership.metadata_caught_up()
 
     async def leave(self) -> None:
-        """Let other nodes lead what this one leads."""
-        await leave_politely(self.node.replicas, self.node.settings.shutdown_timeout_s)
+        """Transfer this node's leaderships to other nodes."""
+        await hand_over_all(self.node.replicas, self.node.settings.shutdown_timeout_s)
 
     async def close(self) -> None:
-        """Stop, and put everything on the disk."""
+        """Stop, and sync everything to disk."""
         await self._stack.aclose()
 
     async def handle(self, sender: NodeId, message: PeerRequest) -> PeerResponse:
@@ -233,7 +231,7 @@ def _is_controller(replicas: ReplicaManager, metadata: MetadataLog) -> bool:
 
 
 def _has_shared_metadata(logs: LogManager, data_dir: DataDir) -> bool:
-    """Whether others vote on the metadata, or did, so that this node took part in elections."""
+    """Return whether the metadata has or had other voters, which means that this node has taken part in elections."""
     partition = logs.partitions.get((METADATA_TOPIC, 0))
     return len(data_dir.founders) > 1 if partition is None else partition.identity.is_shared
 
@@ -241,14 +239,13 @@ def _has_shared_metadata(logs: LogManager, data_dir: DataDir) -> bool:
 async def _make_metadata(
     logs: LogManager, votes: VoteStore, data_dir: DataDir, *, is_alone: bool
 ) -> frozenset[Partition]:
-    """Make the metadata's log where there is none; returns it if it is a copy of what others have.
+    """Create the metadata log if it is missing. Return it if it must be fetched from other nodes.
 
-    It begins with the voters that the cluster began with, since those that followed are in the log. A copy must not
-    stand for election before it has them, nor may a node that had others begin anew alone.
+    The log starts with the founding voters, because later changes are among its records. It must not stand for election
+    before it has fetched those, and a node that once had peers must not start again alone.
 
-    Raises:
-        PartitionDamaged: it was there, and the node knows nobody to fetch it from.
-        StorageError: it can't be made.
+    Raises PartitionDamaged if the log was lost and no node is known to have it, and StorageError if it can't be
+    created.
     """
     partition = logs.partitions.get((METADATA_TOPIC, 0))
     lost: frozenset[Partition] = frozenset()
@@ -262,14 +259,14 @@ async def _make_metadata(
         founders = tuple(node for node, _ in data_dir.founders)
         partition = logs.create(METADATA_TOPIC, 0, METADATA_CONFIG, METADATA_TOPIC_ID, founders, stands_in=is_copy)
         lost = frozenset({partition}) if is_copy else lost
-    if votes.get(METADATA_KEY) is None:  # remembers that it was there
+    if votes.get(METADATA_KEY) is None:  # records that the log has existed
         may_vote = not partition.identity.stands_in
         await votes.save({METADATA_KEY: VoteState(LeaderEpoch(0), may_vote=may_vote)})
     return lost
 
 
 async def _pass_on(replicas: ReplicaManager, membership: Membership, groups: GroupService) -> None:
-    """Tell the metadata and the groups what became of the partitions that they are kept in."""
+    """Pass partition changes on to the metadata and the consumer groups."""
     while True:
         change, partition = await replicas.changes.get()
         try:

@@ -1,4 +1,4 @@
-"""What can go wrong with a partition and its disk. `kafka_error` is the name of the Kafka error a client is told.
+"""Defines the errors of partitions and their disks. `kafka_error` names the Kafka error that a client receives.
 
 TidegateError
 +-- PartitionError                  one partition refused or could not do what was asked
@@ -37,13 +37,13 @@ from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
 
 class PartitionError(TidegateError):
-    """One partition refused, or could not do, what was asked."""
+    """A partition refused or failed an operation."""
 
     kafka_error: ClassVar[str] = "UNKNOWN_SERVER_ERROR"
 
 
 class StorageError(PartitionError):
-    """The disk under a partition."""
+    """A partition's storage failed."""
 
     kafka_error = "KAFKA_STORAGE_ERROR"
 
@@ -57,7 +57,7 @@ class StorageFailed(StorageError):
 
 
 class PartitionDamaged(StorageError):
-    """Bytes that were synced once are gone or changed. Nothing was deleted; the message says where to look."""
+    """Synced data is missing or corrupt. Nothing was deleted, and the message says where the damage is."""
 
     exit_code = 5
 
@@ -78,13 +78,13 @@ class OffsetOutOfRange(PartitionError):
 
 
 class NotLeader(PartitionError):
-    """Another node leads the partition, or nobody does just now."""
+    """This node is not the partition's leader."""
 
     kafka_error = "NOT_LEADER_OR_FOLLOWER"
 
 
 class AppendRefused(PartitionError):
-    """The batch is not one this partition takes; nothing was written."""
+    """The partition does not accept the batch, and wrote nothing."""
 
 
 class CorruptBatchRefused(AppendRefused):
@@ -94,9 +94,9 @@ class CorruptBatchRefused(AppendRefused):
 
 
 class InvalidRecord(AppendRefused):
-    """A batch that is whole but not allowed here: several at once, a control batch, no key on a compacted topic.
+    """A valid batch that is not allowed: several at once, a control batch, or a missing key on a compacted topic.
 
-    `record_indexes` are the positions in the batch of the records that are to blame, where it is not the batch itself.
+    `record_indexes` holds the positions of the offending records, if the fault lies with single records.
     """
 
     kafka_error = "INVALID_RECORD"
@@ -119,7 +119,7 @@ class InvalidTimestamp(AppendRefused):
 
 
 class TransactionRefused(AppendRefused):
-    """The batch belongs to a transaction; there are none here."""
+    """The batch is transactional, and the core does not support transactions."""
 
     kafka_error = "INVALID_TXN_STATE"
 
@@ -131,17 +131,17 @@ class InvalidProducerEpoch(AppendRefused):
 
 
 class EarlierBatchMissing(AppendRefused):
-    """A batch before this one is missing, but only just now: the client has to send this one again.
+    """An earlier batch is missing but may still arrive, so the client should retransmit this one.
 
-    Of Kafka's errors that may pass, this is the one upon which no client does anything else, and which says that
-    nothing was written.
+    NOT_ENOUGH_REPLICAS is used because it is retriable, means that nothing was written, and makes no client do anything
+    but retry.
     """
 
     kafka_error = "NOT_ENOUGH_REPLICAS"
 
 
 class OutOfOrderSequence(AppendRefused):
-    """A batch before this one is missing and does not come, or this one overlaps others."""
+    """An earlier batch is missing and has not arrived in time, or this batch overlaps stored ones."""
 
     kafka_error = "OUT_OF_ORDER_SEQUENCE_NUMBER"
 
@@ -165,7 +165,7 @@ class PartitionExists(TidegateError):
 
 
 class CutOff(TidegateError):
-    """A client asks about the cluster a node that has not heard its controller for long: others know better."""
+    """The node is isolated from the controller, so the client must ask another node."""
 
 
 class InvalidLogConfig(ConfigError):

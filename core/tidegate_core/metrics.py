@@ -1,6 +1,6 @@
-"""What a core node shows of itself: metrics for Prometheus, and whether it can serve (docs/reference/metrics.md).
+"""Reports a core node's Prometheus metrics and readiness (docs/reference/metrics.md).
 
-Everything is read from where it is kept anyway, when somebody asks.
+The values are read from the node's components when they are scraped.
 """
 
 from __future__ import annotations
@@ -22,99 +22,107 @@ from tidegate_runtime.observability.metric import Metric, Readiness, Reading, Sa
 from tidegate_wire.kafka.messages import ErrorCode
 
 GROUP_OFFSETS_MAX: Final = 2_000
-"""Committed offsets that are shown, one time series each; any client can make groups, and Prometheus keeps every name
-that it ever saw for days. A hundred groups that read twenty partitions fit."""
+"""The most committed offsets to export, one time series each.
+
+Any client can create groups, and Prometheus keeps every series for days. The limit fits a hundred groups that read
+twenty partitions.
+"""
 
 PARTITIONS_PER_TURN: Final = 200
-"""Partitions that are read before everything else gets its turn: about two milliseconds."""
+"""How many partitions are read before yielding to the event loop, which takes about 2 ms."""
 
 _PARTITION: Final = ("topic", "partition")
 
 PARTITION_LOG_START: Final = gauge(
-    "tidegate_core_partition_log_start_offset", "The first offset that can be read, of each replica here.", *_PARTITION
+    "tidegate_core_partition_log_start_offset", "First readable offset of each replica on this node.", *_PARTITION
 )
 PARTITION_LOG_END: Final = gauge(
-    "tidegate_core_partition_log_end_offset", "One after the last record written, of each replica here.", *_PARTITION
+    "tidegate_core_partition_log_end_offset",
+    "Offset after the last record written to each replica on this node.",
+    *_PARTITION,
 )
 PARTITION_HIGH_WATERMARK: Final = gauge(
-    "tidegate_core_partition_high_watermark", "One after the last record that a majority has on disk.", *_PARTITION
+    "tidegate_core_partition_high_watermark", "Offset after the last record that a majority has on disk.", *_PARTITION
 )
 PARTITION_SIZE: Final = gauge(
-    "tidegate_core_partition_size_bytes", "Bytes of all segments, of each replica here.", *_PARTITION
+    "tidegate_core_partition_size_bytes", "Size on disk of each replica on this node.", *_PARTITION
 )
 PARTITION_IS_LEADER: Final = gauge(
     "tidegate_core_partition_is_leader", "1 on the node that leads the partition, 0 on those that follow.", *_PARTITION
 )
 PARTITION_LEADER_EPOCH: Final = gauge(
-    "tidegate_core_partition_leader_epoch", "Grows with each election of the partition.", *_PARTITION
+    "tidegate_core_partition_leader_epoch", "Leader epoch, which increases with each election.", *_PARTITION
 )
 PARTITION_REPLICAS_BEHIND: Final = gauge(
     "tidegate_core_partition_replicas_behind",
-    "Replicas that have not had everything for 10 s; shown by the leader.",
+    "Replicas that have not been fully caught up for 10 s. Reported by the leader.",
     *_PARTITION,
 )
 PARTITION_LOST_RECORDS: Final = gauge(
     "tidegate_core_partition_lost_records",
-    "Records that damage took from a partition without other replicas, until what was set aside is removed.",
+    "Records of an unreplicated partition that were lost to damage. Resets when the .damaged file is removed.",
     *_PARTITION,
 )
 LEADERLESS_PARTITIONS: Final = gauge(
-    "tidegate_core_leaderless_partitions", "Partitions of the cluster of which this node knows no leader."
+    "tidegate_core_leaderless_partitions", "Partitions in the cluster for which this node knows no leader."
 )
 FAILED_PARTITIONS: Final = gauge(
-    "tidegate_core_failed_partitions", "Replicas here that take nothing, since their disk failed or they are damaged."
+    "tidegate_core_failed_partitions", "Replicas on this node that refuse writes after a disk failure or damage."
 )
-REPLICAS: Final = gauge("tidegate_core_replicas", "Replicas here, by their state in Raft.", "role")
+REPLICAS: Final = gauge("tidegate_core_replicas", "Replicas on this node, by Raft role.", "role")
 ELECTIONS_WON: Final = counter(
-    "tidegate_core_elections_won_total", "Elections of any partition that this node won since its start."
+    "tidegate_core_elections_won_total", "Partition elections that this node has won since it started."
 )
 DISK_FROM_THE_PAST: Final = counter(
     "tidegate_core_disk_from_the_past_total",
-    "Times that this node's disk was found to be a copy, or to lack what it had confirmed.",
+    "Times that this node's disk was found to be rolled back: a restored copy, or missing acknowledged records.",
 )
 RECORDS_DIVERGED: Final = counter(
     "tidegate_core_records_diverged_total",
-    "Records that were committed here and missing at a later leader; they are kept in files of their own.",
+    "Records that were committed on this node but missing at a later leader. They are saved in .diverged files.",
 )
 IS_CONTROLLER: Final = gauge("tidegate_core_is_controller", "1 on the node that leads the cluster's metadata.")
 HEARS_CONTROLLER: Final = gauge(
-    "tidegate_core_hears_controller", "1 while the metadata's leader is known to this node and answers it."
+    "tidegate_core_hears_controller", "1 while this node is the controller or is in contact with it."
 )
 IS_CUT_OFF: Final = gauge(
-    "tidegate_core_is_cut_off", "1 while this node turns clients away, since others know better who leads what."
+    "tidegate_core_is_cut_off", "1 while this node is isolated from the controller and disconnects clients."
 )
-NODES: Final = gauge("tidegate_core_registered_nodes", "Nodes that the cluster's metadata knows.")
+NODES: Final = gauge("tidegate_core_registered_nodes", "Nodes that are registered in the cluster's metadata.")
 REQUEST_SECONDS: Final = histogram(
     "tidegate_core_request_seconds",
-    "From a client's whole request to its answer; a Fetch that waits for records waits in here.",
+    "Time from receiving a client's request to its response, including a Fetch's wait for records.",
     "api",
 )
 REQUEST_ERRORS: Final = counter(
-    "tidegate_core_request_errors_total", "Answers with an error, by its name in the Kafka protocol.", "api", "error"
+    "tidegate_core_request_errors_total", "Responses with an error, by Kafka error name.", "api", "error"
 )
 REQUEST_BYTES: Final = counter(
-    "tidegate_core_request_bytes_total", "Bytes of clients' requests; of Produce, what is written.", "api"
+    "tidegate_core_request_bytes_total", "Bytes of client requests. For Produce, this is the write traffic.", "api"
 )
 RESPONSE_BYTES: Final = counter(
-    "tidegate_core_response_bytes_total", "Bytes of answers but for Produce's; of Fetch, what is read.", "api"
+    "tidegate_core_response_bytes_total",
+    "Bytes of responses, except to Produce. For Fetch, this is the read traffic.",
+    "api",
 )
-REQUEST_MEMORY: Final = gauge("tidegate_core_request_memory_bytes", "Bytes of requests that are not answered yet.")
-RESPONSE_MEMORY: Final = gauge("tidegate_core_response_memory_bytes", "Bytes of answers that are not sent yet.")
+REQUEST_MEMORY: Final = gauge("tidegate_core_request_memory_bytes", "Memory held by unanswered requests.")
+RESPONSE_MEMORY: Final = gauge("tidegate_core_response_memory_bytes", "Memory held by unsent responses.")
 CONNECTIONS: Final = gauge(
     "tidegate_core_connections",
-    "Open connections: of clients, of other nodes, or of who has asked nothing yet.",
+    "Open connections from clients, from other nodes, and from peers that have sent no request yet.",
     "kind",
 )
 CONNECTIONS_REFUSED: Final = counter(
-    "tidegate_core_connections_refused_total", "Connections closed for what they sent, or since there were too many."
+    "tidegate_core_connections_refused_total", "Connections closed because of invalid input or the connection limit."
 )
-SYNC_SECONDS: Final = histogram("tidegate_core_sync_seconds", "How long the disk took to sync what a partition wrote.")
+SYNC_SECONDS: Final = histogram("tidegate_core_sync_seconds", "Time to sync a partition's writes to disk.")
 SCRUBBED: Final = counter(
-    "tidegate_core_scrubbed_bytes_total", "Bytes of logs that were read again and compared with their CRCs."
+    "tidegate_core_scrubbed_bytes_total", "Bytes of logs that the background scrub has verified against their CRCs."
 )
-SCRUB_PASSES: Final = counter("tidegate_core_scrub_passes_total", "Times that everything on this node was read again.")
+SCRUB_PASSES: Final = counter("tidegate_core_scrub_passes_total", "Completed scrub passes over all logs on this node.")
 SCRUB_DAMAGE: Final = counter(
-    "tidegate_core_scrub_damage_total", "Damaged segments that this or a read found; they are fetched anew, or mended."
+    "tidegate_core_scrub_damage_total",
+    "Damaged segments found by the scrub or by a read. They are fetched again or repaired.",
 )
 DISK_FREE: Final = gauge("tidegate_core_disk_free_bytes", "Free space on the file system of the data directory.")
 DISK_SIZE: Final = gauge("tidegate_core_disk_size_bytes", "Size of the file system of the data directory.")
@@ -122,7 +130,7 @@ GROUPS: Final = gauge("tidegate_core_groups", "Consumer groups that this node co
 GROUP_MEMBERS: Final = gauge("tidegate_core_group_members", "Members of all groups that this node coordinates.")
 GROUP_OFFSET: Final = gauge(
     "tidegate_core_group_committed_offset",
-    "The next record that a group will read, as it committed it; shown by the group's coordinator.",
+    "Next offset that a group will read, as committed. Reported by the group's coordinator.",
     "group",
     *_PARTITION,
 )
@@ -169,11 +177,11 @@ METRICS: Final = (
     GROUP_OFFSET,
     GROUP_OFFSETS_LEFT_OUT,
 )
-"""All of them."""
+"""All metrics of a core node."""
 
 
 class CoreMetrics:
-    """One node, as the endpoint sees it. It can be asked from the start, when there is no `server.node` yet."""
+    """Reads one node's metrics and readiness. It also works during startup, before `server.node` exists."""
 
     part: Final = "core"
 
@@ -182,7 +190,7 @@ class CoreMetrics:
         self._data_dir = data_dir
 
     async def read(self) -> list[Reading]:
-        """All of its metrics; without those of partitions, requests and groups until the node found its cluster."""
+        """Return all metrics. Those of partitions, requests and groups appear once the node has joined its cluster."""
         disk = await asyncio.to_thread(shutil.disk_usage, self._data_dir)
         context = self._server.context
         readings = [
@@ -203,13 +211,13 @@ class CoreMetrics:
         return readings
 
     async def readiness(self) -> Readiness:
-        """Whether clients can be served: the node takes part in its cluster, and hears the controller."""
+        """Report whether the node can serve clients, which requires membership and contact with the controller."""
         node = self._server.node
         if node is None:
             return Readiness(missing=("the node has not found its cluster yet: is a majority of the voters up?",))
         missing = []
         if not node.replicas.hears_controller:
-            missing.append("no controller is heard: the metadata has no leader, or this node is cut off from it")
+            missing.append("no contact with a controller: the metadata has no leader, or this node can't reach it")
         if node.node_id not in node.image.nodes:
             missing.append("the cluster's metadata does not know this node yet")
         failed = [hosted.partition for hosted in node.replicas.hosted_replicas if hosted.partition.failure is not None]
@@ -259,7 +267,7 @@ def _of_requests(node: Node) -> list[Reading]:
 
 
 def _api_name(api_key: int) -> str:
-    """By Kafka's name for it, as `ListOffsets`."""
+    """Return Kafka's name for an API, such as `ListOffsets`."""
     return "".join(word.capitalize() for word in Api(api_key).name.split("_"))
 
 
@@ -337,5 +345,5 @@ async def _of_partitions(node: Node) -> list[Reading]:
 def _replicas_behind(node: Node, hosted: HostedReplica) -> int:
     replicas = node.replicas
     return sum(
-        voter != node.node_id and not replicas.followers.is_in_step(hosted, voter) for voter in hosted.partition.voters
+        voter != node.node_id and not replicas.followers.is_in_sync(hosted, voter) for voter in hosted.partition.voters
     )

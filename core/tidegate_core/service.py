@@ -1,4 +1,4 @@
-"""`run(settings)`: a core node from its start to its end."""
+"""Runs a core node from startup to shutdown."""
 
 from __future__ import annotations
 
@@ -31,14 +31,13 @@ _log = structlog.get_logger()
 
 
 async def run(settings: CoreSettings) -> None:
-    """Serve until cancelled, then hand over what this node leads, and shut down cleanly.
+    """Serve until cancelled, then transfer this node's leaderships and shut down cleanly.
 
     Raises:
-        DataDirError: the data directory is another node's or cluster's, too new, or in use.
-        PartitionDamaged, BatchError: the metadata log can't be read, and nobody else has it.
-        ConfigError: the address can't be listened on, a file of the TLS identity can't be used, or the id or the voters
-            are not what the other nodes know.
-        OSError: the disk.
+    - DataDirError if the data directory is another node's or cluster's, too new, or in use.
+    - PartitionDamaged or BatchError if the metadata log is unreadable and no other node has it.
+    - ConfigError if the address or a TLS file is unusable, or the id or voters conflict with the other nodes.
+    - OSError if the disk fails.
     """
     node_id = NodeId(settings.node_id)
     data_dir = DataDir.claim(settings.data_dir, node_id=node_id)
@@ -97,7 +96,7 @@ async def run(settings: CoreSettings) -> None:
         further = {"listeners": {name: str(at) for name, at in listeners.items()}} if listeners else {}
         keep_freed_buffers()
         gc.collect()
-        gc.freeze()  # what is there by now stays: later collections, which hold up everything, need not look at it
+        gc.freeze()  # exclude long-lived objects from later collections, which block the event loop
         announce_ready(
             settings.ready_file, listen=str(listening), node_id=settings.node_id, metrics=metrics_at, **further
         )

@@ -1,4 +1,4 @@
-"""Everything about a core node that can be set."""
+"""Defines and validates the settings of a core node."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _LISTENER = re.compile(r"([\w-]{1,64})=(?:((?:sasl_)?(?:plaintext|ssl))://)?([^/
 
 
 class Listener(NamedTuple):
-    """One way into a node."""
+    """An address on which a node accepts connections."""
 
     name: str
-    """The same on every node; empty for `listen`, the only one at which other nodes are heard."""
+    """The same on every node. Empty for `listen`, the only listener that accepts requests from other nodes."""
     address: Address
     advertised: Address
     is_tls: bool
@@ -35,7 +35,7 @@ class Listener(NamedTuple):
 
 
 def _parse_listeners(setting: str, entries: Iterable[str]) -> dict[str, tuple[str, Address]]:
-    """Protocol, if any, and address by name."""
+    """Return each listener's protocol, if any, and address, by name."""
     parsed = {}
     for entry in entries:
         match = _LISTENER.fullmatch(entry)
@@ -94,132 +94,143 @@ def _check_topic_settings(settings: dict[str, str]) -> dict[str, str]:
 
 
 class CoreSettings(BaseModel):
-    """A core node: who it is, where it listens, where its data is, and its limits."""
+    """The settings of a core node: its identity, listeners, data directory and limits."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    node_id: int = Field(default=1, ge=0, le=2**31 - 1, description="This node's number in the cluster.")
+    node_id: int = Field(default=1, ge=0, le=2**31 - 1, description="This node's id, unique in the cluster.")
     listen: Annotated[str, AfterValidator(_check_address)] = Field(
         default="127.0.0.1:9092", description="HOST:PORT to listen on; port 0 takes a free one."
     )
     advertise: Annotated[str, AfterValidator(_check_address)] | None = Field(
         default=None,
-        description="HOST:PORT that clients are told to connect to; by default where the node listens, as for port 0.",
+        description=(
+            "HOST:PORT that clients are told to connect to. By default, and for port 0, it follows the listen address."
+        ),
     )
     listeners: tuple[str, ...] = Field(
         default=(),
-        description="Further ways in for clients, each NAME=PROTOCOL://HOST:PORT, with the same names on every node: "
-        "sasl_ssl or sasl_plaintext for users with passwords, ssl for certificates, or plaintext.",
+        description=(
+            "Additional client listeners, each NAME=PROTOCOL://HOST:PORT, with the same names on every node. "
+            "PROTOCOL is sasl_ssl or sasl_plaintext (passwords), ssl (certificates), or plaintext."
+        ),
     )
     advertised_listeners: tuple[str, ...] = Field(
         default=(),
-        description="NAME=HOST:PORT that the clients of each of listeners are told; by default where it listens.",
+        description="NAME=HOST:PORT to advertise for each of listeners. The default is its listen address.",
     )
     data_dir: Path = Field(description="Directory for all data of this node.")
     voters: Annotated[tuple[str, ...], AfterValidator(_check_voters)] = Field(
         default=(),
-        description="ID@HOST:PORT of the nodes that vote on the metadata when the cluster begins, the same on every "
-        "node; empty for a cluster of this node alone. Later it is where a node looks for its cluster, and one of them "
-        "is enough.",
+        description=(
+            "ID@HOST:PORT of the initial metadata voters, the same on every node. Empty for a single-node cluster. "
+            "Once the cluster exists, a node only uses this list to find it, and one reachable entry is enough."
+        ),
     )
     tls_certificate: Path | None = Field(
         default=None,
-        description="This node's certificate (PEM); with it, clients and nodes connect in TLS, and show certificates.",
+        description="This node's certificate (PEM). With it, clients and nodes must connect with mutual TLS.",
     )
     tls_key: Path | None = Field(default=None, description="The key of tls_certificate (PEM, no passphrase).")
-    tls_authorities: Path | None = Field(
-        default=None, description="The authorities (PEM) whose certificates this node believes."
-    )
+    tls_authorities: Path | None = Field(default=None, description="The CA certificates (PEM) that this node trusts.")
     superusers: Annotated[tuple[str, ...], AfterValidator(_check_superusers)] = Field(
         default=(),
-        description="Users and names in certificates that may do everything, the same on every node: core nodes and "
-        "administrators. Others may do what ACLs allow. Empty: the roles in certificates count if "
-        "this node's has one, and else everybody but edges may do everything.",
+        description=(
+            "User and certificate names with full access (core nodes and administrators), the same on every node. "
+            "ACLs apply to all others. If empty, certificate roles apply when this node's certificate has one, and "
+            "otherwise every client except an edge has full access."
+        ),
     )
     join: Annotated[str, AfterValidator(_check_address)] | None = Field(
         default=None,
         examples=["bridge.example:8884"],
         description="HOST:PORT of a bridge's join_listen, at which this node renews its certificate.",
     )
-    ready_file: Path | None = Field(default=None, description="File to write, as JSON, once the node serves.")
+    ready_file: Path | None = Field(default=None, description="JSON file to write once the node is ready.")
     metrics_listen: Annotated[str, AfterValidator(_check_address)] | None = Field(
         default=None,
-        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, in clear text; unset: not served.",
+        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, without TLS. Not served if unset.",
     )
 
     auto_create_topics: bool = Field(
-        default=True, description="Make a topic when a client first asks for it, as Kafka does by default."
+        default=True, description="Create a topic when a client first asks for it, as Kafka does by default."
     )
     default_partitions: int = Field(
-        default=4, ge=1, le=1000, description="Partitions of a topic for which no number was given."
+        default=4, ge=1, le=1000, description="Default number of partitions for a new topic."
     )
     offsets_partitions: int = Field(
-        default=8, ge=1, le=1000, description="Partitions of __consumer_offsets; fixed once the topic is there."
+        default=8, ge=1, le=1000, description="Partitions of __consumer_offsets. Fixed once that topic exists."
     )
     partitions_max: int = Field(
         default=4000,
         ge=1,
-        description="Partitions on this node in all; each takes memory, time at the start, and open files.",
+        description="Most partitions on this node. Each takes memory, startup time and open files.",
     )
     topic_defaults: Annotated[dict[str, str], AfterValidator(_check_topic_settings)] = Field(
         default_factory=dict,
-        description="Settings of topics that were given none of their own, by Kafka's names (retention.ms, ...).",
+        description="Default topic settings, under Kafka's names (retention.ms, ...).",
     )
 
     default_replication_factor: int = Field(
-        default=3, ge=1, le=7, description="Replicas of a topic for which no number was given; fewer on fewer nodes."
+        default=3, ge=1, le=7, description="Default number of replicas for a new topic, capped at the number of nodes."
     )
     election_timeout_ms: int = Field(
         default=1000,
         ge=100,
         le=60_000,
-        description="A node that is not heard for this long is replaced as the leader of its partitions.",
+        description="A node that is silent for this long is replaced as the leader of its partitions.",
     )
     heartbeat_interval_ms: int = Field(
         default=250,
         ge=10,
         validation_alias=AliasChoices("heartbeat_interval_ms", "heartbeat_ms"),
-        description="How long a follower's fetch waits when there is nothing new: at most a third of the election "
-        "timeout.",
+        description="How long a follower's fetch waits for records. At most a third of the election timeout.",
     )
     watchdog: bool = Field(
         default=True,
-        description="In a cluster, a second process closes this node's connections while it hangs, so that clients "
-        "turn to the others at once.",
+        description=(
+            "In a cluster, run a second process that closes this node's connections while it hangs, so that clients "
+            "fail over at once."
+        ),
     )
     recovery_bytes_per_s: int = Field(
         default=64 * MIB,
         ge=MIB,
-        description="How fast this node sends records to replicas that are far behind, so that new records get by.",
+        description="Rate limit for replicas that lag far behind, which leaves bandwidth for new records.",
     )
     disk_free_bytes_min: int = Field(
         default=256 * MIB,
         ge=0,
-        description="A node with less free disk lets others lead its partitions that have more; if none has, it goes "
-        "on until its disk is full, and then still serves reads.",
+        description=(
+            "With less free disk space, a node transfers its leaderships to nodes that have more. If none has, it "
+            "continues until its disk is full, and then serves only reads."
+        ),
     )
     scrub_bytes_per_s: int = Field(
         default=4 * MIB,
         ge=0,
         validation_alias=AliasChoices("scrub_bytes_per_s", "scrub_bytes_per_second"),
-        description="How fast this node reads its logs through to find flipped bits: 10 GB in 40 minutes; 0 is never.",
+        description=(
+            "How fast this node rereads its logs to find corruption. The default covers 10 GB in 40 minutes. 0 "
+            "disables it."
+        ),
     )
     shutdown_timeout_s: float = Field(
-        default=5.0, ge=0, description="How long a node that is told to stop waits for others to lead its partitions."
+        default=5.0, ge=0, description="How long a stopping node waits for other nodes to take over its partitions."
     )
 
     connections_max: int = Field(
         default=5000,
         ge=1,
-        description="Client connections at once; more are closed when they first ask something. Nodes do not count.",
+        description=("Most client connections at once; more are closed at their first request. Nodes do not count."),
     )
     connection_idle_s: float = Field(
-        default=600, gt=0, description="Close a connection on which nothing was asked for this long, as Kafka does."
+        default=600, gt=0, description="Close a connection that has been idle for this long, as Kafka does."
     )
     connection_stall_s: float = Field(
         default=30,
         gt=0,
-        description="Close a connection whose request stops half-way, or whose answer is not taken, for this long.",
+        description="Close a connection that stalls for this long while sending a request or reading a response.",
     )
     request_bytes_max: int = Field(
         default=100 * MIB,
@@ -228,22 +239,25 @@ class CoreSettings(BaseModel):
         description="The largest request, as Kafka's socket.request.max.bytes.",
     )
     requests_in_flight_max: int = Field(
-        default=200, ge=1, description="Requests of one connection that may wait for their answers; then reading stops."
+        default=200, ge=1, description="Most unanswered requests per connection. Reading pauses at this limit."
     )
     connection_bytes_max: int = Field(
         default=32 * MIB,
         ge=1024,
-        description="Bytes of requests that one connection may have waiting, one request excepted; then reading stops.",
+        description=(
+            "Most bytes of unanswered requests per connection, unless one request is larger. Reading pauses at this "
+            "limit."
+        ),
     )
     memory_bytes_max: int = Field(
         default=512 * MIB,
         ge=MIB,
-        description="Memory for requests and answers of all connections; above it reading stops until some are done.",
+        description="Memory for the requests and responses of all connections. Reading pauses at this limit.",
     )
     fetch_bytes_max: int = Field(
         default=8 * MIB,
         ge=1024,
-        description="The largest answer to one Fetch, one batch excepted, whatever the client would take.",
+        description="The largest Fetch response, whatever the client asks for, unless one batch is larger.",
     )
     fetch_wait_ms_max: int = Field(default=60_000, ge=0, description="The longest a Fetch may wait for records.")
 
@@ -252,9 +266,11 @@ class CoreSettings(BaseModel):
         ge=0,
         description="How long an empty group waits for more members before its first assignment (KIP-134).",
     )
-    group_members_max: int = Field(default=1000, ge=1, description="Members of one consumer group.")
+    group_members_max: int = Field(default=1000, ge=1, description="Most members in one consumer group.")
     groups_max: int = Field(
-        default=10_000, ge=1, description="Groups in one partition of __consumer_offsets; any client can make one."
+        default=10_000,
+        ge=1,
+        description="Most groups per partition of __consumer_offsets. Any client can create a group.",
     )
     group_session_timeout_ms_min: int = Field(
         default=6_000,
@@ -271,8 +287,10 @@ class CoreSettings(BaseModel):
     offsets_retention_minutes: int = Field(
         default=10_080,
         ge=1,
-        description="How long a group without members is kept at least. One with offsets stays as long as its topics, "
-        "unless its coordinator holds more than half of groups_max.",
+        description=(
+            "The minimum time to keep a group without members. A group with offsets is kept as long as its topics, "
+            "unless its coordinator holds more than half of groups_max."
+        ),
     )
 
     # Former names.
@@ -283,7 +301,7 @@ class CoreSettings(BaseModel):
 
     @property
     def tls_identity(self) -> TlsIdentity | None:
-        """Who this node is in TLS; None: it speaks plain text."""
+        """This node's TLS identity, or None if it does not use TLS."""
         return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
 
     @cached_property
@@ -299,7 +317,7 @@ class CoreSettings(BaseModel):
 
     @property
     def further_listeners(self) -> list[Listener]:
-        """Those of `listeners`; one that names no protocol has that of `listen`."""
+        """The listeners from `listeners`. One without a protocol uses that of `listen`."""
         listening = _parse_listeners("listeners", self.listeners)
         told = _parse_listeners("advertised_listeners", self.advertised_listeners)
         if unknown := told.keys() - listening.keys():
@@ -338,7 +356,8 @@ class CoreSettings(BaseModel):
     def _check_heartbeat(self) -> CoreSettings:
         if self.heartbeat_interval_ms * 3 > self.election_timeout_ms:
             raise ValueError(
-                "heartbeat_interval_ms is above a third of election_timeout_ms: one late answer would end a leader"
+                "heartbeat_interval_ms is above a third of election_timeout_ms: one late response would trigger "
+                "an election"
             )
         return self
 

@@ -103,7 +103,7 @@ def test_a_node_is_copied_under_load_and_mistakes_change_nothing(tmp_path):
         finally:
             copied.set()
             load.join()
-        assert "is there already" in typed("cluster", "backup", backup, "--config", config, code=2)
+        assert "already exists" in typed("cluster", "backup", backup, "--config", config, code=2)
         assert "holds no node" in typed("cluster", "backup", backup, "--data-dir", tmp_path / "none", code=2)
         assert "lies in the data" in typed("cluster", "backup", data_dir / "copy", "--config", config, code=2)
         assert "a node runs" in typed("cluster", "restore", backup, "--config", config, "--replace", code=2)
@@ -118,9 +118,9 @@ def test_a_node_is_copied_under_load_and_mistakes_change_nothing(tmp_path):
             data[65] ^= 1
             segment.write_bytes(data)
         files = sorted(data_dir.rglob("*"))
-        assert "not as it was" in typed("cluster", "restore", rotten, "--config", config, "--replace", code=5)
+        assert "is damaged" in typed("cluster", "restore", rotten, "--config", config, "--replace", code=5)
         assert sorted(data_dir.rglob("*")) == files
-        assert "not as it was" in typed("cluster", "backup", tmp_path / "second", "--config", config, code=5)
+        assert "is damaged" in typed("cluster", "backup", tmp_path / "second", "--config", config, code=5)
         assert not list((tmp_path / "second").iterdir())
 
         typed("cluster", "restore", backup, "--config", config, "--replace")

@@ -68,7 +68,7 @@ def test_a_node_that_dies_and_a_majority_that_is_gone_are_seen(observed_cluster:
     cluster.kill(second)
     wait_until(lambda: not observed.is_ready(first), 20, "the last node is not ready")
     _, fields = readiness(observed.metrics[first])
-    assert "no controller is heard" in fields["missing"][0]
+    assert "no contact with a controller" in fields["missing"][0]
     assert get(observed.metrics[first], "/healthz").status == 200
     wait_until(lambda: observed.value(first, "is_cut_off") == 1, 20, "it turns clients away")
     wait_until(lambda: observed.value(first, "leaderless_partitions") > 0, 60, "it knows no leader")

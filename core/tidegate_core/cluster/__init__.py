@@ -1,1 +1,1 @@
-"""The floor on which nodes agree: metadata, consumer groups, replication."""
+"""Coordinates the nodes of a cluster: metadata, consumer groups, replication and backups."""

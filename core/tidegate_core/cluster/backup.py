@@ -1,10 +1,10 @@
-"""Copies a node's data directory while it runs, puts such a copy back, and says what a set of copies lacks.
+"""Backs up a running node's data directory, restores it, and reports what a set of backups is missing.
 
     BACKUP/node-N/               as the data directory, each partition as a crash would have left it
     BACKUP/node-N/backup.json    whose it is, of when, how far each log goes, and the CRC-32C of each file
 
-The copies of a cluster need not be of one moment. A restored node finds its seal broken and votes only where all
-replicas agree (docs/adr/0023), so each partition is led by whichever copy has most of it.
+The nodes need not be backed up at the same moment. A restored node detects the rollback and votes only in unanimous
+elections (docs/adr/0023), so the replica with the longest log leads each partition.
 """
 
 from __future__ import annotations
@@ -47,31 +47,31 @@ MANIFEST_NAME: Final = "backup.json"
 
 TRIES: Final = 8
 RETRY_S: Final = 0.1
-"""For a partition that was cut or compacted while it was copied."""
+"""The pause before copying a partition again that was truncated or compacted during the copy."""
 
 _CHUNK_BYTES: Final = 1024 * 1024
 _METADATA: Final = f"{METADATA_TOPIC}-0"
 _COPIED_FIRST: Final = ("__consumer_offsets-", f"{PRODUCERS_STREAM}-")
-"""They say how far readers and edges have got, which must not be beyond what the copy has of the streams."""
+"""These record the progress of consumers and edges, which must not be ahead of the copied streams."""
 _PASSING: Final = frozenset({PARTIAL_SUFFIX, DELETED_SUFFIX, CLEANED_SUFFIX})
 _NAMED_MAX: Final = 8
 
 
 @dataclass(slots=True)
 class LogCopy:
-    """How far the copy of one partition goes."""
+    """The extent of one partition's log in a backup."""
 
     topic_id: str
     last_epoch: int = -1
     end_offset: int = 0
     records: int = 0
     controls: list[int] = field(default_factory=list)
-    """The offsets that are no records for clients."""
+    """The offsets of control records, which clients never see."""
 
 
 @dataclass(slots=True, kw_only=True)
 class NodeCopy:
-    """The manifest. Partitions are named as their directories."""
+    """The manifest of one node's backup. Partitions are named after their directories."""
 
     cluster_id: str
     node_id: int
@@ -85,12 +85,12 @@ class NodeCopy:
 
     @property
     def name(self) -> str:
-        """Of its folder in the backup."""
+        """The name of its folder in the backup."""
         return f"node-{self.node_id}"
 
     @property
     def moment(self) -> str:
-        """`time_ms` for people."""
+        """`time_ms` as readable text."""
         return f"{datetime.fromtimestamp(self.time_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
@@ -98,11 +98,10 @@ class NodeCopy:
 
 
 def back_up(data_dir: Path, backup: Path) -> NodeCopy:
-    """Copy a node into its folder of `backup`, which appears whole or not at all. Every batch is checked.
+    """Copy a node into its folder in `backup`, verifying every batch. The folder appears atomically.
 
-    Raises:
-        ConfigError: it is no node's directory, the copy is there already, or a file can't be read or written.
-        IntegrityError: a log is damaged.
+    Raises ConfigError if `data_dir` is not a node's, the copy exists, or a file can't be read or written. Raises
+    IntegrityError if a log is damaged.
     """
     with _file_errors(f"{data_dir} can't be copied to {backup}"):
         node_id = node_of(data_dir)
@@ -112,7 +111,7 @@ def back_up(data_dir: Path, backup: Path) -> NodeCopy:
         copy = NodeCopy(cluster_id=meta["cluster_id"], node_id=meta["node_id"], time_ms=time.time_ns() // 1_000_000)
         _keep_apart(backup, data_dir)
         if (backup / copy.name).exists():
-            raise ConfigError(f"{backup / copy.name} is there already", hint="each backup has a folder of its own")
+            raise ConfigError(f"{backup / copy.name} already exists", hint="use a new folder for each backup")
         allow_open_files()
         with _staging(backup / f"{copy.name}{PARTIAL_SUFFIX}") as target:
             _copy_node(data_dir, target, copy)
@@ -124,14 +123,14 @@ def back_up(data_dir: Path, backup: Path) -> NodeCopy:
 
 
 def node_of(data_dir: Path) -> int | None:
-    """Whose a data directory is, if it says so."""
+    """Return the id of the node that owns a data directory, if it records one."""
     with suppress(FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
         return int(json.loads((data_dir / META_NAME).read_bytes())["node_id"])
     return None
 
 
 def _copy_node(data_dir: Path, target: Path, copy: NodeCopy) -> None:
-    """The metadata comes behind the streams, so that it knows every producer id in them; then what was made since."""
+    """Copy the streams, then the metadata (so that it covers their producer ids), then any new partitions."""
     for _ in range(2):
         names = {path.parent.name for path in data_dir.glob(f"*/{IDENTITY_NAME}")} - copy.logs.keys()
         for name in sorted(names, key=lambda name: (name == _METADATA, not name.startswith(_COPIED_FIRST), name)):
@@ -141,7 +140,8 @@ def _copy_node(data_dir: Path, target: Path, copy: NodeCopy) -> None:
         if path.is_file() and path.stem not in (LOCK_NAME, "seal") and path.suffix not in _PASSING:
             with suppress(FileNotFoundError):
                 copy.crcs[path.name] = _write(target / path.name, [path.read_bytes()])
-    copy.crcs["seal"] = _write(target / "seal", [b"{}"])  # a broken one: a directory without any would be trusted
+    # an invalid marker, because a directory without one would be trusted
+    copy.crcs["seal"] = _write(target / "seal", [b"{}"])
     copy.size_bytes = sum((target / name).stat().st_size for name in copy.crcs)
     if _METADATA not in copy.logs:
         raise IntegrityError(f"{data_dir} has no {_METADATA}", hint="start the node, and let it catch up")
@@ -168,7 +168,7 @@ def _copy_partition(source: Path, target: Path, copy: NodeCopy) -> None:
 
 
 def _try_partition(source: Path, target: Path) -> tuple[LogCopy, dict[str, int]]:
-    """What speaks of the segments is read before them, so that it lags, as after a crash."""
+    """Try to copy a partition. Its state files are read first, so that they lag the segments as after a crash."""
     with ExitStack() as stack:
         listed = _listing(source)
         files = {name: stack.enter_context((source / name).open("rb")) for name in sorted(listed)}
@@ -179,33 +179,37 @@ def _try_partition(source: Path, target: Path) -> tuple[LogCopy, dict[str, int]]
         checkpoint = load_checkpoint(target)
         log = LogCopy(load_identity(target).topic_id.hex)
         segments = sorted(files.keys() - small.keys())
-        witnesses: dict[tuple[int, int], tuple[int, bytes]] = {}
+        last_headers: dict[tuple[int, int], tuple[int, bytes]] = {}
         for name in segments:
             log.end_offset = int(name.removesuffix(SEGMENT_SUFFIX))
             descriptor = files[name].fileno()
-            crcs[name] = _write(target / name, _whole_batches(descriptor, log, witnesses))
+            crcs[name] = _write(target / name, _whole_batches(descriptor, log, last_headers))
             size_bytes = (target / name).stat().st_size
             if name != segments[-1] and any(os.pread(descriptor, HEADER_BYTES, size_bytes)):
                 raise DamagedFile(f"{name}, byte {size_bytes}: not a whole batch")
-        if any(os.pread(file, HEADER_BYTES, at) != header for (file, _), (at, header) in witnesses.items()):
-            raise DamagedFile("it is cut again and again")
+        if any(os.pread(file, HEADER_BYTES, at) != header for (file, _), (at, header) in last_headers.items()):
+            raise DamagedFile("it keeps being truncated during the copy")
     point = None if checkpoint is None else checkpoint.recovery_point
     on_disk_to = max(0 if point is None else point.offset, SyncedEnd(target).load() or 0)
     if log.end_offset < on_disk_to:
         raise DamagedFile(f"it can be read up to offset {log.end_offset}, but was on disk up to {on_disk_to}")
-    if checkpoint is not None and not witnesses:  # retention has left no batch
+    if checkpoint is not None and not last_headers:  # retention has left no batch
         log.last_epoch = max((epoch for epoch, _ in checkpoint.leader_epochs), default=-1)
     return log, crcs
 
 
 def _whole_batches(
-    descriptor: int, log: LogCopy, witnesses: dict[tuple[int, int], tuple[int, bytes]]
+    descriptor: int, log: LogCopy, last_headers: dict[tuple[int, int], tuple[int, bytes]]
 ) -> Iterator[memoryview]:
-    """`witnesses` gets the last header of each file and epoch: while they stand, nothing before them was cut."""
+    """Yield verified batches.
+
+    `last_headers` receives the last header of each file and epoch. If those headers are unchanged afterwards, nothing
+    before them was truncated.
+    """
     for at, header, batch in read_forward(descriptor, 0, os.fstat(descriptor).st_size):
         if header.base_offset < log.end_offset or not crc_fits(header, batch):
-            raise DamagedFile(f"the batch behind offset {log.end_offset} is not as it was written")
-        witnesses[descriptor, header.leader_epoch] = at, bytes(batch[:HEADER_BYTES])
+            raise DamagedFile(f"the batch after offset {log.end_offset} is damaged")
+        last_headers[descriptor, header.leader_epoch] = at, bytes(batch[:HEADER_BYTES])
         log.last_epoch, log.end_offset = header.leader_epoch, header.last_offset + 1
         if header.is_control:
             log.controls.append(header.base_offset)
@@ -238,21 +242,22 @@ def _read_placement(directory: Path, node_id: NodeId) -> dict[str, tuple[str, Se
     }
 
 
-# --- what copies have
+# --- inspecting a backup
 
 
 def read_copies(backup: Path) -> list[NodeCopy]:
-    """The manifests of a backup, by node.
+    """Return the manifests of a backup, ordered by node.
 
-    Raises:
-        ConfigError: it has none, or those of several clusters, or of a later version.
-        IntegrityError: one is damaged.
+    Raises ConfigError if there are none, or if they come from several clusters or a later version. Raises
+    IntegrityError if one is damaged.
     """
     with _file_errors(f"{backup} can't be read"):
         folders = [path for path in backup.iterdir() if path.name.removeprefix("node-").isdecimal()]
         copies = [_read_manifest(folder / MANIFEST_NAME) for folder in folders if folder.name.startswith("node-")]
     if not copies:
-        raise ConfigError(f"{backup} has no folder node-N", hint="name one that `tidegate cluster backup` was given")
+        raise ConfigError(
+            f"{backup} has no folder node-N", hint="give the folder that you passed to `tidegate cluster backup`"
+        )
     if len({copy.cluster_id for copy in copies}) > 1:
         whose = ", ".join(sorted(f"{copy.name} of {copy.cluster_id}" for copy in copies))
         raise ConfigError(f"{backup} mixes clusters: {whose}", hint="keep each cluster's copies in a folder of its own")
@@ -266,18 +271,17 @@ def _read_manifest(path: Path) -> NodeCopy:
     except (ValueError, KeyError, TypeError, AttributeError):
         is_whole = False
     if not is_whole:
-        raise IntegrityError(
-            f"{path} is not as it was written", hint=f"move {path.parent} away to see what the rest has"
-        )
+        raise IntegrityError(f"{path} is damaged", hint=f"move {path.parent} away to check the other nodes' copies")
     if version != FORMAT_VERSION:
         raise ConfigError(
-            f"{path} has format {version}, this is {FORMAT_VERSION}", hint="run the version that wrote it"
+            f"{path} has format {version}, but this version reads format {FORMAT_VERSION}",
+            hint="run the version that wrote it",
         )
     return NodeCopy(**fields | {"logs": {name: LogCopy(**log) for name, log in fields["logs"].items()}})
 
 
 def describe(copies: Sequence[NodeCopy]) -> tuple[list[str], bool]:
-    """What a cluster of these copies has and lacks, in lines; and whether each partition is in one at least."""
+    """Return a report of what these copies hold and lack, and whether every partition is in at least one."""
     newest = max(copies, key=lambda copy: _length(copy, _METADATA))
     filled_in = dict.fromkeys((copy.node_id for copy in copies), 0)
     as_of: dict[str, list[str]] = {}
@@ -313,7 +317,7 @@ def describe(copies: Sequence[NodeCopy]) -> tuple[list[str], bool]:
 
 
 def _length(copy: NodeCopy, name: str) -> tuple[int, int, int]:
-    """As an election compares logs; of equal ones the later copy vouches for more time."""
+    """Rank a copy's log as an election would. Of equal logs, the later copy covers more time."""
     return copy.logs[name].last_epoch, copy.logs[name].end_offset, copy.time_ms
 
 
@@ -324,11 +328,9 @@ def _some(names: Sequence[str]) -> str:
 
 
 def check(backup: Path, copy: NodeCopy) -> None:
-    """Read a copy through.
+    """Verify every file of a copy.
 
-    Raises:
-        IntegrityError: a file of it is missing or changed.
-        ConfigError: one can't be read.
+    Raises IntegrityError if a file is missing or changed, and ConfigError if one can't be read.
     """
     with _file_errors(f"{backup} can't be read"):
         for name, crc in copy.crcs.items():
@@ -336,15 +338,14 @@ def check(backup: Path, copy: NodeCopy) -> None:
                 pass
 
 
-# --- putting a copy back
+# --- restoring
 
 
 def restore(backup: Path, copy: NodeCopy, data_dir: Path, *, replace: bool = False) -> None:
-    """Make a copy the content of `data_dir`. With `replace`, what is there moves to its folder `replaced.N`.
+    """Restore a copy into `data_dir`. With `replace`, existing data moves to the subfolder `replaced.N`.
 
-    Raises:
-        ConfigError: a node runs there, it is not empty and `replace` is not given, or it can't be written.
-        IntegrityError: the copy is damaged; nothing was changed.
+    Raises ConfigError if a node is running there, if there is data and `replace` is false, or if writing fails. Raises
+    IntegrityError, without changing anything, if the copy is damaged.
     """
     with _file_errors(f"{backup / copy.name} can't be copied to {data_dir}"):
         _keep_apart(backup, data_dir)
@@ -380,7 +381,7 @@ def _unpack(source: Path, copy: NodeCopy, target: Path) -> None:
 
 
 def _exchange(data_dir: Path, old: Sequence[Path], new: Path) -> None:
-    """Meanwhile `meta.json` is one that a start refuses: after a crash no node runs on half of each."""
+    """Swap the old files for the new. A temporary `meta.json` keeps a node from starting on a mix after a crash."""
     meta = data_dir / META_NAME
     aside = next(path for number in count(1) if not (path := data_dir / f"replaced.{number}").exists())
     if old:
@@ -400,7 +401,7 @@ def _exchange(data_dir: Path, old: Sequence[Path], new: Path) -> None:
 
 
 def _give(data_dir: Path, paths: Iterable[Path]) -> None:
-    """The node runs as whoever owns its directory."""
+    """Give the files to the owner of the data directory, because the node runs as that user."""
     if os.geteuid() == 0:
         owner = data_dir.stat()
         for path in paths:
@@ -425,11 +426,11 @@ def _checked(path: Path, expected_crc: int) -> Iterator[bytes]:
             crc = crc32c(chunk, crc)
             yield chunk
     if crc != expected_crc:
-        raise IntegrityError(f"{path} is not as it was written", hint=hint)
+        raise IntegrityError(f"{path} is damaged", hint=hint)
 
 
 def _write(path: Path, chunks: Iterable[bytes | memoryview]) -> int:
-    """Returns the file's CRC when it is on disk."""
+    """Write and sync a file, and return its CRC."""
     crc = 0
     with open(path, "xb", buffering=_CHUNK_BYTES, opener=partial(os.open, mode=0o640)) as file:
         for chunk in chunks:
@@ -446,7 +447,7 @@ def _crc(fields: object) -> int:
 
 @contextmanager
 def _staging(path: Path) -> Iterator[Path]:
-    """An empty folder, of which nothing is left afterwards."""
+    """Provide an empty temporary folder, and remove it afterwards."""
     shutil.rmtree(path, ignore_errors=True)
     path.mkdir(mode=0o700, parents=True)
     try:
@@ -460,4 +461,4 @@ def _file_errors(what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ConfigError(f"{what}: {error}", hint="look at the path, its permissions and the free space") from error
+        raise ConfigError(f"{what}: {error}", hint="check the path, its permissions and the free space") from error

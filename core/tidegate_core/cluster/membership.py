@@ -1,5 +1,7 @@
-"""This node as a member of its cluster: carries the metadata over to its replicas and the network, says where it is,
-answers the other nodes, and asks the controller, whichever node that is.
+"""Keeps this node a member of its cluster.
+
+It applies the metadata to the node's replicas and peer addresses, registers the node, sends requests to the controller,
+and answers such requests while this node is the controller.
 """
 
 from __future__ import annotations
@@ -42,19 +44,19 @@ from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
 CONTROLLER_TIMEOUT_S: Final = 10.0
-"""For an answer of the controller: it may wait for a majority's disks, and for an election."""
+"""How long to wait for the controller, which may itself wait for an election and for a majority to sync."""
 
 MISSING_RETRY_S: Final = 5.0
-"""Before trying again to make replicas that could not be made: a disk that was full may have room by then."""
+"""The delay before retrying to create replicas. A full disk may have room by then."""
 
 RETRY_S: Final = 0.05
-"""Before looking again for who the controller is."""
+"""The pause between two attempts to find the controller."""
 
 _log = structlog.get_logger()
 
 
 class Membership:
-    """Owned by the service."""
+    """Follows the cluster's metadata on behalf of one node, and talks to the controller."""
 
     def __init__(
         self,
@@ -76,16 +78,16 @@ class Membership:
         self._network = network
         self._told = told
         self._found = {node: info.peer_address for node, info in metadata.nodes_on_disk().items()}
-        """Where this node's log says that the others are: good enough until it knows what of it is committed."""
+        """The node addresses in the local log, committed or not. They are used until the metadata is loaded."""
         self._heard: dict[NodeId, Address] = {}
-        """Where nodes said that they are, since this one started."""
+        """The addresses that other nodes have announced since this node started."""
         self._nodes_in_turn = itertools.cycle(sorted({*told, *self._found}))
         self._default_settings = default_settings
         self._has_changed = asyncio.Event()
         self._has_changed.set()
-        self._is_in_line = asyncio.Event()
+        self._is_caught_up = asyncio.Event()
         self._deleted: set[UUID] = set()
-        """Topics that were deleted since this node was in line."""
+        """Topics that were deleted since the last reconciliation."""
         self._task = asyncio.create_task(self._follow_metadata(), name="membership")
 
     async def close(self) -> None:
@@ -99,13 +101,13 @@ class Membership:
         return self._metadata.image
 
     def voters(self) -> tuple[NodeId, ...]:
-        """Who votes on the metadata; nobody while this node does not know what is committed."""
-        return self._metadata.partition.voters if self._is_in_line.is_set() else ()
+        """The metadata's voters, or none until this node has caught up with the metadata."""
+        return self._metadata.partition.voters if self._is_caught_up.is_set() else ()
 
     # --- following the metadata
 
     def apply_committed(self) -> Changes:
-        """More of the metadata is known to be committed; returns what that changed."""
+        """Apply newly committed metadata, and return what changed."""
         changes = self._metadata.on_high_watermark()
         self._deleted.update(changes.deleted)
         if changes.topics or changes.nodes or changes.deleted or self._is_complete():
@@ -113,7 +115,7 @@ class Membership:
         return changes
 
     def _is_complete(self) -> bool:
-        """Whether everything is applied that was committed when this node heard of the leader."""
+        """Return whether everything is applied that was committed when this node first reached the leader."""
         hosted = self._replicas.hosted(METADATA_KEY)
         if hosted is None:
             return False
@@ -131,13 +133,13 @@ class Membership:
                 pass
             self._has_changed.clear()
             try:
-                has_all = await self._bring_in_line()
+                has_all = await self._reconcile_once()
             except Exception:
                 has_all = False
                 _log.exception("metadata_not_followed", node_id=self._node_id)
 
-    async def _bring_in_line(self) -> bool:
-        """Let this node be what the metadata says; says whether it has all replicas that it is to have."""
+    async def _reconcile_once(self) -> bool:
+        """Reconcile this node with the metadata, and return whether it has all its assigned replicas."""
         image = self.image
         self._replicas.set_nodes(self._set_addresses())
         wanted = wanted_replicas(image, self._node_id, self._default_settings)
@@ -145,8 +147,8 @@ class Membership:
         deleted, self._deleted = self._deleted, set()
         has_all = await self._reconciler.reconcile(wanted, self._is_gone, is_complete=is_complete)
         if is_complete:
-            if not self._is_in_line.is_set():
-                self._is_in_line.set()
+            if not self._is_caught_up.is_set():
+                self._is_caught_up.set()
                 self._replicas.set_nodes(self._set_addresses())
             self._replicas.forget_topics({topic_id for topic_id in deleted if image.is_deleted(topic_id)})
         else:
@@ -154,9 +156,9 @@ class Membership:
         return has_all
 
     def _set_addresses(self) -> Collection[NodeId]:
-        """Where the others are, by who knows best: a node itself, what this one was told, what the metadata says."""
+        """Update the peer addresses. A node's own announcement overrides `voters`, which overrides the metadata."""
         addresses = {node: info.peer_address for node, info in self.image.nodes.items()}
-        if self._is_in_line.is_set():
+        if self._is_caught_up.is_set():
             members = {*addresses, *self._metadata.partition.voters}
             self._told = {node: address for node, address in self._told.items() if node in members}
             self._heard = {node: address for node, address in self._heard.items() if node in members}
@@ -168,31 +170,31 @@ class Membership:
         return addresses.keys()
 
     def heard(self, node: NodeId, address: Address) -> None:
-        """A node says where it is."""
+        """Record the address that a node has announced."""
         if self._heard.get(node) != address:
             self._heard[node] = address
             self._set_addresses()
             self._has_changed.set()
 
     def _is_gone(self, key: ReplicaKey) -> bool:
-        """Whether the metadata knows a partition, and that it has no replica here, or is deleted."""
+        """Return whether the metadata shows that a partition was deleted or has no replica on this node."""
         topic = self.image.topic_by_id(key.topic_id)
         if topic is None:
             return self.image.is_deleted(key.topic_id)
         return key.partition < topic.partition_count and self._node_id not in topic.hosts(key.partition)
 
     async def metadata_caught_up(self) -> None:
-        """Return when this node has all replicas that the metadata gave it, as of its start."""
-        await self._is_in_line.wait()
+        """Wait until this node has all the replicas that the metadata assigned to it when it started."""
+        await self._is_caught_up.wait()
 
     def move_target(self, key: ReplicaKey) -> tuple[NodeId, ...] | None:
-        """The replicas that a partition is to move to, if it is to move."""
+        """Return the target replicas of a partition's reassignment, if there is one."""
         return move_target(self.image, key)
 
     # --- asking the controller
 
     async def register(self, info: NodeInfo) -> None:
-        """Say where this node is; returns when the cluster knows it."""
+        """Register this node's addresses, and return once the controller has committed them."""
         message = Register(self._node_id, info.directory_id, info.host, info.port, info.peer_host, info.peer_port)
         while self.image.nodes.get(self._node_id) != info:
             try:
@@ -202,22 +204,21 @@ class Membership:
             await asyncio.sleep(RETRY_S)
 
     async def moved(self, message: Moved) -> None:
-        """Say that a partition's move is over; the caretaker says it again until the metadata agrees."""
+        """Report a finished reassignment. The leader balancer repeats this until the metadata shows it."""
         try:
             await self.ask_controller(message)
         except KafkaError as error:
             _log.info("move_not_noted_yet", reason=str(error))
 
     async def forward(self, request: Forward, timeout_s: float) -> bytes | memoryview:
-        """Have the controller answer a client's request; its frame is without its length, the answer has it.
+        """Forward a client's request to the controller. The response frame has a length prefix, the request has none.
 
-        Raises:
-            KafkaError: NOT_CONTROLLER: nobody is known to be it, and nothing was done. REQUEST_TIMED_OUT: it did not
-                answer, and nobody knows what it did.
+        Raises KafkaError with NOT_CONTROLLER if there is no controller and nothing was done, or with REQUEST_TIMED_OUT
+        if the outcome is unknown.
         """
         leadership = self._replicas.leaders.get(METADATA_KEY)
         if leadership is None or leadership.leader == self._node_id:
-            raise KafkaError(ErrorCode.not_controller, "there is no controller just now")
+            raise KafkaError(ErrorCode.not_controller, "the cluster has no controller at the moment")
         try:
             answer = await self._network.request(leadership.leader, Channel.FORWARD, request, timeout_s)
         except PeerRefused as error:
@@ -231,11 +232,7 @@ class Membership:
         return answer.frame
 
     async def ask_controller(self, message: PeerRequest) -> PeerResponse:
-        """The controller's answer, whichever node that is.
-
-        Raises:
-            KafkaError: there is none, or it refused.
-        """
+        """Send a request to the controller. Raise KafkaError if there is none or it refuses."""
         try:
             async with asyncio.timeout(CONTROLLER_TIMEOUT_S):
                 while True:
@@ -244,7 +241,7 @@ class Membership:
                         return answer
                     await asyncio.sleep(RETRY_S)
         except TimeoutError:
-            raise KafkaError(ErrorCode.not_controller, "there is no controller just now") from None
+            raise KafkaError(ErrorCode.not_controller, "the cluster has no controller at the moment") from None
 
     async def _try_controller(self, message: PeerRequest) -> PeerResponse | None:
         if self._controller.is_active:
@@ -255,7 +252,7 @@ class Membership:
                 raise KafkaError(answer.error, answer.reason)
             return None
         leadership = self._replicas.leaders.get(METADATA_KEY)
-        # Nobody tells a new node who leads before it is registered, so it asks those that it knows in turn.
+        # An unregistered node is not told who leads, so it tries the nodes that it knows in turn.
         asked = next(self._nodes_in_turn) if leadership is None else leadership.leader
         if asked == self._node_id:
             return None
@@ -271,7 +268,7 @@ class Membership:
     # --- answering as the controller
 
     async def answer(self, sender: NodeId, message: PeerRequest) -> PeerResponse:
-        """What another node, or this one, asks of the controller."""
+        """Answer a request to the controller from any node, including this one."""
         if not self._controller.is_active:
             if isinstance(message, Register) and message.node_id == sender != self._node_id:
                 return await self._pass_on(message)
@@ -283,7 +280,7 @@ class Membership:
             return Refused(refusal.code, refusal.message or str(error))
 
     async def _pass_on(self, message: Register) -> PeerResponse:
-        """A new node may know this one only."""
+        """Forward a registration to the controller, because a new node may know only this one."""
         leadership = self._replicas.leaders.get(METADATA_KEY)
         refused = Refused(ErrorCode.not_controller, f"node {self._node_id} is not the controller")
         if leadership is None or leadership.leader == self._node_id:
@@ -315,7 +312,7 @@ class Membership:
 
 
 class ClusterOffsetsTopic:
-    """`__consumer_offsets` as the groups see it (`groups.records.OffsetsTopic`)."""
+    """Implements `groups.records.OffsetsTopic` on the cluster's metadata."""
 
     def __init__(
         self, image: MetadataImage, leaders: LeaderDirectory, link: ControllerLink, new_partitions: int
@@ -332,15 +329,11 @@ class ClusterOffsetsTopic:
         return 0 if topic is None else topic.partition_count
 
     def leader_of(self, index: int) -> Leadership | None:
-        """Who leads a partition; None while nobody is known to."""
+        """Return a partition's leader, or None if none is known."""
         topic = self._image.topics.get(OFFSETS_TOPIC)
         return None if topic is None else self._leaders.get(topic.key(index))
 
     async def create(self) -> None:
-        """Make the topic, unless it is there already; this node knows of it when this returns.
-
-        Raises:
-            KafkaError: it can't be made now.
-        """
+        """Create the topic unless it exists, and wait until this node sees it. Raise KafkaError if that fails."""
         wanted = NewTopic(name=OFFSETS_TOPIC, partition_count=self._new_partitions, settings=OFFSETS_TOPIC_SETTINGS)
         await self._link.create_topic(wanted)

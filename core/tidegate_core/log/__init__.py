@@ -1,1 +1,1 @@
-"""A partition's log on disk: segments of record batches, their indexes, recovery, retention and compaction."""
+"""Stores a partition's log on disk: segments of record batches, their indexes, recovery, retention and compaction."""

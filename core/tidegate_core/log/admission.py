@@ -1,4 +1,4 @@
-"""Which batches a partition takes: from a producer by Kafka's rules for Produce from version 3 on; from its leader."""
+"""Validates batches before they are appended: a producer's by Kafka's rules (Produce v3 and later), and a leader's."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ from tidegate_wire.records import (
 
 
 def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchHeader:
-    """Check a batch before it is appended; its records are looked into only where the topic needs their keys.
+    """Validate a producer's batch. Its records are decoded only if the topic requires keys.
 
     Raises:
-        MessageTooLarge: larger than `max.message.bytes`.
-        CorruptBatchRefused: cut, or the CRC does not fit.
-        InvalidRecord: no batch of magic 2, more than one, a control batch, gaps between its records, a producer id
-            without epoch and sequence, or a record without a key where the topic is compacted.
-        TransactionRefused: part of a transaction.
-        InvalidTimestamp: further ahead of the clock than allowed, or a kind of timestamp the topic does not have.
+    - MessageTooLarge if it exceeds `max.message.bytes`.
+    - CorruptBatchRefused if it is truncated or its CRC is wrong.
+    - InvalidRecord if it is not exactly one batch of magic 2, is a control batch, has offset gaps, has a producer id
+      without epoch and sequence, or lacks a key on a compacted topic.
+    - TransactionRefused if it is transactional.
+    - InvalidTimestamp if its timestamp is too far ahead, or of a type that the topic does not use.
     """
     if len(batch) > config.max_message_bytes:
         raise MessageTooLarge(
@@ -52,7 +52,7 @@ def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchH
     if header.is_control:
         raise InvalidRecord("control batches are written by the core alone")
     if header.is_transactional:
-        raise TransactionRefused("there are no transactions here", hint="produce without transactional.id")
+        raise TransactionRefused("transactions are not supported", hint="produce without transactional.id")
     if header.record_count == 0 or header.has_gaps:
         raise InvalidRecord(f"{header.record_count} records do not fill {header.last_offset_delta + 1} offsets")
     if header.producer_id >= 0 and (header.producer_epoch < 0 or header.base_sequence < 0):
@@ -84,18 +84,18 @@ def _check_keys(batch: memoryview) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedBatches:
-    """What a follower has to know of the batches its leader sent."""
+    """What a follower needs to know about the batches that its leader sent."""
 
     headers: list[BatchHeader]
     voter_sets: list[tuple[Offset, tuple[NodeId, ...]]]
-    """Those that control records among them set, and where."""
+    """The voter sets in their control records, with the offsets."""
     controls: list[tuple[Offset, int]]
-    """Where control records stand, and how many offsets are hidden behind each."""
+    """The offset of each control record, and the number of offsets hidden after it."""
     compacted_to: Offset | None
-    """Before this offset the leader's compaction took records; None if all are there."""
+    """The offset before which the leader's compaction removed records, or None if none are missing."""
 
     def note_controls(self, voter_sets: VoterSets, client_offsets: ClientOffsets, end: Offset) -> None:
-        """Enter what the control records before `end` say, which are written."""
+        """Apply the control records before `end`, which have been written, to the two tables."""
         for offset, voters in self.voter_sets:
             if offset < end:
                 voter_sets.note(offset, voters)
@@ -107,10 +107,9 @@ class ReplicatedBatches:
 def check_replicated_batches(
     batches: memoryview, end: Offset, last_epoch: LeaderEpoch, leader_epoch: LeaderEpoch
 ) -> ReplicatedBatches:
-    """Check what is to be appended at `end`, after a batch of `last_epoch`, by a follower in `leader_epoch`.
+    """Validate batches that a follower in `leader_epoch` appends at `end`, after a batch of `last_epoch`.
 
-    Raises:
-        CorruptBatchRefused: a batch is not whole, its CRC does not fit, or it can't stand there.
+    Raises CorruptBatchRefused if a batch is truncated, has a wrong CRC, or has an impossible offset or epoch.
     """
     headers: list[BatchHeader] = []
     voter_sets: list[tuple[Offset, tuple[NodeId, ...]]] = []

@@ -1,19 +1,19 @@
-"""The file `checkpoint` of a partition: what can't be read from the segments, and what saves reading them.
+"""Reads and writes a partition's `checkpoint` file, with state that the segments lack or that is slow to rebuild.
 
-- `log_start_offset`: records below were deleted, and must not come back.
-- `recovery_point`: everything before this place is on disk and was checked; a start reads on from here.
+- `log_start_offset`: records before it were deleted, and must not reappear.
+- `recovery_point`: everything before it is synced and verified, so startup scans only from here.
 - `leader_epochs`: where each epoch begins (KIP-101).
-- `voter_sets`: who voted from which offset on (KIP-853); the records that say so may be deleted.
-- `compacted_to`: batches before lack records that compaction removed, here or where they were copied from.
-- `segment_created_ms`: when the segment of the recovery point was begun, for `segment.ms`.
-- `segment_times`: where each segment ends, and when it was last appended to. Times are the node's `RunningClock`'s.
-- `controls`: where control records stand, and how many offsets are hidden from clients behind each.
+- `voter_sets`: the voters from each offset on (KIP-853). Their control records may have been deleted.
+- `compacted_to`: batches before it may lack records that compaction removed, here or on the leader.
+- `segment_created_ms`: when the segment of the recovery point was created, for `segment.ms`.
+- `segment_times`: each segment's end and time of last append, on the node's `RunningClock`.
+- `controls`: the offset of each control record, and the number of offsets hidden from clients after it.
 
-A missing or damaged file costs a full scan of the log, and never a record. It holds its content twice: who voted can't
-be read from anywhere else once the records that say so were deleted.
+A missing or damaged file costs a full scan of the log, but never a record. The file holds its content twice, because
+the voters can't be recovered from anywhere else once their records are deleted.
 
-A log that no other node has keeps the file `synced` too: the offset up to which it may have been acknowledged. That
-tells damage at its end from a write that a crash cut short.
+An unreplicated log also has the file `synced`, with the offset up to which records may have been acknowledged. That
+distinguishes damage at the end of the log from a write that a crash interrupted.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ SYNCED_NAME: Final = "synced"
 _SYNCED_KIND: Final = b"TGSYNCD1"
 _KIND: Final = b"TGCHECK2"
 _KIND_ONCE: Final = b"TGCHECK1"
-"""Before there were voters: the content stood there once."""
+"""The older format, from before voters were stored, which holds the content only once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Checkpoint:
     """Both are None in the file of a version that did not keep them."""
 
     def encode(self) -> bytes:
-        """As the file holds it: JSON behind a seal, so that a person can read it."""
+        """Encode the checkpoint as readable JSON after a checksummed header."""
         point = self.recovery_point
         fields = {
             "log_start_offset": self.log_start_offset,
@@ -70,11 +70,7 @@ class Checkpoint:
 
     @classmethod
     def decode(cls, data: bytes) -> Checkpoint:
-        """Read what `encode` wrote.
-
-        Raises:
-            DamagedFile: it is something else.
-        """
+        """Decode the output of `encode`. Raise DamagedFile if it is invalid."""
         try:
             fields = json.loads(_unseal(data))
             point = fields["recovery_point"]
@@ -107,12 +103,7 @@ def _unseal(data: bytes) -> bytes:
 
 
 def load_checkpoint(directory: Path) -> Checkpoint | None:
-    """The checkpoint in `directory`; None if there is none.
-
-    Raises:
-        DamagedFile: there is one, but not whole.
-        OSError: it can't be read.
-    """
+    """Return the checkpoint in `directory`, or None. Raise DamagedFile if damaged, and OSError if unreadable."""
     try:
         return Checkpoint.decode((directory / CHECKPOINT_NAME).read_bytes())
     except FileNotFoundError:
@@ -127,15 +118,15 @@ class CheckpointWriter:
         self._content = content
         self._lock = threading.Lock()
         self.generation = 0
-        """Grows when the log is truncated or closed: recovery points taken before are void."""
+        """Increases when the log is truncated or closed, which invalidates earlier recovery points."""
 
     @property
     def recovery_point(self) -> LogPosition | None:
-        """What the file holds."""
+        """The recovery point in the file."""
         return self._content.recovery_point
 
     def is_at(self, end: LogPosition) -> bool:
-        """Whether the file says all there is to say of a log that ends there."""
+        """Return whether the file is up to date for a log that ends at `end`."""
         return self._content.recovery_point == end and self._content.segment_times is not None
 
     def advance(self, generation: int, content: Checkpoint, prepare: Callable[[], None]) -> None:
@@ -154,25 +145,20 @@ class CheckpointWriter:
                 self._write(replace(content, log_start_offset=self._content.log_start_offset))
 
     def void(self) -> None:
-        """No recovery point taken before is written any more: the log will be cut, or is closed."""
+        """Invalidate all pending recovery points, because the log is being truncated or closed."""
         with self._lock:
             self.generation += 1
 
     def raise_log_start(self, offset: Offset) -> None:
-        """Records below `offset` are gone for good.
-
-        Raises:
-            OSError: the file has its old content.
-        """
+        """Durably raise the log start offset. On OSError, the file is unchanged."""
         with self._lock:
             if offset > self._content.log_start_offset:
                 self._write(replace(self._content, log_start_offset=offset))
 
     def truncate(self, content: Checkpoint) -> None:
-        """Before the log is cut at the recovery point of `content`: nothing after it is known to be on disk.
+        """Move the recovery point back to that of `content`, before the log is truncated there.
 
-        Raises:
-            OSError: the file has its old content.
+        On OSError, the file is unchanged.
         """
         with self._lock:
             self.generation += 1
@@ -182,11 +168,7 @@ class CheckpointWriter:
                 self._write(replace(content, log_start_offset=self._content.log_start_offset))
 
     def begin_anew(self, write: Callable[[], Checkpoint]) -> None:
-        """The log is another one from now on: `write` replaces this file and all others, and returns its content.
-
-        Raises:
-            OSError: it was not done.
-        """
+        """Reset the log. `write` replaces all its files, and returns the new checkpoint or raises OSError."""
         with self._lock:
             self.generation += 1
             self._content = write()
@@ -197,20 +179,20 @@ class CheckpointWriter:
 
 
 class SyncedEnd:
-    """The file `synced`. Written after each sync and not synced itself: it may say too little, never too much."""
+    """The file `synced`. It is written after each sync but not synced itself, so it may lag but is never ahead."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / SYNCED_NAME
 
     def load(self) -> Offset | None:
-        """What it says; None if it is not there, or not whole."""
+        """Return the stored offset, or None if the file is missing or damaged."""
         try:
             return Offset(int(unseal(_SYNCED_KIND, self._path.read_bytes())))
         except (OSError, ValueError):
             return None
 
     def note(self, offset: Offset) -> None:
-        """Everything before `offset` is on disk."""
+        """Record that everything before `offset` is on disk."""
         with suppress(OSError):
             descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)
             try:
@@ -219,11 +201,7 @@ class SyncedEnd:
                 os.close(descriptor)
 
     def remove(self) -> None:
-        """Other nodes have a say in where the log ends from now on.
-
-        Raises:
-            OSError: the file may still be there.
-        """
+        """Remove the file, because the log is replicated from now on. On OSError, it may still exist."""
         if self._path.exists():
             self._path.unlink()
             sync_directory(self._path.parent)

@@ -1,11 +1,12 @@
-"""Offsets as clients know them: those of the log, less the hidden control records before (docs/adr/0022). Sans-IO.
+"""Translates between log offsets and client offsets, which skip hidden control records (docs/adr/0022). No I/O.
 
     log       0  1  2  E  4  5  E  E  8        E: a control record, as every election writes one
     clients   0  1  2     3  4        5
 
-Each control record says how many offsets are hidden behind it, so that all replicas tell the same. One that does not
-was written while a node took part that tells the log's own offsets: behind it nothing is hidden, and it leaves a gap.
-No client is given a control record of either kind, nor told of an end that lies behind one.
+Each control record stores how many offsets are hidden after it, so that all replicas report the same offsets. A control
+record without that number was written while an older node, which reports plain log offsets, was a voter. Nothing is
+hidden after such a record, so it leaves a gap. Clients never receive a control record of either kind, and the end
+offset that they see excludes trailing ones.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _SPAN_MAX: Final = 2**31
 
 
 class ClientOffsets:
-    """A log's control records: where each stands, and how many offsets are hidden behind it."""
+    """A log's control records: the offset of each, and the number of offsets hidden after it."""
 
     __slots__ = ("_controls", "_hidden", "_next")
 
@@ -40,7 +41,7 @@ class ClientOffsets:
 
     @property
     def entries(self) -> tuple[tuple[int, int], ...]:
-        """What it is made from."""
+        """The entries from which this table can be rebuilt."""
         return tuple(zip(self._controls, self._hidden, strict=True))
 
     @property
@@ -49,28 +50,28 @@ class ClientOffsets:
         return self._hidden[-1] if self._hidden else 0
 
     def note(self, offset: int, hidden: int) -> None:
-        """A control record stands at `offset`. Seen before (in a checkpoint) is no news."""
+        """Record a control record at `offset`. One that is already known from a checkpoint is ignored."""
         if not self._controls or offset > self._controls[-1]:
             self._controls.append(offset)
             self._hidden.append(hidden)
             self._next.append(offset + 1 - hidden)
 
     def before(self, offset: int) -> ClientOffsets:
-        """Those of a log that ends at `offset`."""
+        """Return the table for the log truncated at `offset`."""
         return ClientOffsets(self.entries[: bisect_left(self._controls, offset)])
 
     def cut_start(self, offset: int) -> None:
-        """Forget what no answer needs once the log begins at `offset`."""
+        """Drop the entries that are not needed once the log starts at `offset`."""
         unneeded = max(bisect_left(self._controls, self._before_controls(offset)) - 1, 0)
         del self._controls[:unneeded], self._hidden[:unneeded], self._next[:unneeded]
 
     def from_log(self, offset: int) -> Offset:
-        """What clients call the record at `offset` of the log, or the place before it."""
+        """Convert a log offset to a client offset."""
         at = bisect_left(self._controls, offset)
         return Offset(offset - self._hidden[at - 1] if at else offset)
 
     def to_log(self, offset: int) -> Offset:
-        """Where in the log a client reads on that asks for `offset`: never at a control record."""
+        """Convert a client offset to the log offset to read from, which is never that of a control record."""
         controls = self._controls
         at = bisect_right(self._next, offset)
         found = offset + self._hidden[at - 1] if at else offset
@@ -80,11 +81,11 @@ class ClientOffsets:
         return Offset(found)
 
     def end_at(self, offset: int) -> Offset:
-        """The end that clients are told of a log that ends at `offset`: one after the last record that is theirs."""
+        """Return the client end offset of a log that ends at `offset`: one past its last data record."""
         return self.from_log(self._before_controls(offset))
 
     def span(self, start: Offset, end: Offset) -> tuple[Offset, Offset]:
-        """Start and end that clients are told of a log that holds `start` to `end`."""
+        """Return the client start and end offsets of a log that holds `start` to `end`."""
         if not self._controls:
             return start, end
         told_end = self.end_at(end)
@@ -101,7 +102,7 @@ class ClientOffsets:
         return not self._controls or (self._controls[-1] < offset and not self._hidden[-1])
 
     def translate(self, buffers: Sequence[bytes]) -> tuple[bytes, Offset]:
-        """Those of whole batches that have records for clients, with their offsets; and where in the log all end."""
+        """Return the data batches with client offsets, and the log offset at which the input ends."""
         pieces: list[bytes | memoryview] = []
         end = 0
         for buffer in buffers:
@@ -116,7 +117,7 @@ class ClientOffsets:
 
 
 def empty_batches(start: int, end: int, epoch: LeaderEpoch) -> bytes:
-    """What takes the offsets from `start` to `end` and has no records, as compaction leaves it: readers go past it."""
+    """Return empty batches that cover the offsets from `start` to `end`, so that readers skip that range."""
     batches = []
     for base in range(start, end, _SPAN_MAX):
         head = base, HEADER_BYTES - LENGTH_PREFIX_BYTES, epoch, MAGIC

@@ -1,14 +1,14 @@
-"""Compaction: of the records with one key, keep the last (`cleanup.policy=compact`).
+"""Compacts a log by keeping only the last record of each key (`cleanup.policy=compact`).
 
-A round goes over the sealed segments that reached the disk. First it reads what was never compacted and notes the last
-offset of each key, up to a number of keys; then it writes all segments anew without the records that an offset in that
-map overtakes, joining small ones. Offsets stay; gaps remain. Kept besides: control batches, records without a key
-(from before the topic was compacted), and the header of each producer's last batch.
+A round covers the closed segments that are synced. First it reads the uncompacted part and maps each key to its last
+offset, up to a limit on keys. Then it rewrites the segments without the superseded records, merging small ones. Offsets
+do not change, so gaps remain. It also keeps control batches, records without a key (from before the topic was
+compacted), and the header of each producer's last batch.
 
-A tombstone (null value) goes once `delete.retention.ms` passed since the round that first kept it: by then its key's
-older values are gone, and readers had that long to see it.
+A tombstone (null value) is removed `delete.retention.ms` after the round that first kept it. By then the key's older
+values are gone, and readers have had that long to see it.
 
-Records are kept as the bytes they are: base offset, base timestamp and last offset delta of their batch stay.
+Kept records are copied byte for byte. Their batch keeps its base offset, base timestamp and last offset delta.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from tidegate_wire.records.reader import RECORDS_BYTES_MAX
 from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint
 
 KEYS_MAX: Final = 500_000
-"""Keys noted in one round, some 100 MB; what is behind the last of them waits for the next round."""
+"""The most keys mapped in one round, about 100 MB. Later records wait for the next round."""
 
 KEY_BYTES_MAX: Final = 32
 """Longer keys are noted by their hash."""
@@ -55,30 +55,29 @@ class CompactionStopped(Exception):  # noqa: N818  # nothing went wrong
 
 @dataclass(frozen=True, slots=True)
 class CompactionPlan:
-    """What a round needs to know; taken on the log's thread, used in another."""
+    """The input of a compaction round. It is built on the log's thread and used in another."""
 
     directory: Path
     segments: tuple[Segment, ...]
-    """Read by their path, base, end, size, and whether their epochs are known."""
+    """Only their path, base, end, size, and whether their epochs are known, may be read."""
     epochs: LeaderEpochs
     state: CompactionState
     tombstones_end: Offset
     segment_bytes_max: int
     period_ms: int | None
-    """Where retention goes by age, only segments of one such period are joined: they get the age of the newest."""
+    """With retention by age, only segments within one such period are merged, since they take the newest one's age."""
     last_offsets: dict[ProducerId, Offset]
-    """Of each producer's last batch."""
+    """The last offset of each producer's last batch."""
     keys_max: int = KEYS_MAX
 
 
 def plan_compaction(
     log: Log, last_offsets: dict[ProducerId, Offset], committed: Offset, now_ms: int, *, keys_max: int = KEYS_MAX
 ) -> CompactionPlan | None:
-    """A round, if enough of the log was never compacted, or some of it must not wait longer; None if not. Only what is
-    `committed`: the rest may be cut.
+    """Plan a round if enough of the log is uncompacted or part of it is overdue, and otherwise return None.
 
-    Raises:
-        OSError: the state can't be read.
+    Only the `committed` part is compacted, because the rest may be truncated. Raises OSError if the state is
+    unreadable.
     """
     config = log.config
     segments: list[Segment] = []
@@ -110,7 +109,7 @@ def plan_compaction(
 
 
 class Rewriter(ABC):
-    """Writes closed segments anew, without some records; `run` is called in a thread, `stop` from any."""
+    """Rewrites closed segments without some of their records. `run` runs in a thread, and `stop` in any."""
 
     def __init__(self, directory: Path, epochs: LeaderEpochs) -> None:
         self._directory, self._epochs = directory, epochs
@@ -138,11 +137,11 @@ class Rewriter(ABC):
 
     @abstractmethod
     def _groups(self) -> Iterable[list[Segment]]:
-        """Each becomes one segment."""
+        """Yield the groups of segments that each become one new segment."""
 
     @abstractmethod
     def _clean_batch(self, header: BatchHeader, batch: memoryview, new: CleanedSegment) -> bytes | memoryview | None:
-        """What is kept of it; counts the rest in `new`."""
+        """Return what is kept of a batch, and count the removed records in `new`."""
 
     def _clean(self, group: Sequence[Segment]) -> CleanedSegment | None:
         """Write the new segment of a group; None if it would be the same as the only old one."""
@@ -180,7 +179,7 @@ class Rewriter(ABC):
                 if not crc_fits(header, batch) or expected not in (None, header.leader_epoch):
                     break
                 if not last_offset < header.base_offset <= header.last_offset < segment.end_offset:
-                    break  # no CRC covers it, and what is written here is trusted
+                    break  # no CRC covers the offset, and the rewritten segment will be trusted
                 yield header, batch
                 end, last_offset = position + len(batch), header.last_offset
                 self._rest()
@@ -198,16 +197,16 @@ class Rewriter(ABC):
 
 
 class Compactor(Rewriter):
-    """One round."""
+    """Runs one round of compaction."""
 
     def __init__(self, plan: CompactionPlan) -> None:
         super().__init__(plan.directory, plan.epochs)
         self._plan = plan
         self._latest: dict[bytes, Offset] = {}
         self.cleaned_to = plan.state.cleaned_to
-        """Up to where keys were noted; records from here on stay."""
+        """The offset up to which keys were mapped. Later records are kept."""
         self.tombstones_removed_to = plan.state.tombstones_removed_to
-        """The highest offset of a tombstone that the new segments, or those before them, are without."""
+        """The highest offset of a tombstone that this round or an earlier one removed."""
 
     def _note_keys(self) -> None:
         latest = self._latest
@@ -226,7 +225,7 @@ class Compactor(Rewriter):
             self.cleaned_to = segment.end_offset
 
     def _groups(self) -> Iterator[list[Segment]]:
-        """Segments in a row that fit into one; nothing to do for those that begin after the keys noted."""
+        """Yield runs of segments that fit into one, skipping those after the mapped keys."""
         self._note_keys()
         group: list[Segment] = []
         period_ms = self._plan.period_ms
@@ -252,7 +251,7 @@ class Compactor(Rewriter):
         if header.record_count:
             try:
                 kept = keep_records(batch, header, self._keeps)
-            except BatchError:  # the CRC fits, so a client sent it so; it stays as it is
+            except BatchError:  # the CRC is valid, so the client sent it like this; keep it unchanged
                 return batch
             count = BatchHeader.parse(kept).record_count
             new.removed_records += header.record_count - count
@@ -333,10 +332,9 @@ def stored_records(batch: memoryview, header: BatchHeader) -> Iterator[StoredRec
 
 
 def keep_records(batch: memoryview, header: BatchHeader, keep: Callable[[StoredRecord], bool]) -> bytes | memoryview:
-    """The batch with those records that `keep` says: `batch` itself if all, a header alone if none.
+    """Filter a batch with `keep`. Return `batch` itself if all records stay, and only a header if none do.
 
-    Raises:
-        BatchError: its records can't be read.
+    Raises BatchError if the records can't be decoded.
     """
     kept = [record for record in stored_records(batch, header) if keep(record)]
     if len(kept) == header.record_count:

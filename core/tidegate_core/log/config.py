@@ -1,4 +1,4 @@
-"""A topic's log configuration, by Kafka's names and with Kafka's defaults except where a comment says why not."""
+"""Defines a topic's log configuration, with Kafka's names and, unless noted otherwise, Kafka's defaults."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ _DAY_MS: Final = 24 * 60 * 60 * 1000
 
 SEGMENTS_PER_RETENTION_MS: Final = 10
 SEGMENTS_PER_RETENTION_BYTES: Final = 4
-"""Retention removes whole segments, so they are cut to fit it: a log keeps a tenth longer, or a quarter more."""
+"""Retention deletes whole segments, so they are sized to match: a log exceeds its time by a tenth, or its size by a
+quarter.
+"""
 
 ROLL_MS_MIN: Final = 1000
 ROLL_BYTES_MIN: Final = 1024 * 1024
-"""No retention makes segments smaller than these: each costs a checkpoint."""
+"""Retention never makes segments smaller than this, because each one costs a checkpoint."""
 
 
 def _setting(name: str, default: Any, *, low: int = 0, high: int = _INT64_MAX) -> Any:
@@ -40,11 +42,14 @@ class LogConfig:
     """A segment is closed this long after its first append, however small."""
 
     retention_ms: int = _setting("retention.ms", 7 * _DAY_MS, low=UNLIMITED)
-    """A segment goes this long after its last append. By arrival, not by the records' own timestamps as in Kafka: an
-    edge that was offline for weeks sends old events, and they must not be deleted as they arrive."""
+    """A segment is deleted this long after its last append.
+
+    Unlike in Kafka, record timestamps don't count: an edge that was offline for weeks sends old events, which must not
+    be deleted on arrival.
+    """
 
     retention_bytes: int = _setting("retention.bytes", UNLIMITED, low=UNLIMITED)
-    """The oldest segments go while the log would still hold this much without them."""
+    """The oldest segments are deleted while the log would still hold this much without them."""
 
     cleanup_policy: frozenset[str] = _setting("cleanup.policy", frozenset({"delete"}))
     """`delete` (by age and size), `compact` (keep each key's newest value), or both."""
@@ -72,7 +77,7 @@ class LogConfig:
     refused for its clock could never send what it holds."""
 
     erased: frozenset[Erasure] = _setting(ERASED, frozenset())
-    """Events of removed sites, to be taken out. Kafka has nothing like it, so it is told only where it is set."""
+    """The removed sites whose events must be erased. Kafka has no such setting, so it is reported only if set."""
 
     @property
     def compacts(self) -> bool:
@@ -81,7 +86,7 @@ class LogConfig:
 
     @property
     def compaction_due_ms(self) -> int:
-        """How long a segment takes records at most, and how long a closed one waits, by `max.compaction.lag.ms`."""
+        """The longest that a segment stays open, and then waits for compaction, under `max.compaction.lag.ms`."""
         return (self.max_compaction_lag_ms + 1) // 2
 
     @cached_property
@@ -127,7 +132,7 @@ class LogConfig:
         return config
 
     def to_names(self) -> dict[str, str]:
-        """Every setting by Kafka's name, as DescribeConfigs tells it."""
+        """Return every setting under Kafka's name, for DescribeConfigs."""
         texts = {item.metadata["name"]: _text(getattr(self, item.name)) for item in fields(self)}
         return {name: text for name, text in texts.items() if text}
 

@@ -1,9 +1,10 @@
-"""Control records: what replicas write into a log for themselves. Clients get none (`client_offsets`).
+"""Encodes the control records that replicas write into their logs. Clients never see them (`client_offsets`).
 
-A control record's key is its version and type. Types are Kafka's: 2 begins an epoch (LeaderChangeMessage, KIP-595), 6
-says who votes from here on (KIP-853), as JSON here, since Kafka's layout carries endpoints that are metadata's with us.
+A control record's key holds its version and type. The types are Kafka's: 2 starts an epoch (LeaderChangeMessage,
+KIP-595), and 6 sets the voters (KIP-853). The voters are stored as JSON, because Kafka's layout includes endpoints,
+which the core keeps in its metadata.
 
-What they say is kept in tables, since the records may be deleted: `VoterSets`, and `LeaderEpochs` (KIP-101).
+The records may be deleted, so their content is also kept in two tables: `VoterSets` and `LeaderEpochs` (KIP-101).
 """
 
 from __future__ import annotations
@@ -33,35 +34,33 @@ UNDEFINED: tuple[LeaderEpoch, Offset] = (LeaderEpoch(-1), Offset(-1))
 
 @dataclass(frozen=True, slots=True)
 class ControlRecord:
-    """Key and value."""
+    """The key and value of a control record."""
 
     key: bytes
     value: bytes
 
     def to_batch(self, now_ms: int, hidden: int = 0) -> bytearray:
-        """A batch of this record alone, to be stamped; behind it clients' offsets are `hidden` less than the log's."""
+        """Return an unstamped batch of this record. After it, client offsets are `hidden` less than log offsets."""
         builder = RecordBatchBuilder(is_control=True)
         builder.append(now_ms, self.key, self.value, [(_HIDDEN, b"%d" % hidden)] if hidden else ())
         return bytearray(builder.build())
 
 
 def leader_change(leader: NodeId, voters: Sequence[NodeId]) -> ControlRecord:
-    """`leader` leads from here on."""
+    """Return the record that starts the epoch of `leader`."""
     listed = b"".join((bytes([len(voters) + 1]), *(_VOTER.pack(voter, 0) for voter in voters)))
     return ControlRecord(_KEY.pack(0, LEADER_CHANGE), _LEADER.pack(0, leader) + listed + b"\x01\x00")
 
 
 def voters_record(voters: Sequence[NodeId]) -> ControlRecord:
-    """These vote from here on, the preferred leader first."""
+    """Return the record that sets the voters, with the preferred leader first."""
     return ControlRecord(_KEY.pack(0, VOTERS), json.dumps({"voters": list(voters)}).encode())
 
 
 def begins_epoch(batch: bytes | memoryview) -> bool:
-    """Whether a control batch is the one that opens its leader's epoch: no other batch has a higher epoch than the one
-    before it, but the first of a log.
+    """Return whether a control batch starts an epoch. Raise CorruptBatchRefused if it is unreadable.
 
-    Raises:
-        CorruptBatchRefused: it can't be read.
+    Only such a batch, or the first in a log, may have a higher epoch than the batch before it.
     """
     try:
         return any(_KEY.unpack_from(record.key or b"")[1] == LEADER_CHANGE for record in read_records(batch))
@@ -70,11 +69,7 @@ def begins_epoch(batch: bytes | memoryview) -> bool:
 
 
 def read_hidden(batch: bytes | memoryview) -> int:
-    """How many offsets are hidden from clients behind a control batch.
-
-    Raises:
-        CorruptBatchRefused: it can't be read.
-    """
+    """Return the number of offsets hidden after a control batch. Raise CorruptBatchRefused if it is unreadable."""
     try:
         return sum(int(dict(record.headers).get(_HIDDEN) or 0) for record in read_records(batch))
     except (BatchError, ValueError) as error:
@@ -102,7 +97,7 @@ def read_voters(batch: bytes | memoryview) -> tuple[NodeId, ...] | None:
 
 
 class VoterSets:
-    """Who voted from which offset on: the sets in a log, and before them the one the partition was made with."""
+    """The history of a partition's voters: its initial set, followed by the sets in its log."""
 
     __slots__ = ("_entries",)
 
@@ -111,7 +106,7 @@ class VoterSets:
 
     @property
     def entries(self) -> tuple[tuple[int, tuple[NodeId, ...]], ...]:
-        """Offsets, growing, and the sets; at offset -1 the first one."""
+        """The voter sets by increasing offset. The initial set has offset -1."""
         return tuple(self._entries)
 
     @property
@@ -121,7 +116,7 @@ class VoterSets:
 
     @property
     def former(self) -> tuple[NodeId, ...]:
-        """The set before the newest; nobody, if it is forgotten."""
+        """The set before the newest, or an empty one if it is no longer known."""
         return self._entries[-2][1] if len(self._entries) > 1 else ()
 
     def at(self, offset: int) -> tuple[NodeId, ...]:
@@ -134,7 +129,7 @@ class VoterSets:
         return len(self._entries)
 
     def note(self, offset: int, voters: tuple[NodeId, ...]) -> None:
-        """A control record at `offset` sets the voters. Seen before (in a checkpoint) is no news."""
+        """Record the voters set at `offset`. A set that is already known from a checkpoint is ignored."""
         if not self._entries or offset > self._entries[-1][0]:
             self._entries.append((offset, voters))
 
@@ -143,7 +138,7 @@ class VoterSets:
         return VoterSets([*self._entries[:1], *(entry for entry in self._entries[1:] if entry[0] < offset)])
 
     def cut_start(self, offset: int) -> None:
-        """Forget all sets before `offset` but the last: they can't come back."""
+        """Drop all sets before `offset` except the last, since truncation can't restore them."""
         while len(self._entries) > 1 and self._entries[1][0] < offset:
             del self._entries[0]
 
@@ -170,7 +165,7 @@ class LeaderEpochs:
         return self._epochs[-1] if self._epochs else None
 
     def note(self, epoch: LeaderEpoch, base_offset: Offset) -> None:
-        """A batch of `epoch` stands at `base_offset`. Cheap when it is the epoch of the batch before."""
+        """Record a batch of `epoch` at `base_offset`. This is cheap if the epoch has not changed."""
         if self._epochs and epoch <= self._epochs[-1]:
             return
         if epoch >= 0:
@@ -191,18 +186,18 @@ class LeaderEpochs:
         return self._epochs[at - 1], self._starts[at] if at < len(self._starts) else log_end_offset
 
     def at(self, offset: Offset) -> LeaderEpoch | None:
-        """That of the batch at `offset`; None before the first that is known."""
+        """Return the epoch of the batch at `offset`, or None before the first known epoch."""
         at = bisect_right(self._starts, offset) - 1
         return self._epochs[at] if at >= 0 else None
 
     def before(self, offset: Offset) -> LeaderEpochs:
-        """Those of the batches before `offset`."""
+        """Return the epochs of the batches before `offset`."""
         return LeaderEpochs((epoch, start) for epoch, start in self.entries if start < offset)
 
     def cut_start(self, offset: Offset) -> None:
-        """Forget epochs that end before `offset`, where the log begins now.
+        """Drop the epochs that end before `offset`, the new log start.
 
-        That of the batch before it stays: a log that is cut back to its start ends with it.
+        The epoch of the batch just before it is kept, because a log that is truncated to its start ends in that epoch.
         """
         while len(self._starts) > 1 and self._starts[1] < offset:
             del self._starts[0], self._epochs[0]

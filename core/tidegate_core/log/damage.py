@@ -1,9 +1,9 @@
-"""Mends a segment that no other node has, so that damage costs the batches it hit and no more (docs/how-to/damage.md).
+"""Repairs a damaged segment that has no replica, losing only the damaged batches (docs/how-to/damage.md).
 
-The segment is written anew, to be swapped in as a compacted one is. Whole batches are copied. One that is damaged only
-where no CRC reaches (offset, length, epoch, magic) gets these fields back from its neighbours. What is no batch any
-more is set aside as `<first offset>-<records lost>.damaged`, and an empty batch takes its offsets, so that readers pass
-over them and none is given out again.
+The segment is rewritten and swapped in like a compacted one. Intact batches are copied. If only fields outside the CRC
+are damaged (offset, length, epoch, magic), they are rebuilt from the neighbouring batches. Unrecoverable bytes are
+moved to `<first offset>-<records lost>.damaged`. An empty batch takes their offsets, so that readers skip them and no
+offset is reused.
 """
 
 from __future__ import annotations
@@ -38,16 +38,19 @@ from tidegate_wire.records import HEADER_BYTES, BatchHeader, iter_batches
 from tidegate_wire.records.header import CRC_OFFSET, CRC_START, HEADER, LENGTH_PREFIX_BYTES, MAGIC
 
 DAMAGED_SUFFIX: Final = ".damaged"
-"""Of what was set aside: bytes of a segment, or a whole replica until there is a new copy of it."""
+"""Marks what was set aside: bytes of a segment, or a whole replica until it has been fetched again."""
 
 SECTOR_BYTES: Final = 512
-"""What a disk writes whole or not at all."""
+"""The unit that a disk writes atomically."""
 
 CORRECTED_BYTES_MAX: Final = 64 * 1024
-"""In a batch up to this size a flipped bit is looked for; other damage looks like one in 1 of 8,000 such batches."""
+"""The largest batch in which a single flipped bit is corrected.
+
+At this size, other damage is mistaken for one flipped bit in 1 of 8,000 cases.
+"""
 
 _BATCH_HEAD: Final = re.compile(rb"(?s)\x02(?<=\x00.{7}[\x00-\x7f].{7}\x02)(?=.{4}\x00)")
-"""What may be a magic byte: offset, length and epoch before it, CRC and attributes behind."""
+"""Matches a possible magic byte, with offset, length and epoch before it, and CRC and attributes after it."""
 _MAGIC_AT: Final = 16
 _CRC_POLYNOMIAL: Final = 0x82F63B78
 _SET_ASIDE: Final = re.compile(r"([0-9]{20})-([0-9]+)" + re.escape(DAMAGED_SUFFIX))
@@ -59,27 +62,27 @@ class SetAside(NamedTuple):
     """Damaged bytes, in a file of their own."""
 
     first_offset: Offset
-    """As clients know it."""
+    """The first lost offset, as a client offset."""
     lost_records: int
-    """So many offsets from there on; 0 where the batch could be put right."""
+    """The number of lost offsets, or 0 if the batch was repaired."""
     path: Path
 
 
 def find_set_aside(directory: Path) -> list[SetAside]:
-    """What was set aside of the log in `directory`, and nobody has removed; in the order of the log."""
+    """Return the `.damaged` files that are still in `directory`, in log order."""
     matches = ((_SET_ASIDE.fullmatch(path.name), path) for path in directory.glob(f"*{DAMAGED_SUFFIX}"))
     return sorted(SetAside(Offset(int(match[1])), int(match[2]), path) for match, path in matches if match)
 
 
 class SuspectFile:
-    """A segment's file, of which no byte is believed. Every method may raise OSError."""
+    """Reads a segment file without trusting any of its bytes. Every method may raise OSError."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if path.exists() else None
         self.size_bytes = 0 if self._descriptor is None else os.fstat(self._descriptor).st_size
 
     def close(self) -> None:
-        """Once, at the end."""
+        """Close the file."""
         if self._descriptor is not None:
             os.close(self._descriptor)
 
@@ -88,12 +91,12 @@ class SuspectFile:
         return b"" if self._descriptor is None else os.pread(self._descriptor, end - start, start)
 
     def header_at(self, position: int) -> BatchHeader | None:
-        """What stands there, read as a header."""
+        """Parse the bytes at `position` as a batch header."""
         data = self.read(position, position + HEADER_BYTES)
         return BatchHeader._make(HEADER.unpack(data)) if len(data) == HEADER_BYTES else None
 
     def whole_at(self, position: int, end: int | None = None) -> BatchHeader | None:
-        """The batch there, if its CRC fits; it ends at `end`, or else where it says."""
+        """Return the header of the batch at `position` if its CRC is valid. `end` overrides its length field."""
         header = self.header_at(position)
         if header is None:
             return None
@@ -106,7 +109,7 @@ class SuspectFile:
         return header._replace(batch_length=end - position - LENGTH_PREFIX_BYTES) if crc == header.crc else None
 
     def next_whole(self, position: int, offsets: range) -> int:
-        """Where the first whole batch after `position` stands that begins within `offsets`; else the file's end."""
+        """Return the position of the next intact batch that starts within `offsets`, or else the end of the file."""
         for start in range(position + 1, self.size_bytes, CHUNK_BYTES):
             for match in _BATCH_HEAD.finditer(self.read(start, start + CHUNK_BYTES + HEADER_BYTES)):
                 at = start + match.start() - _MAGIC_AT
@@ -116,7 +119,7 @@ class SuspectFile:
         return self.size_bytes
 
     def offsets_written(self, position: int) -> int:
-        """Of the damaged batches from there on that nothing is missing of, not even a sector that was never written."""
+        """Count the offsets of the damaged batches from `position` on whose sectors were all written."""
         count = 0
         while (header := self.header_at(position)) and header.magic == MAGIC:
             if not HEADER_BYTES <= header.size_bytes <= self.size_bytes - position:
@@ -134,7 +137,7 @@ class SuspectFile:
 
 
 def _without_flipped_bit(batch: bytes) -> bytes | None:
-    """The batch with the one bit turned back that makes its CRC fit; None if there is none."""
+    """Return the batch with the one bit corrected that makes its CRC valid, or None if there is no such bit."""
     if not HEADER_BYTES <= len(batch) <= CORRECTED_BYTES_MAX:
         return None
     crc = crc32c(batch[CRC_START:])
@@ -151,28 +154,26 @@ def _without_flipped_bit(batch: bytes) -> bytes | None:
 
 
 @dataclass(slots=True, kw_only=True)
-class Mending:
-    """One segment's; `run` may be called in a thread."""
+class SegmentRepair:
+    """The repair of one segment. `run` may be called in a thread."""
 
     directory: Path
     base_offset: Offset
     end_offset: Offset
-    """Where the next segment begins; of the last one, up to where it is known to have been on disk."""
+    """The next segment's base offset, or, for the last segment, the offset known to have been synced."""
     is_last: bool
     is_dense: bool
     epochs: LeaderEpochs
     client_offsets: ClientOffsets
     may_lose: bool
-    """False for a log that means nothing with a record missing; there a single flipped bit is turned back."""
+    """False for a log that is useless with a record missing. In such a log a single flipped bit is corrected."""
     _found: list[tuple[int, int, int, int]] = field(default_factory=list)
-    """Damage: from and to which byte, from and to which offset."""
+    """The damaged ranges: start byte, end byte, start offset and end offset."""
 
     def run(self, last_append_ms: int) -> CleanedSegment | None:
-        """Set the damage aside, and write the segment that takes this one's place; None if nothing is wrong with it.
+        """Set the damaged bytes aside and write the replacement segment. Return None if there is no damage.
 
-        Raises:
-            PartitionDamaged: records are lost, and none may be.
-            OSError: a file can't be read or written; the segment is as it was.
+        Raises PartitionDamaged if records are lost and `may_lose` is false. On OSError, the segment is unchanged.
         """
         new = CleanedSegment([self.base_offset], self.end_offset, last_append_ms)
         path = cleaned_path(self.directory, self.base_offset)
@@ -197,7 +198,7 @@ class Mending:
         return max(self.base_offset + OFFSET_DELTA_MAX, self.end_offset) if self.is_last else self.end_offset
 
     def _batches(self, file: SuspectFile) -> Iterator[bytes]:
-        """Those of the new segment."""
+        """Yield the batches of the new segment."""
         position, good_to, offset, epoch = 0, 0, int(self.base_offset), LeaderEpoch(0)
         while position < file.size_bytes:
             start = position
@@ -225,7 +226,7 @@ class Mending:
             yield self._lost(good_to, file.size_bytes, offset, end, epoch)
 
     def _batch_at(self, file: SuspectFile, start: int, offset: int) -> tuple[bytes | None, int]:
-        """The batch there if its records are whole, and where to go on."""
+        """Return the batch at `start` if its records are intact, and the position at which to continue."""
         header = file.header_at(start)
         if header is None:
             return None, file.size_bytes
@@ -237,13 +238,13 @@ class Mending:
             return file.read(start, found), found
         if not self.may_lose and said <= found:
             return _without_flipped_bit(file.read(start, said)), said
-        # Its own length counts where the rest agrees with it: a payload may hold what looks like a batch.
+        # Trust the length field if what follows agrees with it, because a payload may look like a batch.
         after = file.header_at(said)
         agrees = said == file.size_bytes if after is None else after.base_offset == header.last_offset + 1
         return None, said if agrees else found
 
     def _base_of(self, header: BatchHeader, after: BatchHeader | None, offset: int, *, is_adjacent: bool) -> int | None:
-        """Where a whole batch belongs that stands behind `offset` and before `after`; None if nowhere."""
+        """Return the base offset of an intact batch between `offset` and `after`, or None if it does not fit there."""
         said, span, limit = header.base_offset, header.last_offset_delta + 1, self._offset_limit
         if offset + span > limit:
             return None
@@ -259,7 +260,7 @@ class Mending:
             limit = after.base_offset
         if offset <= said <= limit - span:
             return said
-        # Between gaps the latest place is the safe one: a reader may get it again, and none passes it by.
+        # Between gaps, the highest offset is the safe choice: a reader may get a duplicate, but misses nothing.
         likely = [said % 2**64 ^ 1 << bit for bit in range(64)]
         return max((base for base in likely if offset <= base <= limit - span), default=None)
 
@@ -268,7 +269,10 @@ class Mending:
         return max(known, at_least) if self.is_last and known == self.epochs.latest else known
 
     def _was_longer(self, file: SuspectFile) -> bool:
-        """Where gaps are allowed, only the index can tell that batches at the end are gone, or the next file."""
+        """Return whether batches are missing at the end.
+
+        If gaps are allowed, only the index or the next file shows it.
+        """
         with suppress(OSError, DamagedFile):
             summary, _ = SparseIndex.decode(self._path.with_suffix(INDEX_SUFFIX).read_bytes())
             return self.is_last or summary.size_bytes > file.size_bytes or summary.end_offset < self.end_offset
@@ -289,7 +293,7 @@ class Mending:
 
 
 def _is_election(header: BatchHeader, batch: bytes) -> bool:
-    """Whether a control batch begins an epoch, whatever stands in it where no CRC reaches."""
+    """Return whether a control batch starts an epoch, ignoring the fields outside its CRC."""
     try:
         return begins_epoch(
             HEADER.pack(0, len(batch) - LENGTH_PREFIX_BYTES, 0, MAGIC, *header[4:]) + batch[HEADER_BYTES:]

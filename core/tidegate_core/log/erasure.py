@@ -1,7 +1,7 @@
-"""Takes the events of removed sites out of a log that they share with others (the topic setting `tidegate.erased`).
+"""Erases the events of removed sites from a log that they share with other sites (topic setting `tidegate.erased`).
 
-Each replica does it by itself, a segment at a time. Every batch keeps its header, so offsets, epochs and producers'
-sequences stay as they are. The file `erased` names what is done; without it the work is only done again.
+Each replica does this independently, one segment at a time. Every batch keeps its header, so offsets, epochs and
+producer sequences do not change. The file `erased` lists the completed erasures. If it is lost, they are just repeated.
 """
 
 from __future__ import annotations
@@ -26,27 +26,19 @@ _KIND: Final = b"TGERASE1"
 
 
 def load_erased(directory: Path) -> set[Erasure]:
-    """What was carried out here.
-
-    Raises:
-        OSError: it can't be read.
-    """
+    """Return the erasures that were completed in this directory. Raise OSError if the file is unreadable."""
     with suppress(FileNotFoundError, DamagedFile):
         return set(map(Erasure.parse, unseal(_KIND, (directory / _NAME).read_bytes()).decode().split()))
     return set()
 
 
 def save_erased(directory: Path, done: Iterable[Erasure]) -> None:
-    """Note it, once the segments are on disk.
-
-    Raises:
-        OSError: the file has its old content.
-    """
+    """Record completed erasures, once their segments are synced. On OSError, the file is unchanged."""
     replace_file(directory / _NAME, seal(_KIND, " ".join(map(str, done)).encode()), durable=True)
 
 
 class Eraser(Rewriter):
-    """Writes one segment anew, without each site's events before its offset of the log in `ends`."""
+    """Rewrites one segment without each site's events before that site's log offset in `ends`."""
 
     def __init__(self, log: Log, segment: Segment, ends: Mapping[bytes, Offset]) -> None:
         super().__init__(log.directory, LeaderEpochs(log.epochs.entries))
@@ -57,7 +49,7 @@ class Eraser(Rewriter):
 
     def _clean_batch(self, header: BatchHeader, batch: memoryview, new: CleanedSegment) -> bytes | memoryview:
         if not header.is_control:
-            with suppress(BatchError):  # the CRC fits, so a client sent it so; it stays as it is
+            with suppress(BatchError):  # the CRC is valid, so the client sent it like this; keep it unchanged
                 gone = {
                     one.offset for one in read_records(batch) if one.offset < self._ends.get(site_of(one.headers), 0)
                 }

@@ -1,4 +1,4 @@
-"""What a log asks of the file system: whole writes, whole replacements, directories on disk, few open files."""
+"""Provides the file operations that a log needs: complete writes, atomic replacement, syncs and a descriptor cache."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from crc32c import crc32c
 from tidegate_core.errors import DiskFull, StorageError, StorageFailed
 
 OPEN_FILES_MAX: Final = 512
-"""Segments held open at once: half of the common limit of 1024 file descriptors, the rest is for connections."""
+"""The most segments held open. It is half the common limit of 1024 descriptors, leaving the rest for connections."""
 
 PARTIAL_SUFFIX: Final = ".partial"
 """A file that is being written, to be renamed when it is whole."""
 
 DELETED_SUFFIX: Final = ".deleted"
-"""Files and directories on their way out: gone for every reader, their bytes freed in the background."""
+"""Marks deleted files and directories whose space is still to be freed in the background."""
 
 NO_ROOM_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-"""Errors that say there is no room, not that the disk is broken: what was there before is still there."""
+"""Errors that mean a full disk, not a broken one. Existing data is intact."""
 
 NO_DESCRIPTOR_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
-"""Errors that say too many files are open, not that the disk is broken."""
+"""Errors that mean too many open files, not a broken disk."""
 
 _SEAL: Final = struct.Struct("<8sIQ")  # kind and version, CRC-32C of the body, its length
 
 
 class DamagedFile(ValueError):  # noqa: N818  # named for what happened
-    """A small file whose seal does not fit its body; the message says how."""
+    """A small checksummed file is corrupt. The message says how."""
 
 
 class FileOwner(Protocol):
@@ -42,14 +42,14 @@ class FileOwner(Protocol):
     path: Path
 
     is_dirty: bool
-    """Whether writes are not handed to a sync yet, so that the descriptor must stay open."""
+    """Whether it has writes that no sync has taken over yet, so that its descriptor must stay open."""
 
     def released(self) -> None:
         """The file was closed."""
 
 
 class OpenFiles:
-    """Descriptors of the files used last, at most `files_max` besides dirty ones; used by one thread."""
+    """An LRU cache of at most `files_max` descriptors, not counting dirty files. Used by one thread."""
 
     def __init__(self, files_max: int = OPEN_FILES_MAX) -> None:
         self._files_max = files_max
@@ -100,13 +100,13 @@ class OpenFiles:
 
 
 def storage_error(error: OSError, what: str) -> StorageError:
-    """The error to raise for `error`: whether it passes by itself decides which."""
+    """Convert an OSError to the StorageError that tells whether the condition is temporary."""
     if error.errno in NO_ROOM_ERRORS:
-        return DiskFull(f"{what}: {error.strerror}", hint="free some space; writing goes on by itself then")
+        return DiskFull(f"{what}: {error.strerror}", hint="free some space; writing then resumes automatically")
     if error.errno in NO_DESCRIPTOR_ERRORS:
         return StorageError(f"{what}: {error.strerror}", hint="raise the limit on open files (ulimit -n)")
     return StorageFailed(
-        f"{what}: {error.strerror or error}", hint="look at the kernel's log for disk errors, then start the core again"
+        f"{what}: {error.strerror or error}", hint="check the kernel log for disk errors, then restart the core"
     )
 
 
@@ -125,16 +125,14 @@ def write_all(descriptor: int, data: bytes | bytearray | memoryview, position: i
 
 
 _unsafe_directories: Final[set[Path]] = set()
-"""Those of which a sync failed in this process: the kernel tells it once, drops what it could not write, and takes the
-next sync for a success."""
+"""The directories whose sync has failed in this process.
+
+The kernel reports such a failure once, drops the unwritten data, and lets the next sync succeed.
+"""
 
 
 def sync_directory(path: Path) -> None:
-    """Put names made, renamed or removed in the directory on disk.
-
-    Raises:
-        OSError: the sync failed, this time or an earlier one, whoever asked for that.
-    """
+    """Sync a directory's entries. Raise OSError if this sync, or any earlier sync of it, failed."""
     if path in _unsafe_directories:
         raise OSError(errno.EIO, "an earlier sync of it failed", str(path))
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -148,11 +146,7 @@ def sync_directory(path: Path) -> None:
 
 
 def replace_file(path: Path, data: bytes, *, durable: bool) -> None:
-    """Replace the file with `data`, whole or not at all; on disk when this returns if `durable`.
-
-    Raises:
-        OSError: the file has its old content.
-    """
+    """Replace a file atomically, and sync it if `durable`. On OSError, the file is unchanged."""
     partial = path.with_name(path.name + PARTIAL_SUFFIX)
     descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
     try:
@@ -161,7 +155,7 @@ def replace_file(path: Path, data: bytes, *, durable: bool) -> None:
             os.fdatasync(descriptor)
     except OSError:
         with contextlib.suppress(OSError):
-            partial.unlink()  # the next try shall not begin with a file of which a sync failed
+            partial.unlink()  # the next attempt must not reuse a file whose sync failed
         raise
     finally:
         os.close(descriptor)
@@ -171,16 +165,12 @@ def replace_file(path: Path, data: bytes, *, durable: bool) -> None:
 
 
 def seal(kind: bytes, body: bytes) -> bytes:
-    """`body` behind a head that tells later whether it is whole; `kind` is 8 bytes with the format's version."""
+    """Prefix `body` with a header that holds its length, its CRC, and the 8-byte format tag `kind`."""
     return _SEAL.pack(kind, crc32c(body), len(body)) + body
 
 
 def unseal(kind: bytes, data: bytes) -> bytes:
-    """The body that `seal` was given.
-
-    Raises:
-        DamagedFile: it is another kind of file, cut, or changed.
-    """
+    """Return the body that `seal` wrapped. Raise DamagedFile if it has another kind, or is truncated or corrupt."""
     if len(data) < _SEAL.size:
         raise DamagedFile(f"{len(data)} bytes are too few")
     found, crc, size_bytes = _SEAL.unpack_from(data)
@@ -193,16 +183,12 @@ def unseal(kind: bytes, data: bytes) -> bytes:
 
 
 def seal_twice(kind: bytes, body: bytes) -> bytes:
-    """As `seal`, two times: for the little that nothing else on the disk could tell."""
+    """Seal `body` twice in a row, for small state that can't be recovered from anywhere else."""
     return seal(kind, body) * 2
 
 
 def unseal_either(kind: bytes, data: bytes) -> bytes:
-    """The body that `seal_twice` was given, from whichever copy is whole.
-
-    Raises:
-        DamagedFile: none is.
-    """
+    """Return the body from an intact copy in the output of `seal_twice`. Raise DamagedFile if there is none."""
     half = len(data) // 2
     try:
         return unseal(kind, data[:half])

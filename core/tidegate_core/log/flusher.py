@@ -1,8 +1,8 @@
-"""Group commit: one sync for all appends made while the sync before it ran.
+"""Implements group commit: one sync covers all appends that were made while the previous sync ran.
 
-`request` marks a partition as having something to sync. A few threads take what is marked; while they wait for the disk
-the event loop goes on appending, and what it appends is the next group. A partition is with one thread at a time, so a
-slow one holds up only those in its own group.
+`request` marks a partition as needing a sync, and a few threads sync the marked partitions. Meanwhile the event loop
+keeps appending, and those appends form the next group. A partition is synced by one thread at a time, so a slow
+partition delays only its own group.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from tidegate_core.log.segment import LogPosition
 from tidegate_runtime.observability.metric import Histogram
 
 SYNC_THREADS: Final = 4
-"""Syncs at once: the disk merges their journal commits; more gained nothing measurable on one disk."""
+"""The number of concurrent syncs. The file system merges their journal commits, and more gained nothing on one disk."""
 
 RETRY_DELAY_S: Final = 0.05
-"""Before asking again for a file descriptor, when there was none: connections close meanwhile."""
+"""The delay before retrying when no file descriptor is free. Connections may close meanwhile."""
 
 _logger = structlog.get_logger()
 
@@ -40,11 +40,11 @@ class SyncJob:
     end: LogPosition
     descriptors: list[int]
     directory: Path | None
-    """Whose names changed."""
+    """The directory to sync, if its entries changed."""
     checkpoint: Callable[[], None] | None
     """Moves the recovery point to `end`; to be called after the sync."""
     generation: int
-    """Of the log; it grows when the log is cut, and then this job says nothing about what is there now."""
+    """The log's generation. If the log is truncated meanwhile, this job proves nothing about its new content."""
 
     def run(self) -> None:
         """Sync.
@@ -78,10 +78,10 @@ class Syncable(Protocol):
     """A partition, as the flusher sees it."""
 
     def begin_sync(self) -> SyncJob | None:
-        """What to sync now; None if there is nothing any more. May raise OSError: no descriptor is free."""
+        """Return the next sync job, or None if all is synced. Raise OSError if no descriptor is free."""
 
     def end_sync(self, job: SyncJob | None, error: Exception | None) -> None:
-        """The job was done, or failed: whoever waits for it is to be told."""
+        """Handle a finished or failed job, and notify those who wait for it."""
 
     def end_checkpoint(self) -> None:
         """The checkpoint that came with a job was written, or could not be."""
@@ -92,7 +92,7 @@ _Done = tuple[Syncable, SyncJob, Exception | None, float]
 
 
 class Threads:
-    """A pool without futures: those of `run_in_executor` take more processor time than a small sync does."""
+    """A thread pool without futures, because those of `run_in_executor` cost more CPU time than a small sync."""
 
     def __init__(self, count: int) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -101,7 +101,7 @@ class Threads:
             thread.start()
 
     def submit(self, job: Callable[[], None]) -> None:
-        """Have `job` run, which tells of its end by itself, and raises nothing."""
+        """Queue a job. It must report its own completion and must not raise."""
         self._jobs.put(job)
 
     def shutdown(self) -> None:
@@ -114,15 +114,15 @@ class Threads:
     def _work(self) -> None:
         while job := self._jobs.get():
             job()
-            del job  # or an idle thread keeps a deleted partition in memory
+            del job  # otherwise an idle thread would keep a deleted partition in memory
 
 
 class Flusher:
-    """Owned by the event loop's thread."""
+    """Syncs partitions in groups on a few threads. Owned by the event loop's thread."""
 
     def __init__(self) -> None:
         self.seconds = Histogram()
-        """Of syncs, one for each partition that had something to sync."""
+        """Sync durations, with one sample for each synced partition."""
         self._loop = asyncio.get_running_loop()
         self._pool = Threads(SYNC_THREADS)
         self._idle_threads = SYNC_THREADS
@@ -180,11 +180,11 @@ class Flusher:
             self._pool.submit(partial(self._sync, group))
 
     def _sync(self, group: Sequence[tuple[Syncable, SyncJob]]) -> None:
-        """In a thread."""
+        """Sync a group. Runs in a thread."""
         self._tell(partial(self._end_group, _sync_all(group)))
 
     def _checkpoint(self, group: Sequence[tuple[Syncable, SyncJob]]) -> None:
-        """In a thread."""
+        """Write a group's checkpoints. Runs in a thread."""
         for _, job in group:
             try:
                 job.write_checkpoint()
@@ -197,7 +197,7 @@ class Flusher:
             self._loop.call_soon_threadsafe(callback)
 
     def _end_group(self, done: Sequence[_Done]) -> None:
-        """Tell whoever waits for the syncs; the checkpoints come after, so that nobody waits for those."""
+        """Report the finished syncs. Checkpoints are written afterwards, so that no client waits for them."""
         with_checkpoint = [(partition, job) for partition, job, error, _ in done if job.checkpoint and error is None]
         if with_checkpoint:
             self._pool.submit(partial(self._checkpoint, with_checkpoint))
@@ -217,14 +217,14 @@ class Flusher:
 
 
 def _sync_all(group: Sequence[tuple[Syncable, SyncJob]]) -> Sequence[_Done]:
-    """In a thread."""
+    """Run the jobs and collect their results. Runs in a thread."""
     done: list[_Done] = []
     for partition, job in group:
         started_s = time.perf_counter()
         failure = None
         try:
             job.run()
-        except Exception as error:  # whatever it is, the partition must hear of it
+        except Exception as error:  # every error must be reported to the partition
             failure = error
         done.append((partition, job, failure, time.perf_counter() - started_s))
     return done

@@ -1,4 +1,4 @@
-"""Questions to a log's past: who wrote it, where the records of a time stand, and what retention lets go."""
+"""Derives facts from a log's content: producer state, offsets by timestamp, and what retention may delete."""
 
 from __future__ import annotations
 
@@ -18,12 +18,9 @@ _HINT: Final = "another node may have it"
 
 
 def rebuild_producers(log: Log, end: Offset, now_ms: int) -> ProducerStates:
-    """Who wrote what `log` holds before `end`, where a batch ends, and what it held before.
+    """Rebuild the producer state as of `end`, a batch boundary, from a snapshot and the log.
 
-    Raises:
-        PartitionDamaged: what stands in the log can't be batches.
-        StorageFailed, StorageError: a file can't be read.
-        OSError: a snapshot can't be read.
+    Raises PartitionDamaged for invalid batches, and StorageFailed, StorageError or OSError for an unreadable file.
     """
     offset, producers = load_snapshot(log.directory, end)
     if offset < end:
@@ -36,22 +33,19 @@ def rebuild_producers(log: Log, end: Offset, now_ms: int) -> ProducerStates:
 
 
 def committed_producers(log: Log, producers: ProducerStates, high_watermark: Offset, now_ms: int) -> ProducerStates:
-    """What `producers`, as of the log's end, are without the batches that may be cut yet.
+    """Return `producers`, the state at the log's end, without the uncommitted batches.
 
-    Of a producer older batches may be missing that stand in the log; the log is read where none would be left of it.
-
-    Raises:
-        PartitionDamaged, StorageFailed, StorageError, OSError: as `rebuild_producers`.
+    A producer's older batches may be missing from the result. The log is read if a producer would be left with none.
+    Raises the errors of `rebuild_producers`.
     """
     committed = producers.committed(high_watermark)
     return committed if len(committed) == len(producers) else rebuild_producers(log, high_watermark, now_ms)
 
 
 def take_snapshot(log: Log, producers: ProducerStates, high_watermark: Offset, now_ms: int) -> bytes:
-    """What was before the log's start: who wrote, who votes, what the app made of it; `producers` as of the log's end.
+    """Encode the producers, voters and application state for a follower that starts at the log's start.
 
-    Raises:
-        PartitionDamaged, StorageFailed, StorageError, OSError: as `rebuild_producers`.
+    `producers` is the state at the log's end. Raises the errors of `rebuild_producers`.
     """
     start = log.log_start_offset
     try:
@@ -95,7 +89,7 @@ def _first_at_or_after(log: Log, segment: Segment, time_ms: int, end: LogPositio
             for record in read_records(batch):
                 if record.timestamp_ms >= time_ms and record.offset >= log.log_start_offset:
                     return record.offset, record.timestamp_ms
-        except BatchError:  # the CRC fits, so a client sent it so: what the header says has to do
+        except BatchError:  # the CRC is valid, so the client sent it like this; use the header instead
             header = BatchHeader.parse(batch)
             return max(header.base_offset, log.log_start_offset), header.max_timestamp_ms
     return None
@@ -111,7 +105,7 @@ def _batches_at_or_after(log: Log, segment: Segment, time_ms: int, end: LogPosit
             if header.max_timestamp_ms >= time_ms and _is_for_clients(log, header):
                 yield segment.read_batch(position, header)
             elif position < expected_before:
-                segment.read_batch(position, header)  # it is passed over only if the CRC vouches for its time
+                segment.read_batch(position, header)  # skip it only if the CRC confirms its timestamp
     except OSError as error:
         raise storage_error(error, f"{segment.path} can't be read") from error
 
@@ -150,10 +144,10 @@ def _latest_by_walking(log: Log, segment: Segment, end: LogPosition) -> tuple[Of
 
 
 def retention_start(log: Log, high_watermark: Offset, now_ms: int) -> Offset | None:
-    """Where the log may begin now; None if nothing may go. Whole segments go, below the high watermark.
+    """Return the new log start that retention allows, or None. Only whole, committed segments are deleted.
 
-    Age counts from a segment's last append, that is from arrival: the records' own times may be weeks old when an edge
-    comes back, or wrong when a device's clock is.
+    Age counts from a segment's last append. Record timestamps may be weeks old after an edge's outage, or wrong if a
+    device's clock is.
     """
     config = log.config
     if not config.deletes:

@@ -1,6 +1,7 @@
-"""The file `partition.metadata`: whose records a directory holds. Written once, before the first record.
+"""Reads and writes `partition.metadata`, which identifies the partition that a directory holds.
 
-A topic that is deleted and made again has another id; its partitions must not go on with the old one's records.
+The file is written before the first record. A topic that is deleted and recreated has a new id, so its partitions never
+continue with the old topic's records.
 """
 
 from __future__ import annotations
@@ -33,19 +34,19 @@ class PartitionIdentity:
 
     topic_id: UUID
     voters: tuple[NodeId, ...]
-    """Those the partition was made with; later ones are in the log."""
+    """The partition's initial voters. Later ones are in the log."""
     stands_in: bool = False
-    """A new copy of a log that was set aside as damaged, not complete yet."""
+    """Whether this log replaces a damaged one and has not caught up yet."""
     was_shared: bool = False
-    """The log had records that gave other nodes a say; they may be deleted."""
+    """Whether the log has ever listed other nodes as voters. Those records may have been deleted."""
 
     @property
     def is_shared(self) -> bool:
-        """Whether another node has, or once had, a say in it."""
+        """Whether another node is or ever was a voter."""
         return self.was_shared or self.stands_in or len(self.voters) > 1
 
     def is_alone_with(self, node_id: NodeId) -> bool:
-        """Whether that node has it, and no other ever had."""
+        """Return whether that node is the only voter that the partition has ever had."""
         return self.voters == (node_id,) and not self.is_shared
 
 
@@ -66,12 +67,7 @@ def write_identity(directory: Path, identity: PartitionIdentity) -> None:
 
 
 def load_identity(directory: Path) -> PartitionIdentity:
-    """Read the file.
-
-    Raises:
-        OSError: it can't be read; FileNotFoundError if there is none.
-        DamagedFile: it is something else.
-    """
+    """Read the file. Raise OSError if it is missing or unreadable, and DamagedFile if it is invalid."""
     content = _load(directory)
     try:
         voters = tuple(NodeId(int(voter)) for voter in content["voters"])

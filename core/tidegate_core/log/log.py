@@ -1,7 +1,7 @@
-"""A log: segments in a row, of which the last is appended to.
+"""Implements a log as a sequence of segments, of which only the last is appended to.
 
-Invariants: segments are ordered and never overlap; a sealed segment ends where the next one begins; nothing is appended
-while the end of the log is not known (`failure`).
+Invariants: segments are ordered and never overlap. A closed segment ends where the next one begins. Nothing is appended
+while the end of the log is unknown (`failure`).
 """
 
 from __future__ import annotations
@@ -29,19 +29,22 @@ from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchHeader
 
 CHECKPOINT_INTERVAL_BYTES: Final = 64 * 1024 * 1024
-"""Appended between two checkpoints: about a tenth of a second of scanning after a crash, for two small syncs."""
+"""The bytes appended between checkpoints.
+
+They take about 0.1 s to scan after a crash, and a checkpoint takes two small syncs.
+"""
 
 CHECKPOINT_INTERVAL_BYTES_MIN: Final = 2 * 1024 * 1024
-"""Not less where there are many partitions: syncs are not free."""
+"""The smallest interval, even with many partitions, because each checkpoint costs syncs."""
 
 BATCH_CHECK_BYTES: Final = 2048
-"""To check a batch takes as long as so many bytes of a large one, however small it is; they count for the interval."""
+"""The fixed cost of verifying a batch, expressed in bytes. It counts toward the checkpoint interval."""
 
 _logger = structlog.get_logger()
 
 
 class Log:
-    """Owned by one thread, but for `SyncJob.run`. `open_log` in `recovery` makes one."""
+    """The log of one partition, opened by `recovery.open_log`. One thread owns it, except for `SyncJob.run`."""
 
     def __init__(
         self,
@@ -61,18 +64,18 @@ class Log:
     ) -> None:
         self.directory = directory
         self.config = config
-        """The topic's; may be replaced at any time."""
+        """The topic's configuration. It may be replaced at any time."""
         self.epochs = epochs
         self.voter_sets = voter_sets
         self.client_offsets = client_offsets
         self.damage = damage
-        """The first bytes found to be gone or changed; the rest can still be read."""
+        """The first damage that was found. The rest of the log can still be read."""
         self.failure = failure
-        """Why nothing may be appended: the end of the log is not known."""
+        """Set if the end of the log is unknown, so that nothing may be appended."""
         self.is_dense = is_dense
-        """Whether each offset has its record: neither compaction nor a leader's took any."""
+        """Whether every offset has a record, because compaction has removed none here or on a leader."""
         self.compacted_to = checkpoint.compacted_to
-        """Batches before this offset lack records, because the leader they are from had compacted."""
+        """Batches before this offset may lack records, because they were copied from a compacted log."""
         self.log_start_offset = max(checkpoint.log_start_offset, segments[0].base_offset)
         self.segments = segments
         self._active = segments[-1]
@@ -84,7 +87,7 @@ class Log:
         self._checkpoint = CheckpointWriter(directory, checkpoint)
         self.synced_end = SyncedEnd(directory)
         self._unindexed: list[Segment] = []
-        """Sealed since the last checkpoint."""
+        """The segments that were closed since the last checkpoint."""
         self._directory_dirty = False
         self._appended_since_checkpoint = 0
         self.checkpoint_interval_bytes = CHECKPOINT_INTERVAL_BYTES
@@ -92,7 +95,7 @@ class Log:
 
     @property
     def generation(self) -> int:
-        """Grows whenever the log is cut or begins anew."""
+        """Increases whenever the log is truncated or reset."""
         return self._checkpoint.generation
 
     @property
@@ -107,7 +110,7 @@ class Log:
 
     @property
     def size_bytes(self) -> int:
-        """Of all segments."""
+        """The total size of all segments."""
         return sum(segment.size_bytes for segment in self.segments)
 
     @property
@@ -127,17 +130,17 @@ class Log:
 
     @property
     def recovery_offset(self) -> Offset:
-        """Everything before is on disk, in the checkpoint, and its producers are in a snapshot."""
+        """Everything before this offset is synced and checkpointed, and its producers are in a snapshot."""
         point = self._checkpoint.recovery_point
         return point.offset if point is not None else Offset(0)
 
     def is_settled(self, segment: Segment) -> bool:
-        """Whether a segment is closed and behind the checkpoint: nothing is written to it, or of it, any more."""
+        """Return whether a segment is closed and checkpointed, so that it and its index are final."""
         point = self._checkpoint.recovery_point
         return point is not None and point.segment_base > segment.base_offset
 
     def use_files(self, files: OpenFiles) -> None:
-        """Have files opened by `files` from now on: another thread owns the log."""
+        """Switch to another descriptor cache, because another thread now owns the log."""
         for segment in self.segments:
             segment.use_files(files)
         self._files = files
@@ -145,14 +148,10 @@ class Log:
     # --- appending
 
     def append(self, batches: memoryview, headers: Sequence[BatchHeader], now_ms: int) -> None:
-        """Write batches that have their offsets and epochs, and follow the last one; all of them or none.
+        """Atomically append batches that already have their offsets and epochs, to one segment (see `runs`).
 
-        They go into one segment; see `runs`.
-
-        Raises:
-            DiskFull: nothing was written, and a later append may work.
-            StorageFailed: the disk refused, and what it holds is not known.
-            StorageError: too many files are open.
+        Raises DiskFull if nothing was written and a retry may work, StorageFailed if the state of the file is unknown,
+        and StorageError if too many files are open.
         """
         active = self._active
         try:
@@ -168,7 +167,7 @@ class Log:
             self.epochs.note(header.leader_epoch, header.base_offset)
 
     def runs(self, headers: Sequence[BatchHeader]) -> Iterator[Sequence[BatchHeader]]:
-        """Batches to be appended, divided by the segments that they go into."""
+        """Split batches into groups that each go into one segment."""
         first, base, size_bytes = 0, self._active.base_offset, self._active.size_bytes
         for number, header in enumerate(headers):
             is_full = size_bytes + header.size_bytes > self.config.roll_bytes
@@ -180,11 +179,7 @@ class Log:
         yield headers[first:]
 
     def allow_gaps(self) -> None:
-        """From here on offsets may have no record; that is written down when this returns.
-
-        Raises:
-            DiskFull, StorageFailed, StorageError: it is not.
-        """
+        """Durably record that the log may have offset gaps from now on. Raise a StorageError if that fails."""
         if self.is_dense:
             try:
                 save_state(self.directory, load_state(self.directory))
@@ -193,10 +188,9 @@ class Log:
             self.is_dense = self._active.is_dense = False
 
     def tombstones_removed_to(self) -> Offset:
-        """The last tombstone that compaction removed, or may have where batches were copied from; -1 if none.
+        """The offset of the last tombstone that compaction may have removed, here or on a leader, or -1.
 
-        Raises:
-            OSError: what compaction did can't be read.
+        Raises OSError if the compaction state is unreadable.
         """
         return max(load_state(self.directory).tombstones_removed_to, Offset(self.compacted_to - 1))
 
@@ -245,12 +239,9 @@ class Log:
     # --- syncing
 
     def begin_sync(self, write_snapshot: Callable[[], None] | None) -> SyncJob:
-        """What makes everything appended so far safe.
+        """Return the job that syncs everything appended so far. Raise OSError if no descriptor is free.
 
-        The job comes with a checkpoint if `write_snapshot` is given, which is called, in the job's thread, before it.
-
-        Raises:
-            OSError: no descriptor is free.
+        With `write_snapshot`, the job also writes a checkpoint, and calls `write_snapshot` in its thread just before.
         """
         active = self._active
         dirty = [segment for segment in (*self._unindexed, active) if segment.is_dirty]
@@ -353,17 +344,16 @@ class Log:
         return buffers
 
     def note_damage(self, damage: PartitionDamaged) -> None:
-        """Somebody who read did not find what was written; said once."""
+        """Record damage that a reader found, and log it once."""
         if self.damage is None:
             _logger.error("log_damaged", path=str(self.directory), problem=str(damage), found_by="read")
             self.damage = damage
 
     def position_at(self, offset: Offset) -> LogPosition:
-        """The place of `offset`, which is in the log: behind all batches that end at or before it.
+        """Return the file position after all batches that end at or before `offset`, which must be in the log.
 
-        Raises:
-            PartitionDamaged: the batches on the way are not what was written.
-            StorageFailed, StorageError: the file can't be read.
+        Raises PartitionDamaged for a damaged batch on the way, and StorageFailed or StorageError for an unreadable
+        file.
         """
         if offset >= self.log_end_offset:
             return self.end
@@ -374,11 +364,9 @@ class Log:
             raise storage_error(error, f"{segment.path} can't be read") from error
 
     def headers_from(self, offset: Offset) -> Iterator[BatchHeader]:
-        """The headers of the batches that begin at or after `offset`, which a batch of the log begins at.
+        """Yield the batch headers from `offset` on, which must be a batch boundary.
 
-        Raises:
-            PartitionDamaged: what stands on the way can't be a batch.
-            StorageFailed, StorageError: a file can't be read.
+        Raises PartitionDamaged for an invalid batch, and StorageFailed or StorageError for an unreadable file.
         """
         for segment in self.segments[max(bisect_right(self._bases, offset) - 1, 0) :]:
             try:
@@ -438,13 +426,10 @@ class Log:
             raise storage_error(error, f"{self.directory}: a segment can't be removed") from error
 
     def truncate_to(self, offset: Offset) -> None:
-        """Remove every batch that ends after `offset`, and the snapshots of their producers; gone for good on return.
+        """Durably remove every batch that ends after `offset`, and the producer snapshots that cover them.
 
-        Raises:
-            OffsetOutOfRange: below the log's start.
-            PartitionDamaged: the place to cut can't be found.
-            DiskFull, StorageError: nothing was done.
-            StorageFailed: the disk may hold more than wanted.
+        Raises OffsetOutOfRange below the log's start, PartitionDamaged if the position can't be found, DiskFull or
+        StorageError if nothing was changed, and StorageFailed if the truncation may be incomplete.
         """
         if offset >= self.log_end_offset:
             return
@@ -452,7 +437,7 @@ class Log:
             raise OffsetOutOfRange(f"{self.directory.name} can't be cut at {offset}, before {self.log_start_offset}")
         at = bisect_right(self._bases, offset) - 1
         segment = self.segments[at]
-        self._checkpoint.void()  # else one that is on its way might write a snapshot, or an index, of what is cut
+        self._checkpoint.void()  # otherwise a pending checkpoint could write a snapshot or index of the truncated part
         try:
             end = segment.position_after(offset)
             self.synced_end.remove()
@@ -479,21 +464,20 @@ class Log:
             segment.is_dense = self.is_dense
             self._active = segment
             self._active_created_ms = segment.last_append_ms
-            # a checkpoint on its way, which would have written the indexes of these, is void now
+            # the pending checkpoint that would have written these indexes has been invalidated
             self._unindexed = [sealed for sealed in self.segments[:-1] if sealed.end_offset > self.recovery_offset]
             os.fdatasync(self._files.get(segment))
             sync_directory(self.directory)
         except OSError as error:
             raise StorageFailed(
                 f"{self.directory} can't be truncated: {error.strerror}",
-                hint="look at the kernel's log for disk errors, then start the core again",
+                hint="check the kernel log for disk errors, then restart the core",
             ) from error
 
     def reset(self, snapshot: PartitionSnapshot, now_ms: int) -> None:
-        """Remove every record and begin as the snapshot says, which was decided before; on disk when this returns.
+        """Durably replace the log with an empty one that starts from a snapshot, after `decide_reset`.
 
-        Raises:
-            DiskFull, StorageFailed, StorageError: the next start will finish; the log takes nothing until then.
+        After a StorageError, the log refuses appends until the next start finishes the reset.
         """
         gone: list[Path] = []
 
@@ -507,7 +491,7 @@ class Log:
         try:
             self._checkpoint.begin_anew(carry_out)
         except OSError as error:
-            raise storage_error(error, f"{self.directory} can't begin anew") from error
+            raise storage_error(error, f"{self.directory} can't be reset") from error
         for path in gone:
             self._discard(path)
         base = snapshot.offset
@@ -525,12 +509,10 @@ class Log:
         self.damage = None
 
     def swap_in(self, new: Segment, bases: Sequence[Offset]) -> bool:
-        """Let `new`, written as a cleaned file, take the place of the segments that begin at `bases`; see `swap`.
+        """Replace the segments at `bases` with the cleaned segment `new` (see `swap`).
 
-        False if one of those is gone meanwhile: then nothing is changed.
-
-        Raises:
-            OSError: the next start will finish, or has nothing to finish; nothing may be appended until then.
+        Returns False, and changes nothing, if one of them has been deleted. After an OSError nothing may be appended
+        until the next start, which finishes the swap if needed.
         """
         at = bisect_left(self._bases, bases[0])
         if self._bases[at : at + len(bases)] != list(bases) or at + len(bases) >= len(self._bases):
@@ -547,7 +529,7 @@ class Log:
         return True
 
     def _remove(self, segments: Sequence[Segment]) -> None:
-        """Take segments off the list and out of sight; their bytes are freed later, in the background."""
+        """Remove segments from the log. Their space is freed later, in the background."""
         for segment in segments:
             self._files.close(segment)
             at = self.segments.index(segment)

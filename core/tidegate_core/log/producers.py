@@ -1,18 +1,18 @@
-"""Who wrote what, so that a batch that is sent twice is stored once (KIP-98). Sans-IO.
+"""Tracks idempotent producers, so that a retransmitted batch is stored only once (KIP-98). No I/O.
 
-A partition keeps, for each producer id, its epoch and its last five batches: Kafka clients have at most five requests
-in flight, so a re-sent batch is among them, and is answered with the offsets it already has.
+For each producer id, a partition keeps the epoch and the last five batches. Kafka clients have at most five requests in
+flight, so a duplicate is among them, and is answered with its original offsets.
 
-A producer that is not known may begin in the middle of its sequence: its topic was made anew, or it was forgotten. But
-its first batch may also have been refused, or be late, and could never be stored once its second is. So the batch is
-first asked for again; a client that sends in order (`may_resume`) and has nothing earlier goes on from there, as with
-Kafka (KIP-360). An edge's batches come through any bridge in any order, so it is told UNKNOWN_PRODUCER_ID, upon which
-it takes a new id and sends what it has not seen acknowledged.
+An unknown producer may start in the middle of its sequence, because its topic was recreated or its state expired. But
+its first batch may also have been refused or delayed, and could never be stored after its second. So the client is
+first asked to retransmit. A client that sends in order (`may_resume`) and has nothing earlier then continues from
+there, as in Kafka (KIP-360). An edge's batches can arrive through any bridge in any order, so an edge gets
+UNKNOWN_PRODUCER_ID instead. It then takes a new id and resends its unacknowledged events.
 
-Before a client is told that a batch is out of order, it is asked for two seconds to send it again. After a change of
-leaders librdkafka can send a batch before those that timed out at the old leader; told OUT_OF_ORDER_SEQUENCE_NUMBER, it
-takes a new epoch and sends all of them in it, and what the old leader had replicated is stored twice (librdkafka issue
-4953, open with 2.16). Told anything that may pass, it sends all of them again in their order.
+A batch after a sequence gap gets a retriable error for two seconds before it is called out of order. After a leader
+change, librdkafka can send a batch ahead of those that timed out at the old leader. On OUT_OF_ORDER_SEQUENCE_NUMBER it
+takes a new epoch and resends them all, which duplicates what the old leader had replicated (librdkafka issue 4953, open
+in 2.16). On a retriable error it resends them in order, in the same epoch.
 """
 
 from __future__ import annotations
@@ -34,24 +34,33 @@ from tidegate_wire.identifiers import BatchSequence, Offset, ProducerEpoch, Prod
 from tidegate_wire.records import SEQUENCE_MAX, BatchHeader
 
 BATCHES_KEPT: Final = 5
-"""Kafka's `max.in.flight.requests.per.connection` may not be more for an idempotent producer."""
+"""Kafka's limit on `max.in.flight.requests.per.connection` for an idempotent producer."""
 
 PRODUCERS_MAX: Final = 50_000
-"""Remembered in a partition at once; the one that wrote longest ago is forgotten for a new one. Some 50 MB in memory
-and 6 MB in a snapshot. An edge takes one each time it starts: this is 250 edges that start daily for 180 days."""
+"""The most producers that a partition remembers.
+
+The least recently active one is evicted first. They take about 50 MB in memory and 6 MB in a snapshot. An edge takes a
+new id at each start, so this covers 250 edges that restart daily for 180 days.
+"""
 
 EXPIRATION_MS_DEFAULT: Final = 180 * 24 * 60 * 60 * 1000
 """Kafka's `producer.id.expiration.ms` is one day; an edge may be offline for months, and then re-sends what it had."""
 
 GAP_PATIENCE_MS: Final = 2_000
-"""How long a batch may come before its predecessors. One try more is enough for librdkafka, whose tries are at most a
-second apart; below the 3 s after which our bridge asks the edge to send everything again."""
+"""How long a sequence gap is treated as temporary.
+
+It gives librdkafka, which retries at least once a second, one more try. It is below the 3 s after which the bridge asks
+the edge to resend everything.
+"""
 
 RESUME_TRIES: Final = 3
-"""A client that sends the same batch so often, and none before it, has none before it; some clients try four times."""
+"""A client that sends the same batch this often, and no earlier one, has no earlier one.
+
+Some clients try only four times.
+"""
 
 GAPS_MAX: Final = 1_000
-"""Producers whose next batch is waited for at once; further ones take the place of the oldest."""
+"""The most producers with a tracked sequence gap. The oldest entry is evicted first."""
 
 _SEQUENCES: Final = SEQUENCE_MAX + 1
 _HEAD: Final = struct.Struct("<qI")  # offset, producers
@@ -70,7 +79,7 @@ class WrittenBatch(NamedTuple):
 
 
 class Producer(NamedTuple):
-    """What is known of a producer id; replaced, never changed, so that a copy of the whole table is cheap."""
+    """The state of one producer id. It is immutable, so that copying the whole table is cheap."""
 
     epoch: ProducerEpoch
     batches: tuple[WrittenBatch, ...]
@@ -84,13 +93,13 @@ class _Gap:
 
     since_ms: int
     lowest_sequence: int
-    """Of the batches that came meanwhile."""
+    """The lowest sequence that has arrived since the gap appeared."""
     tries: int = 0
-    """How often that one came."""
+    """How often the batch with that sequence has arrived."""
 
 
 class ProducerStates:
-    """The producers of one partition, the one that wrote last at the end."""
+    """The producers of one partition, ordered from least to most recently active."""
 
     __slots__ = ("_gaps", "_producers", "producers_max")
 
@@ -113,16 +122,17 @@ class ProducerStates:
     def check(
         self, header: BatchHeader, now_ms: int, *, may_resume: bool = False, lost_to: int = 0
     ) -> WrittenBatch | None:
-        """Whether a new batch may be appended: None if so, or the batch it repeats.
+        """Return None if a batch may be appended, or the stored batch that it duplicates.
 
-        Damage took batches before the offset `lost_to`: a producer that may be missing one of those is not known.
+        `lost_to` is the offset before which damage destroyed batches. A producer that may have lost one counts as
+        unknown.
 
         Raises:
-            InvalidProducerEpoch: a newer holder of the id has written.
-            EarlierBatchMissing: a batch before this one is missing, and may come yet.
-            UnknownProducer: the id is not known, and the batch is not its first.
-            OutOfOrderSequence: a batch before this one is missing for long, or it overlaps others.
-            DuplicateSequence: it is older than the batches kept.
+        - InvalidProducerEpoch if a newer holder of the id has written.
+        - EarlierBatchMissing if an earlier batch is missing and may still arrive.
+        - UnknownProducer if the id is unknown and this is not its first batch.
+        - OutOfOrderSequence if an earlier batch has been missing for too long, or this one overlaps others.
+        - DuplicateSequence if it is older than the batches kept.
         """
         producer = self._producers.get(header.producer_id)
         if producer is None:
@@ -144,7 +154,7 @@ class ProducerStates:
             for batch in producer.batches:
                 if batch.base_sequence == header.base_sequence and batch.last_sequence == header.last_sequence:
                     return batch
-        # With fewer than five kept, none was dropped: one before them was never stored here, or damage took it.
+        # With fewer than five kept, none was evicted. So an earlier batch was never stored here, or was lost to damage.
         is_unseen = (may_resume or lost_to > 0) and len(producer.batches) < BATCHES_KEPT
         if is_unseen if _is_before(producer, header) else producer.batches[0].base_offset < lost_to:
             self._check_unknown(header, now_ms, may_resume=may_resume and _is_ahead(producer, header))
@@ -162,7 +172,7 @@ class ProducerStates:
             raise _missing_before(gap, now_ms, unknown)
 
     def _refusal(self, producer: Producer, header: BatchHeader, now_ms: int) -> AppendRefused:
-        """What to say of a batch that neither follows those of its producer nor is one of them."""
+        """Return the error for a batch that is neither its producer's next batch nor a known duplicate."""
         last_sequence = producer.batches[-1].last_sequence
         if _is_before(producer, header):
             return DuplicateSequence(
@@ -174,14 +184,14 @@ class ProducerStates:
             hint="send the batches between first, or take a new epoch (InitProducerId)",
         )
         if not _is_ahead(producer, header):
-            return out_of_order  # it overlaps what is there: nothing that may come yet makes it fit
+            return out_of_order  # it overlaps stored batches, so no later arrival can make it valid
         return _missing_before(self._gap(header, now_ms), now_ms, out_of_order)
 
     def not_written(self, header: BatchHeader, now_ms: int) -> None:
-        """The disk had no room for a batch that `check` let pass: it is sent again, and is missing because of us.
+        """Restart the gap timer because a batch that passed `check` did not fit on the disk.
 
-        Those behind it are waited for anew. Told that they are out of order, a client would take a new epoch, and store
-        a second time what waits here for a majority that has no room either.
+        Otherwise the batches after it would be called out of order. The client would then take a new epoch, and
+        duplicate the batches that are still waiting here for a majority with disk space.
         """
         self._gaps.pop(header.producer_id, None)
         self._gap(header, now_ms)
@@ -199,11 +209,11 @@ class ProducerStates:
         return gap
 
     def record(self, header: BatchHeader, now_ms: int) -> None:
-        """The batch with this header is in the log, after the others; also for batches read back from it."""
+        """Record a batch that was appended to the log, or that is replayed from it."""
         producer_id = header.producer_id
         producer = self._producers.get(producer_id)
         if producer is not None and header.base_offset <= producer.batches[-1].last_offset:
-            return  # a leader's snapshot knows later batches than the log it comes with
+            return  # a leader's snapshot can be ahead of the log that follows it
         batch = WrittenBatch(
             header.base_sequence,
             header.last_sequence,
@@ -234,13 +244,13 @@ class ProducerStates:
         return len(expired)
 
     def limit_times(self, earliest_ms: int, latest_ms: int) -> None:
-        """Bring the times of the last appends, which another clock may have told, within these."""
+        """Clamp the times of the last appends, which may come from another node's clock, to this range."""
         for producer_id, producer in self._producers.items():
             if not earliest_ms <= producer.last_append_ms <= latest_ms:
                 self._producers[producer_id] = producer._replace(last_append_ms=latest_ms)
 
     def committed(self, offset: Offset) -> ProducerStates:
-        """The table without batches that end after `offset`, which may be cut from the log yet."""
+        """Return the table without the batches that end after `offset`, which may still be truncated."""
         committed = ProducerStates(self.producers_max)
         for producer_id, producer in self._producers.items():
             batches = tuple(batch for batch in producer.batches if batch.last_offset < offset)
@@ -302,7 +312,7 @@ def _is_before(producer: Producer, header: BatchHeader) -> bool:
 
 
 def _missing_before(gap: _Gap, now_ms: int, lasting: AppendRefused) -> AppendRefused:
-    """What to say of a batch that has to wait for others: `lasting`, if it has waited for long."""
+    """Return the error for a batch after a gap: a retriable one at first, and `lasting` once the gap is old."""
     if not 0 <= now_ms - gap.since_ms < GAP_PATIENCE_MS:
         return lasting
     return EarlierBatchMissing(f"{lasting}; the batches before may come yet", hint="send it again, in order")

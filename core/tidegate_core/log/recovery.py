@@ -1,13 +1,13 @@
-"""Opens a log: from its checkpoint on, every batch is checked, a torn tail cut, and what is derived built again.
+"""Opens a log: verifies every batch after the checkpoint, truncates a torn tail, and rebuilds derived state.
 
-Before the recovery point everything was synced and checked, so only the files' sizes are compared with what their
-indexes say. After it, the pages are first written out and dropped from the page cache, so that what is checked is what
-the disk holds: after a failed sync the cache may show bytes that will never be there.
+Everything before the recovery point was synced and verified, so only the file sizes are compared with the indexes. The
+pages after it are flushed and dropped from the page cache before they are verified, because after a failed sync the
+cache can hold bytes that never reach the disk.
 
-A tail is torn if it is not known to have been synced, part of it was never written, and no whole batch follows: then it
-was never acknowledged, and is cut. Anything else is damage, and nothing is cut. Damage before the recovery point is an
-error for whoever reads there. Damage after it means that the log's end is not known, so it takes no appends. Either
-lasts until the log is mended (`damage`) or fetched anew.
+A tail is torn if it is not known to have been synced, part of it was never written, and no intact batch follows. Such a
+tail was never acknowledged, so it is truncated. Anything else is damage, and is not truncated. Damage before the
+recovery point fails the reads that reach it. Damage after it leaves the log's end unknown, so the log refuses appends.
+Both last until the log is repaired (`damage`) or fetched again from the leader.
 """
 
 from __future__ import annotations
@@ -54,20 +54,20 @@ _logger = structlog.get_logger()
 
 @dataclass(slots=True)
 class _Scan:
-    """What opening finds out on the way."""
+    """The state that is collected while a log is opened."""
 
     directory: Path
     files: OpenFiles
     checkpoint: Checkpoint
     is_shared: bool
     synced_offset: Offset
-    """What the file `synced` says."""
+    """The offset in the file `synced`."""
     is_alone: bool
     checks_all: bool
     replay_from: Offset
     batch_found: Callable[[BatchHeader], None]
     is_dense: bool
-    """Whether every offset has its record: no compaction ever took one."""
+    """Whether every offset has a record, because the log was never compacted."""
     epochs: LeaderEpochs
     voter_sets: VoterSets
     client_offsets: ClientOffsets
@@ -144,13 +144,11 @@ def open_log(
     is_alone: bool = False,
     checks_all: bool = False,
 ) -> Log:
-    """Open the log in `directory`. Everything it holds is on disk when this returns.
+    """Open the log in `directory`. All its content is synced when this returns.
 
-    `batch_found` is called in order for each batch that begins at or after `replay_from`. With `checks_all`, what
-    lies before the recovery point is checked too. `is_alone`: this node wrote all of it, and held no election.
-
-    Raises:
-        OSError: the directory can't be read, or its tail not be made safe.
+    `batch_found` is called in order for each batch from `replay_from` on. With `checks_all`, the part before the
+    recovery point is verified too. `is_alone` means that this node wrote the whole log, without any election. Raises
+    OSError if the directory can't be read or the tail can't be synced.
     """
     leftovers = _clean_directory(directory)
     checkpoint = _read_checkpoint(directory)
@@ -226,7 +224,7 @@ def _find_controls(log: Log) -> Iterator[tuple[int, int]]:
 
 
 def _clean_directory(directory: Path) -> list[Path]:
-    """Finish or discard what a crash interrupted; returns files that are gone already but for their bytes."""
+    """Finish or discard what a crash interrupted, and return the deleted files whose space is still to be freed."""
     finish_swaps(directory)
     leftovers = []
     for path in list(directory.iterdir()):
@@ -263,7 +261,7 @@ def _open_segments(scan: _Scan) -> None:
         if scan.failure is not None:
             return
         if next_base is not None and segment.end_offset != next_base:
-            for later in bases:  # made by a roll, but the end of what came before it never reached the disk
+            for later in bases:  # created by a roll, but the end of the previous segment never reached the disk
                 segment_path(scan.directory, later).unlink()
             return
 
@@ -273,7 +271,8 @@ def _check_extent(scan: _Scan) -> None:
     start = scan.checkpoint.log_start_offset
     knows_start = scan.checkpoint.recovery_point is not None or scan.is_shared
     if knows_start and scan.segments and scan.segments[0].base_offset > start:
-        mark = scan.mark_failed if scan.is_shared else scan.mark_damaged  # who votes may have stood there
+        # the missing file may have held a voter change
+        mark = scan.mark_failed if scan.is_shared else scan.mark_damaged
         mark(
             segment_path(scan.directory, start),
             f"the log begins at offset {scan.segments[0].base_offset} instead of {start}: a file is gone",
@@ -285,7 +284,7 @@ def _check_extent(scan: _Scan) -> None:
 
 
 def _open_sealed(scan: _Scan, base: Offset, next_base: Offset) -> Segment:
-    """A segment that lies wholly before the recovery point: its index tells whether it is whole."""
+    """Open a segment that lies entirely before the recovery point, and check its size against its index."""
     path = segment_path(scan.directory, base)
     stat = path.stat()
     size_bytes, end_offset = stat.st_size, next_base
@@ -314,7 +313,7 @@ def _open_sealed(scan: _Scan, base: Offset, next_base: Offset) -> Segment:
 
 
 def _scan_segment(scan: _Scan, base: Offset, scan_from: Offset, next_base: Offset | None, *, may_cut: bool) -> Segment:
-    """A segment that reaches past the recovery point: check it from there on, and cut a torn tail if it `may_cut`."""
+    """Verify a segment from the recovery point on, and truncate a torn tail if `may_cut`."""
     path = segment_path(scan.directory, base)
     stat = path.stat()
     _, index = _read_index(path, base)
@@ -346,7 +345,7 @@ def _scan_segment(scan: _Scan, base: Offset, scan_from: Offset, next_base: Offse
 
 
 def _judge_tail(scan: _Scan, path: Path, end: LogPosition, size_bytes: int, *, may_cut: bool) -> None:
-    """What stands behind `end` is no batch: cut it if it was never synced, else say that the log's end is not known."""
+    """Handle invalid bytes after `end`: truncate them if they were never synced, or else mark the log as failed."""
     if scan.failure is not None:
         return
     with closing(SuspectFile(path)) as file:
@@ -393,7 +392,10 @@ def _make_segment(scan: _Scan, path: Path, index: SparseIndex, end: LogPosition)
 
 
 def _last_append_ms(scan: _Scan, path: Path, end_offset: int) -> int:
-    """When a segment took its last batch; now, if the checkpoint is older than that: in doubt records stay longer."""
+    """Return when a segment was last appended to.
+
+    If the checkpoint is older, return now, which keeps records longer.
+    """
     times = scan.checkpoint.segment_times
     if times is None:
         return path.stat().st_mtime_ns // 1_000_000
@@ -412,7 +414,7 @@ def _drop_cached_pages(path: Path, start: int) -> None:
 
 
 def _check_batches(scan: _Scan, index: SparseIndex, good: LogPosition, next_base: Offset | None) -> LogPosition:
-    """Check each batch from `good` on, and tell index, epochs and producers of it; returns where the good ones end."""
+    """Verify and index the batches from `good` on, note their epochs and producers, and return the valid end."""
     offset_end = next_base if next_base is not None else OFFSET_MAX
     descriptor = os.open(segment_path(scan.directory, good.segment_base), os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -437,7 +439,7 @@ def _check_batches(scan: _Scan, index: SparseIndex, good: LogPosition, next_base
 
 
 def _leaps_recovery_point(scan: _Scan, place: LogPosition, last_offset: int) -> bool:
-    """Whether the batch at `place` stands before the recovery point, and claims offsets behind it."""
+    """Return whether the batch at `place` lies before the recovery point but claims offsets after it."""
     point = scan.checkpoint.recovery_point
     if point is None or point.segment_base != place.segment_base:
         return False
@@ -445,7 +447,7 @@ def _leaps_recovery_point(scan: _Scan, place: LogPosition, last_offset: int) -> 
 
 
 def _take_note(scan: _Scan, base: Offset, position: int, header: BatchHeader, batch: memoryview) -> bool:
-    """Note epoch and voters of a batch whose CRC fits; False if they are not what was written: that is no torn tail."""
+    """Record the epoch and voters of a batch with a valid CRC. Return False if they are damaged."""
     offset = header.base_offset
     problem = _epoch_problem(scan, header, batch) if scan.is_shared or scan.is_alone else ""
     if header.is_control and not problem:
@@ -465,9 +467,9 @@ def _take_note(scan: _Scan, base: Offset, position: int, header: BatchHeader, ba
 
 
 def _epoch_problem(scan: _Scan, header: BatchHeader, batch: memoryview) -> str:
-    """What is wrong with a batch's leader epoch, which no CRC covers and other nodes would believe.
+    """Describe what is wrong with a batch's leader epoch, which no CRC covers and other nodes would trust.
 
-    Before the recovery point the checkpoint knows it; behind, each epoch begins with the record that says so.
+    Before the recovery point, the checkpoint lists the epochs. After it, each epoch must start with its control record.
     """
     epoch, latest = header.leader_epoch, scan.epochs.latest
     if latest is None and scan.is_alone:

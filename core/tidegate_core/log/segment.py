@@ -1,15 +1,14 @@
-"""One file of record batches, back to back, named by the offset it begins at: `00000000000000001234.log`.
+"""Reads and writes a segment: one file of record batches, named after its base offset (`00000000000000001234.log`).
 
-Only the newest segment of a log is appended to. Every batch is checked whenever it is read (CRC-32C, and offset and
-epoch, which that does not cover), so a bit that flipped on the disk is an error and never an event.
+Only the newest segment of a log is appended to. Every read verifies each batch's CRC-32C, and also its offset and
+epoch, which the CRC does not cover. So a flipped bit on disk causes an error and never a wrong event.
 
-A segment's sparse index: for every 32 KiB or so, an offset, its position, and the largest timestamp before it.
+A segment has a sparse index with an entry about every 32 KiB: an offset, its position, and the largest timestamp before
+it. A lookup by offset takes the last entry at or below the offset. A lookup by time takes the last entry before which
+all timestamps are smaller. Both then scan the batches from there.
 
-One index serves both look-ups. By offset: the last entry at or below it. By time: the last entry before which every
-timestamp is smaller, since the largest timestamp before a position only grows. From there the batches are walked.
-
-The file `<base offset>.index` is written whole, sealed with a CRC, when a segment is closed and at checkpoints; it is
-derived from the segment, so a missing or damaged one is built again.
+The file `<base offset>.index` is written whole, with a CRC, when the segment is closed and at checkpoints. A missing or
+damaged index is rebuilt from the segment.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ INDEX_INTERVAL_BYTES: Final = 32 * 1024
 """Bytes between two entries: a look-up walks at most this, and 1 GiB of log has an index of 768 KiB."""
 
 NO_TIMESTAMP: Final = -1
-"""The largest timestamp of nothing."""
+"""The largest timestamp of an empty range."""
 
 _INDEX_KIND: Final = b"TGINDEX1"
 _INDEX_HEAD: Final = struct.Struct("<qqqqI?")  # base offset, end offset, size, largest timestamp, entries, is final
@@ -48,26 +47,26 @@ INDEX_SUFFIX: Final = ".index"
 OFFSET_DELTA_MAX: Final = 2**31 - 1
 """A segment holds offsets up to this far from its base, as in Kafka."""
 
-DAMAGE_HINT: Final = "nothing was deleted; docs/how-to/damage.md says what the core does about it, and what you can"
+DAMAGE_HINT: Final = "nothing was deleted; see docs/how-to/damage.md for the next steps"
 
 OFFSET_ZERO: Final = Offset(0)
 OFFSET_MAX: Final = Offset(2**63 - 1)
 
 WALK_BYTES: Final = 16 * 1024
-"""Read at once when hopping from header to header: a page or four, more than most batches."""
+"""The read size when scanning headers. It is a few pages, and larger than most batches."""
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
-"""Read at once when going through all of a segment: four of the largest usual batches."""
+"""The read size when scanning a whole segment. It holds four of the largest usual batches."""
 
 _RESUME_POINTS_MAX: Final = 64
-"""Readers of one segment whose next position is remembered; one more and all look it up in the index again."""
+"""How many readers' next positions a segment caches. One more clears the cache, and all use the index again."""
 
 _HEAD: Final = struct.Struct(">qiibI2xi")  # base offset, length, leader epoch, magic, CRC, last offset delta
 
 
 @dataclass(slots=True)
 class SegmentSummary:
-    """What an index file says of its whole segment."""
+    """The facts about a whole segment that its index file stores."""
 
     base_offset: Offset
     end_offset: Offset
@@ -93,7 +92,7 @@ class SparseIndex:
         self.largest_timestamp_ms = NO_TIMESTAMP
 
     def add(self, header: BatchHeader, position: int) -> None:
-        """Take note of the batch at `position`, which follows the ones noted before."""
+        """Index the batch at `position`, which must follow those added before."""
         positions = self.positions
         if not positions or position - positions[-1] >= INDEX_INTERVAL_BYTES:
             self.offsets.append(header.base_offset)
@@ -118,9 +117,9 @@ class SparseIndex:
         return (self.positions[at - 1], Offset(self.offsets[at - 1])) if at else None
 
     def cut(self, position: int) -> IndexPlace | None:
-        """Forget what is at or after `position`; returns where to walk on from, None for the start.
+        """Drop the entries from `position` on, and return where to resume indexing (None for the start).
 
-        That is the last entry before: the timestamps after it are forgotten too, so it is to be added again.
+        That place is the last earlier entry. It must be added again, because the timestamps after it are dropped too.
         """
         at = max(bisect_left(self.positions, position) - 1, 0)
         resume = None
@@ -176,9 +175,9 @@ def segment_path(directory: Path, base_offset: int) -> Path:
 
 
 class LogPosition(NamedTuple):
-    """A place between two batches: the next offset, and the byte in a segment where it will be written.
+    """A boundary between two batches: the next offset, and its byte position in a segment.
 
-    A tuple, because each append makes one.
+    It is a tuple because every append creates one.
     """
 
     offset: Offset
@@ -218,7 +217,7 @@ def read_forward(descriptor: int, start: int, end: int) -> Iterator[tuple[int, B
 
 
 def damaged_at(path: Path, position: int, what: str) -> PartitionDamaged:
-    """The error for bytes at `position` of a segment that are not what was written."""
+    """Return the error for damaged bytes at `position` in a segment."""
     return PartitionDamaged(f"{path}, byte {position}: {what}", hint=DAMAGE_HINT, segment=path)
 
 
@@ -228,12 +227,12 @@ def segment_bases(directory: Path) -> list[Offset]:
 
 
 def crc_fits(header: BatchHeader, batch: memoryview | bytes) -> bool:
-    """Whether the bytes of `batch` are those its CRC-32C was made of."""
+    """Return whether a batch's CRC-32C is valid."""
     return crc32c(memoryview(batch)[CRC_START:]) == header.crc
 
 
 class Segment:
-    """Owned by the log it belongs to; sealed ones change only in being replaced (compaction) or removed."""
+    """One segment file, owned by its log. A closed segment is never modified, only replaced or removed."""
 
     __slots__ = (
         "_files",
@@ -271,14 +270,14 @@ class Segment:
         self.is_dirty = False
         self.is_sealed = False
         self.is_dense = is_dense
-        """Whether each offset from base to end has its record: compaction took none."""
+        """Whether every offset from base to end has a record, because compaction has removed none."""
         self._files = files
         self._index: SparseIndex | None = index
         self._resume: dict[int, int] = {}
 
     @classmethod
     def empty(cls, path: Path, base_offset: Offset, files: OpenFiles, now_ms: int, *, is_dense: bool) -> Segment:
-        """One without batches, whose file is there already."""
+        """Return the segment for an existing empty file."""
         return cls(
             path,
             files,
@@ -302,7 +301,7 @@ class Segment:
         return segment
 
     def use_files(self, files: OpenFiles) -> None:
-        """Be opened by `files` from now on."""
+        """Switch to another descriptor cache."""
         self._files.close(self)
         self._files = files
 
@@ -347,14 +346,11 @@ class Segment:
     def read(
         self, offset: Offset, bytes_max: int, end: LogPosition, epochs: LeaderEpochs, *, at_least_one: bool = True
     ) -> tuple[bytes, bool]:
-        """Whole batches from the first that ends after `offset` on, before `end`: at most `bytes_max` bytes.
+        """Read whole batches from the one that contains `offset`, up to `end` and at most `bytes_max` bytes.
 
-        The first batch may be larger than that if there must be `at_least_one`. The second value says whether they
-        reach to `end`, so that one may read on in the next segment. They end before a damaged one.
-
-        Raises:
-            PartitionDamaged: the first batch is not what was written.
-            OSError: the file can't be read.
+        With `at_least_one`, the first batch may be larger. The second result says whether the batches reach `end`, so
+        that reading can continue in the next segment. Reading stops before a damaged batch. Raises PartitionDamaged if
+        the first batch is damaged, and OSError if the file can't be read.
         """
         start = self._position_of(offset, end)
         if start >= end.byte:
@@ -372,10 +368,10 @@ class Segment:
         return data[:size], start + size == end.byte
 
     def _whole_batches(self, start: int, size: int, end_byte: int) -> int:
-        """How many of `size` bytes from `start` are whole batches (the first always), by the lengths that they name.
+        """Return how many of `size` bytes from `start` are whole batches, always including the first.
 
-        Reads just the headers behind the last place that the index knows, so that the batches themselves are read
-        once, into a buffer of their size.
+        Only the headers after the last index entry are read, so that the batches themselves are read once, into a
+        buffer of the right size.
         """
         limit = start + size
         first, _ = max(self.load_index().boundary_at_or_below(limit) or (start, -1), (start, -1))
@@ -389,7 +385,7 @@ class Segment:
         return first + at - start
 
     def _check(self, data: bytes, start: int, offset: Offset, epochs: LeaderEpochs) -> tuple[int, int]:
-        """How many bytes of `data`, read at `start` for `offset`, are as written; and the offset after them."""
+        """Verify `data`, read at `start` for `offset`. Return the number of valid bytes and the offset after them."""
         view, size, at, problem = memoryview(data), len(data), 0, "no whole batch stands there"
         next_offset: int = offset
         while at + HEADER_BYTES <= size:
@@ -417,7 +413,7 @@ class Segment:
         return at, next_offset
 
     def _may_follow_gap(self, end_offset: int, after: int) -> bool:
-        """Behind a gap only the batch at `after` shows that an offset is too high, at which a reader would go on."""
+        """Check a batch that follows an offset gap. Only the batch at `after` can show that its offset is too high."""
         if self.is_dense:
             return False
         following = os.pread(self._files.get(self), _HEAD.size, after)
@@ -439,7 +435,7 @@ class Segment:
                 return position
             passed = position, header
         if passed is not None:
-            self.read_batch(*passed)  # a gap is believed only behind a batch whose last offset the CRC vouches for
+            self.read_batch(*passed)  # trust a gap only after a batch whose last offset the CRC confirms
         return found
 
     def walk(self, place: IndexPlace | None, end_byte: int) -> Iterator[tuple[int, BatchHeader]]:
@@ -469,11 +465,9 @@ class Segment:
             position, next_offset = after, Offset(last_offset + 1)
 
     def position_after(self, offset: Offset) -> LogPosition:
-        """Where the batches end that end at or before `offset`: what `cut` takes to keep just those.
+        """Return the position after the batches that end at or before `offset`, which `cut` takes to keep them.
 
-        Raises:
-            PartitionDamaged: the batches on the way are not what was written.
-            OSError: the file can't be read.
+        Raises PartitionDamaged for a damaged batch on the way, and OSError if the file can't be read.
         """
         end = LogPosition(self.base_offset, self.base_offset, 0)
         for position, header in self.walk(self.load_index().place_for_offset(Offset(offset - 1)), self.size_bytes):
@@ -495,11 +489,7 @@ class Segment:
         return data
 
     def cut(self, end: LogPosition) -> None:
-        """Remove the batches from `end` on, and make this the segment that is appended to.
-
-        Raises:
-            OSError: the file can't be cut.
-        """
+        """Truncate the segment at `end` and make it the active one. Raise OSError if that fails."""
         index = self.load_index()
         descriptor = self._files.get(self)
         os.ftruncate(descriptor, end.byte)
@@ -513,11 +503,9 @@ class Segment:
         self._resume.clear()
 
     def load_index(self) -> SparseIndex:
-        """The index, read from its file if it was let go; built again if that file is gone or damaged meanwhile.
+        """Return the index, loading it from its file or rebuilding it if necessary.
 
-        Raises:
-            PartitionDamaged: the segment itself can't be walked.
-            OSError: the file can't be read.
+        Raises PartitionDamaged if the segment can't be scanned, and OSError if the file can't be read.
         """
         index = self._index
         if index is None:
@@ -536,11 +524,11 @@ class Segment:
         return index
 
     def released(self) -> None:
-        """The file was closed to make room: let the index go as well, if it can be read again."""
+        """Drop the index from memory when the file is evicted from the cache, if it can be loaded again."""
         if self.is_sealed:
             self._index = None
         self._resume.clear()
 
     def damaged(self, position: int, what: str) -> PartitionDamaged:
-        """The error for bytes at `position` that are not what was written."""
+        """Return the error for damaged bytes at `position`."""
         return damaged_at(self.path, position, what)

@@ -1,14 +1,15 @@
-"""Snapshots: what a log's records up to an offset add up to, which outlives those records.
+"""Stores snapshots of the state that a log's records produce, so that the state outlives those records.
 
-`<offset>.snapshot` holds the producers, `<offset>.state` what the log's reader made of it (the metadata's image); both
-are sealed and synced. Two of each are kept that no cut can remove: the older serves if the newer is damaged.
+`<offset>.snapshot` holds the producers, and `<offset>.state` the application's state (the metadata image). Both are
+checksummed and synced. Two of each are kept that no truncation can remove, so that the older one can replace a damaged
+newer one.
 
-A follower whose log ends before the leader's begins takes over a `PartitionSnapshot`: the length of a JSON head
-(uint32), the head, the producers, the state. A crash leaves its old log or the new one:
+A follower whose log ends before the leader's starts installs a `PartitionSnapshot`: the length of a JSON header
+(uint32), the header, the producers, and the state. A crash leaves either its old log or the new one:
 
-1. The snapshot is written to the file `reset`, and synced: from here on the new log counts.
-2. Everything else but the partition's identity is removed, and what the snapshot says is written, and synced.
-3. The file `reset` is removed. A start that finds it goes on from step 2.
+1. The snapshot is written to the file `reset` and synced. This commits the reset.
+2. All other files except the partition's identity are removed, and the snapshot's content is written and synced.
+3. The file `reset` is removed. A start that finds this file resumes at step 2.
 """
 
 from __future__ import annotations
@@ -45,12 +46,9 @@ _logger = structlog.get_logger()
 
 
 def write_snapshot(directory: Path, offset: Offset, states: ProducerStates, *, committed: Offset) -> None:
-    """Write the producers as of `offset`, on disk when this returns, and remove old snapshots.
+    """Durably write the producers as of `offset`, and remove old snapshots. Raise OSError if that fails.
 
-    The log may be cut down to `committed`, so the newest that is not after it stays, whatever is newer.
-
-    Raises:
-        OSError: it was not written.
+    The log may be truncated down to `committed`, so the newest snapshot at or before that offset is always kept.
     """
     replace_file(
         directory / f"{offset:020d}{SNAPSHOT_SUFFIX}", seal(_PRODUCERS_KIND, states.encode(offset)), durable=True
@@ -61,26 +59,21 @@ def write_snapshot(directory: Path, offset: Offset, states: ProducerStates, *, c
 
 
 def remove_snapshots(directory: Path, after: int) -> None:
-    """Remove the snapshots that are newer than the offset `after`: the log was cut there.
-
-    Raises:
-        OSError: one can't be removed.
-    """
+    """Remove the snapshots after the offset `after`, where the log was truncated. Raise OSError if that fails."""
     for offset, path in _newest_first(directory, SNAPSHOT_SUFFIX):
         if offset > after:
             path.unlink(missing_ok=True)
 
 
 def snapshot_offset(directory: Path, offset_max: int) -> Offset:
-    """Of the newest snapshot at or below `offset_max`; 0 if there is none."""
+    """Return the offset of the newest snapshot at or below `offset_max`, or 0."""
     return Offset(next((offset for offset, _ in _newest_first(directory, SNAPSHOT_SUFFIX) if offset <= offset_max), 0))
 
 
 def load_snapshot(directory: Path, offset_max: int = OFFSET_MAX) -> tuple[Offset, ProducerStates]:
-    """The newest whole snapshot at or below `offset_max`; offset 0 and nobody if there is none.
+    """Load the newest intact snapshot at or below `offset_max`, or return offset 0 and no producers.
 
-    Raises:
-        OSError: a file can't be read.
+    Raises OSError if a file can't be read.
     """
     for offset, path in _newest_first(directory, SNAPSHOT_SUFFIX):
         if offset > offset_max:
@@ -142,14 +135,14 @@ def _state_path(directory: Path, offset: Offset) -> Path:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionSnapshot:
-    """A partition as of `offset`."""
+    """The state of a partition as of `offset`, for a follower that starts there."""
 
     offset: Offset
     leader_epochs: tuple[tuple[LeaderEpoch, Offset], ...]
-    """Of the records before `offset`."""
+    """The epochs of the records before `offset`."""
     voters: tuple[NodeId, ...]
     producers: ProducerStates
-    """The committed ones, as of later than `offset`: reading on from there brings each of them to the same state."""
+    """The committed producer state, which may be later than `offset`. Replaying from `offset` gives the same state."""
     app_state: bytes | None
     compacted_to: Offset
     """Records before this offset were removed by compaction, tombstones among them."""
@@ -199,19 +192,14 @@ class PartitionSnapshot:
 
 
 def decide_reset(directory: Path, snapshot: PartitionSnapshot) -> None:
-    """Step 1.
-
-    Raises:
-        OSError: the log stays as it is.
-    """
+    """Commit the reset (step 1). On OSError, the log is unchanged."""
     replace_file(directory / RESET_NAME, seal(_RESET_KIND, snapshot.encode()), durable=True)
 
 
 def carry_out_reset(directory: Path, snapshot: PartitionSnapshot) -> tuple[Checkpoint, list[Path]]:
-    """Steps 2 and 3, as often as it takes; returns the new checkpoint, and the files that are gone but for their bytes.
+    """Run steps 2 and 3, which are idempotent. Return the new checkpoint and the files still to be freed.
 
-    Raises:
-        OSError: the next start will finish.
+    After an OSError, the next start finishes the reset.
     """
     gone = []
     for path in sorted(directory.iterdir()):
@@ -240,11 +228,9 @@ def carry_out_reset(directory: Path, snapshot: PartitionSnapshot) -> tuple[Check
 
 
 def finish_reset(directory: Path) -> list[Path]:
-    """At a start: finish what was decided; returns the files that are gone but for their bytes.
+    """Finish an interrupted reset at startup, and return the files still to be freed.
 
-    Raises:
-        OSError: the directory can't be read or changed.
-        DamagedFile: something was decided, but can't be read any more.
+    Raises OSError if the directory can't be changed, and DamagedFile if the file `reset` is unreadable.
     """
     try:
         data = (directory / RESET_NAME).read_bytes()

@@ -1,16 +1,14 @@
-"""Puts a compacted or mended segment in the place of those it was made from, so that a crash leaves the old or the new.
+"""Atomically replaces segments with a compacted or repaired one, and stores the compaction state.
 
 1. The new segment is written to `<base>.cleaned` and synced.
-2. The file `<base>.swap`, synced too, says which segments it replaces: from here on the new one counts.
-3. The index of the first old segment goes, the new file is renamed over it, and the other old ones are removed.
-4. The directory is synced and `<base>.swap` removed.
+2. The file `<base>.swap`, which lists the replaced segments, is written and synced. This commits the swap.
+3. The first old segment's index is removed, the new file is renamed over that segment, and the others are removed.
+4. The directory is synced and `<base>.swap` is removed.
 
-A start that finds `<base>.swap` goes on from there; a `.cleaned` without it is discarded.
+A start that finds `<base>.swap` resumes the swap. A `.cleaned` file without it is discarded.
 
-The file `compaction` of a partition: how far its log was compacted, and when.
-
-A log that has the file may have gaps between its offsets. The file holds its content twice: which deletions the log no
-longer has can't be read from anywhere else.
+The file `compaction` records how far the log was compacted, and when. A log with this file may have offset gaps. The
+file holds its content twice, because nothing else records which tombstones were removed.
 """
 
 from __future__ import annotations
@@ -46,11 +44,14 @@ _SWAP_KIND: Final = b"TGSWAP_1"
 COMPACTION_NAME: Final = "compaction"
 
 _ROUNDS_KEPT: Final = 64
-"""Rounds remembered within `delete.retention.ms`, about: so much later than it could does a tombstone go, at most."""
+"""Roughly how many rounds are remembered per `delete.retention.ms`.
+
+A tombstone outlives its time by at most that fraction.
+"""
 
 _KIND: Final = b"TGCOMPA2"
 _KIND_ONCE: Final = b"TGCOMPA1"
-"""Before it said which tombstones are gone: the content stood there once."""
+"""The older format, from before removed tombstones were recorded, which holds the content only once."""
 
 _logger = structlog.get_logger()
 
@@ -78,25 +79,23 @@ class CleanedSegment:
 
 
 def cleaned_path(directory: Path, base_offset: int) -> Path:
-    """Where the new segment is written before it counts."""
+    """Return the path at which the new segment is written before the swap."""
     return segment_path(directory, base_offset).with_suffix(CLEANED_SUFFIX)
 
 
 def decide_swap(directory: Path, bases: Sequence[int]) -> None:
-    """Step 2: the cleaned file of `bases[0]`, which is synced, replaces the segments that begin at `bases`.
+    """Commit the swap (step 2) of the segments at `bases` for the synced cleaned file of `bases[0]`.
 
-    Raises:
-        OSError: it does not.
+    On OSError, the swap is not committed.
     """
     path = segment_path(directory, bases[0]).with_suffix(SWAP_SUFFIX)
     replace_file(path, seal(_SWAP_KIND, json.dumps(list(bases)).encode()), durable=True)
 
 
 def carry_out_swap(directory: Path, bases: Sequence[int]) -> list[Path]:
-    """Steps 3 and 4, as often as it takes; returns the files that are gone but for their bytes.
+    """Run steps 3 and 4, which are idempotent, and return the files still to be freed.
 
-    Raises:
-        OSError: the next start will finish.
+    After an OSError, the next start finishes the swap.
     """
     gone = []
     first, *others = (segment_path(directory, base) for base in bases)
@@ -114,11 +113,7 @@ def carry_out_swap(directory: Path, bases: Sequence[int]) -> list[Path]:
 
 
 def finish_swaps(directory: Path) -> None:
-    """At a start: finish the swaps that were decided, and discard cleaned files that were not.
-
-    Raises:
-        OSError: the directory can't be changed.
-    """
+    """At startup, finish committed swaps and discard other cleaned files. Raise OSError if that fails."""
     for path in sorted(directory.glob(f"*{SWAP_SUFFIX}")):
         try:
             bases = json.loads(unseal(_SWAP_KIND, path.read_bytes()))
@@ -149,11 +144,11 @@ class CompactionState:
         )
 
     def after_round(self, cleaned_to: Offset, delete_retention_ms: int, now_ms: int) -> CompactionState:
-        """The state once a round compacted up to `cleaned_to`; forgets rounds that say nothing new."""
+        """Return the state after a round that compacted up to `cleaned_to`, without redundant older rounds."""
         settled = self.tombstones_end(delete_retention_ms, now_ms)
         rounds = [item for item in self.rounds if item[0] >= settled]
         if len(rounds) > 1 and rounds[-1][1] - rounds[-2][1] < delete_retention_ms // _ROUNDS_KEPT:
-            rounds.pop()  # later for its tombstones, never earlier
+            rounds.pop()  # this delays the removal of its tombstones, and never hastens it
         return CompactionState(cleaned_to, (*rounds, (cleaned_to, now_ms)), self.tombstones_removed_to)
 
 

@@ -1,1 +1,1 @@
-"""The floor of one node's partitions: they store, are told what to do, and know no other node."""
+"""Manages one node's partitions. They store records as instructed, and know nothing about other nodes."""

@@ -1,13 +1,13 @@
-"""Whose a data directory is: one process holds it, and it belongs to one node of one cluster.
+"""Locks a data directory for one process, and records the node and cluster that it belongs to.
 
-The directory's own id is made with it, so that a node whose disk was wiped is told from the one it was before.
+Each directory gets a random id when it is created, so that a node with a wiped disk can be recognised.
 
-DIR/lock            held (flock) while the core runs; contains its process id
-DIR/meta.json       format version, node id, directory id; once the node has a cluster, that one's id and founders
-DIR/clock           how long the node has run, by which records and producers age
-DIR/restored        empty; as old as the last restore from a backup, if there was one
-DIR/votes           votes in elections, of all partitions
-DIR/TOPIC-INDEX/    a partition
+- `lock`: held with flock while the core runs. Contains its process id.
+- `meta.json`: format version, node id and directory id, and later the cluster's id and founders.
+- `clock`: how long the node has run, which is the clock by which records and producers age.
+- `restored`: an empty file whose time is that of the last restore from a backup, if any.
+- `votes`: the election state of all partitions.
+- `TOPIC-INDEX/`: one partition.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from tidegate_wire.identifiers import NodeId
 
 FORMAT_VERSION: Final = 2
 _SINGLE_NODE_VERSION: Final = 1
-"""Before there were clusters: brought up to date when it is opened."""
+"""The format from before clusters existed. It is migrated when it is opened."""
 
 LOCK_NAME: Final = "lock"
 META_NAME: Final = "meta.json"
@@ -70,20 +70,18 @@ class DataDir:
     node_id: NodeId
     directory_id: UUID
     cluster_id: str | None
-    """None until the node belongs to a cluster."""
+    """None until the node has joined a cluster."""
     founders: Founders
     is_replacement: bool
-    """The cluster was there before this directory was: what this node had acknowledged before may be gone."""
+    """Whether the cluster is older than this directory, so that records which this node acknowledged may be lost."""
     _lock: int
 
     @classmethod
     def claim(cls, path: Path, *, node_id: NodeId) -> DataDir:
-        """Lock the directory and check that it is this node's; an empty one becomes so.
+        """Lock the directory and check that it belongs to this node. An empty one is initialized.
 
-        Raises:
-            DataDirError: in use, another node's, or written by a newer version.
-            ConfigError: it is read-only, not ours, or no directory.
-            OSError: the disk fails.
+        Raises DataDirError if it is in use, another node's, or from a newer version. Raises ConfigError if it is
+        read-only, not accessible, or not a directory, and OSError if the disk fails.
         """
         try:
             return cls._claim(path, node_id)
@@ -118,11 +116,7 @@ class DataDir:
             raise
 
     def found(self, cluster_id: str, founders: Founders, *, is_replacement: bool) -> None:
-        """The node belongs to this cluster from now on; on disk when this returns.
-
-        Raises:
-            OSError: it can't be written.
-        """
+        """Durably record that the node belongs to this cluster. Raise OSError if that fails."""
         assert self.cluster_id is None
         self.cluster_id, self.founders, self.is_replacement = cluster_id, founders, is_replacement
         try:
@@ -147,16 +141,16 @@ class DataDir:
         yield from _partitions(self.path)
 
     def release(self) -> None:
-        """Let another process have it; once is enough."""
+        """Release the lock. Further calls do nothing."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
 
 
 class RunningClock:
-    """Milliseconds that pass while the node runs, whatever its date says; they go on where the last run left off.
+    """A millisecond clock that advances only while the node runs, and continues across restarts.
 
-    How long a node was off can't be told from a date that was set meanwhile, so that time does not count.
+    It ignores the wall clock. Downtime does not count, because it can't be distinguished from a clock correction.
     """
 
     def __init__(self, directory: Path, monotonic_s: Callable[[], float], wall_clock_ms: int) -> None:
@@ -173,13 +167,13 @@ class RunningClock:
         return self._origin_ms + int(self._monotonic_s() * 1000)
 
     def save(self) -> None:
-        """Write the time down. Where that fails or is lost, the next run begins earlier and keeps records longer."""
+        """Save the time. If that fails or is lost, the next run starts earlier and keeps records longer."""
         with suppress(OSError):
             replace_file(self._path, seal_twice(_CLOCK_KIND, b"%d\n" % self.now_ms()), durable=False)
 
 
 def _times_in_logs(path: Path, wall_clock_ms: int) -> Iterator[int]:
-    """When segments were last appended to: the clock has run at least so far."""
+    """Yield the segments' last append times, which are lower bounds for the clock."""
     for _, _, directory in _partitions(path):
         with suppress(OSError, DamagedFile):
             checkpoint = load_checkpoint(directory)
@@ -227,12 +221,12 @@ def prepare_directory(path: Path) -> None:
 
 
 def new_cluster_id() -> str:
-    """A random one, written as Kafka writes them."""
+    """Return a random cluster id in Kafka's format."""
     return base64.urlsafe_b64encode(uuid4().bytes).rstrip(b"=").decode()
 
 
 def restored_ms(path: Path) -> int:
-    """When a data directory was put back from a backup (Unix time); 0 if it never was."""
+    """Return the Unix time at which a data directory was restored from a backup, or 0 if it never was."""
     try:
         return (path / RESTORED_NAME).stat().st_mtime_ns // 1_000_000
     except FileNotFoundError:
@@ -240,11 +234,9 @@ def restored_ms(path: Path) -> int:
 
 
 def read_meta(directory: Path, node_id: NodeId) -> dict[str, Any] | None:
-    """What the directory says of itself; None if it is nobody's yet. Nothing is locked or written.
+    """Return the content of `meta.json`, or None for a new directory. Nothing is locked or written.
 
-    Raises:
-        DataDirError: damaged, another node's, or written by a newer version.
-        OSError: it can't be read.
+    Raises DataDirError if it is damaged, another node's, or from a newer version, and OSError if it can't be read.
     """
     path = directory / META_NAME
     try:
@@ -272,7 +264,7 @@ def read_meta(directory: Path, node_id: NodeId) -> dict[str, Any] | None:
 
 
 def _upgrade(path: Path, meta: dict[str, Any]) -> dict[str, Any]:
-    """Bring a directory up to date that was one node's alone, without topic ids; a crash leaves it as it was."""
+    """Atomically migrate a single-node directory from before topic ids to the current format."""
     node_id = NodeId(meta["node_id"])
     for topic, _, directory in _partitions(path.parent):
         write_identity(directory, PartitionIdentity(id_of_old_topic(topic), (node_id,)))

@@ -1,4 +1,4 @@
-"""Every partition under one data directory: opened, made, deleted, and kept in bounds in the background."""
+"""Opens, creates and deletes the partitions in a data directory, and runs their background maintenance."""
 
 from __future__ import annotations
 
@@ -38,30 +38,30 @@ from tidegate_core.partition.data_dir import DataDir, RunningClock
 from tidegate_core.partition.opening import create_partition, open_partition
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.storage import Storage
-from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, mend_partition
+from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, repair_partition
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_wire.identifiers import NodeId
 
 OPEN_THREADS: Final = 4
-"""Partitions opened at once: one waits for the disk while another checks what it read."""
+"""How many partitions are opened at once, so that one can be verified while another waits for the disk."""
 
 OPENING_TOLD_S = 5.0
-"""How often a start that takes long says how far it is."""
+"""How often a slow start logs its progress."""
 
 UPKEEP_INTERVAL_S: Final = 30.0
-"""Between two looks at every partition for what is old; retention is late by at most this."""
+"""How often retention is applied to every partition, and so the most that it can be late."""
 
 NAME_BYTES_MAX: Final = 200
-"""Of a partition's name where something is added to it; file systems take names of 255 bytes."""
+"""The longest partition name to which a suffix is added unshortened. File names may have 255 bytes."""
 
 SCAN_BYTES_MAX: Final = 512 * 1024 * 1024
-"""What a start after a crash reads of all partitions together, about: half a second of CRCs, or what the disk takes."""
+"""Roughly the most that a start after a crash scans in all partitions. Its CRCs take half a second."""
 
-MENDING_PAUSE_S: Final = 0.5
-"""After a look for what needs mending: readers of a damaged place ask again and again."""
+REPAIR_PAUSE_S: Final = 0.5
+"""The pause after each search for damage to repair, because readers of a damaged range keep retrying."""
 
 DAMAGE_TOLD_BYTES_MAX: Final = 30_000
-"""Of `describe_damage`: a string of the Kafka protocol has at most 32,767."""
+"""The size limit of `describe_damage`. A string in the Kafka protocol has at most 32,767 bytes."""
 
 _logger = structlog.get_logger()
 
@@ -72,7 +72,7 @@ def wall_clock_ms() -> int:
 
 
 class LogManager:
-    """Owned by the event loop's thread. `async with await LogManager.open(...)`, or call `close`."""
+    """Owns a node's partitions, on the event loop's thread. Use `async with`, or call `close`."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class LogManager:
 
     @property
     def partitions(self) -> Mapping[tuple[str, int], Partition]:
-        """By topic and partition index."""
+        """The open partitions, by topic and index."""
         return MappingProxyType(self._partitions)
 
     @property
@@ -159,13 +159,9 @@ class LogManager:
         *,
         stands_in: bool = False,
     ) -> Partition:
-        """Make an empty partition; it is on disk when this returns.
+        """Durably create an empty partition. With `stands_in`, it replaces a damaged one and has yet to catch up.
 
-        `stands_in`: it takes the place of a damaged one until it has all of the leader's records.
-
-        Raises:
-            PartitionExists: it is there already.
-            DiskFull, StorageFailed, StorageError: the directory can't be made, or the one there not be opened.
+        Raises PartitionExists if it exists, and a StorageError if its directory can't be created or opened.
         """
         directory = self._data_dir.path / f"{topic}-{index}"
         unopened = self._unopened.get((topic, index))
@@ -232,11 +228,9 @@ class LogManager:
         return self.create(topic, index, damaged.log.config, damaged.key.topic_id, damaged.voters, stands_in=True)
 
     def discard_damaged(self, topic: str, index: int) -> None:
-        """The copy is complete: remove the files that were set aside.
+        """Remove the damaged files that were set aside, once the replacement has caught up.
 
-        Raises:
-            KeyError: there is no such partition.
-            DiskFull, StorageFailed, StorageError: it could not be done; the next time may do.
+        Raises KeyError for an unknown partition, and a StorageError if the removal failed and should be retried.
         """
         partition = self._partitions[topic, index]
         identity = replace(partition.identity, stands_in=False, was_shared=True)
@@ -248,7 +242,7 @@ class LogManager:
             raise storage_error(error, f"{partition.log.directory}: what was set aside can't be removed") from error
 
     def _share_out_scan(self) -> None:
-        """The more partitions there are, the less is appended to each between two checkpoints."""
+        """Divide the scan budget among the partitions, so that more partitions mean more frequent checkpoints."""
         share = SCAN_BYTES_MAX // max(len(self._partitions), 1)
         interval_bytes = min(max(share, CHECKPOINT_INTERVAL_BYTES_MIN), CHECKPOINT_INTERVAL_BYTES)
         for partition in self._partitions.values():
@@ -261,11 +255,11 @@ class LogManager:
 
     @property
     def damage_read(self) -> int:
-        """How often a read found damage that was not known, since the start."""
+        """How often a read has found new damage since startup."""
         return self._storage.damage_read.total()
 
     def describe_damage(self) -> str:
-        """What is damaged here, or was, the worst first: JSON, for the node's setting `tidegate.damage`."""
+        """Return current and past damage as JSON, worst first, for the node setting `tidegate.damage`."""
         told, room = [], DAMAGE_TOLD_BYTES_MAX
         for topic, index, offset, lost, path, problem in sorted(self._damage(), key=lambda one: (not one[5], -one[3])):
             place = {"stream": topic, "partition": index, "first_offset": offset, "lost_records": lost}
@@ -295,9 +289,9 @@ class LogManager:
                 partition.log.config = config
 
     def hasten_upkeep(self) -> None:
-        """Begin the next round now: somebody waits for it."""
+        """Start the next maintenance round now."""
         self._is_upkeep_due = True
-        self._storage.needs_mending.set()
+        self._storage.needs_repair.set()
 
     async def close(self) -> None:
         """Sync everything, write the checkpoints that make the next start instant, and release the directory."""
@@ -305,7 +299,7 @@ class LogManager:
             self._upkeep.cancel()
             await asyncio.wait([self._upkeep])
         for partition in self._partitions.values():
-            partition.is_draining = True  # clients may still be there: what they send is refused, not left unsynced
+            partition.is_draining = True  # refuse late appends instead of leaving them unsynced
             partition.request_checkpoint()
         await self._flusher.close()
         for partition in self._partitions.values():
@@ -409,13 +403,13 @@ class LogManager:
                 self._discard(path.rename(_unused_name(path, DELETED_SUFFIX)))
 
     def _discard(self, path: Path) -> None:
-        """Remove it in the background; called from any thread."""
+        """Remove a file or directory in the background. Any thread may call this."""
         self._loop.call_soon_threadsafe(self._loop.run_in_executor, self._janitor, _remove, path)
 
     async def _run_upkeep(self) -> None:
         ends: dict[Partition, LogPosition] = {}
         while True:
-            await self._mend_until(self._loop.time() + self._upkeep_interval_s)
+            await self._repair_until(self._loop.time() + self._upkeep_interval_s)
             self._is_upkeep_due = False
             await self._loop.run_in_executor(self._janitor, self.clock.save)
             for partition in list(self._partitions.values()):
@@ -432,21 +426,21 @@ class LogManager:
                 await asyncio.sleep(0)
             ends = {partition: partition.log.end for partition in self._partitions.values()}
 
-    async def _mend_until(self, deadline_s: float) -> None:
-        """Between two rounds of upkeep, mend damage as it is found; what could not be waits for the next round."""
-        needs_mending, given_up = self._storage.needs_mending, set()
+    async def _repair_until(self, deadline_s: float) -> None:
+        """Repair damage as it is found, until the next maintenance round. A failed repair waits for that round."""
+        needs_repair, given_up = self._storage.needs_repair, set()
         while self._loop.time() < deadline_s and not self._is_upkeep_due:
-            needs_mending.clear()
+            needs_repair.clear()
             for partition in [one for one in self._partitions.values() if one.is_damaged and one not in given_up]:
                 try:
-                    await mend_partition(partition, self._files, self.clock.now_ms())
+                    await repair_partition(partition, self._files, self.clock.now_ms())
                 except (OSError, PartitionError) as error:
                     given_up.add(partition)
                     _logger.error("damage_not_mended", path=str(partition.log.directory), error=str(error))  # noqa: TRY400
             try:
                 async with asyncio.timeout_at(deadline_s):
-                    await asyncio.sleep(MENDING_PAUSE_S)
-                    await needs_mending.wait()
+                    await asyncio.sleep(REPAIR_PAUSE_S)
+                    await needs_repair.wait()
             except TimeoutError:
                 return
 
@@ -458,14 +452,14 @@ async def _tell_how_far(opened: Mapping[tuple[str, int], Partition], total: int)
 
 
 def _unused_name(directory: Path, suffix: str) -> Path:
-    """A name beside `directory` that nothing has."""
+    """Return an unused name beside `directory`."""
     name = _short(directory.name)
     names = (directory.with_name(f"{name}.{number}{suffix}") for number in itertools.count())
     return next(path for path in names if not path.exists())
 
 
 def _short(name: str) -> str:
-    """The name of a directory, if need be shortened, so that something can be added to it."""
+    """Shorten a directory name, if needed, so that a suffix fits."""
     if len(name) <= NAME_BYTES_MAX:
         return name
     return f"{name[: NAME_BYTES_MAX - 17]}~{hashlib.blake2b(name.encode(), digest_size=8).hexdigest()}"

@@ -1,4 +1,4 @@
-"""Partitions from what stands on the disk; `log.recovery` opens their logs."""
+"""Opens and creates partitions on disk. `log.recovery` opens their logs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import structlog
 
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.damage import Mending
+from tidegate_core.log.damage import SegmentRepair
 from tidegate_core.log.history import rebuild_producers
 from tidegate_core.log.identity import METADATA_TOPIC, PartitionIdentity, load_identity, write_identity
 from tidegate_core.log.log import Log
@@ -24,7 +24,7 @@ from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import BatchHeader
 
 _READ_AT_START: Final = frozenset({METADATA_TOPIC, "__consumer_offsets"})
-"""The node reads these through before it serves, and can't wait for damage to be mended then."""
+"""The node replays these topics before it serves, so their damage must be repaired when they are opened."""
 
 _logger = structlog.get_logger()
 
@@ -36,35 +36,33 @@ def open_partition(
     config: LogConfig,
     storage: Storage[Partition],
 ) -> Partition:
-    """Recover the partition in `directory`, which may take a while; nobody leads it yet.
+    """Recover the partition in `directory`, which may take a while. It has no leader yet.
 
-    Raises:
-        OSError: the directory can't be read, or what it holds not be made safe.
-        DamagedFile: what says whose partition it is can't be read.
+    Raises OSError if the directory can't be read or synced, and DamagedFile if its identity is unreadable.
     """
     identity = load_identity(directory)
     for gone in finish_reset(directory):
         storage.discard(gone)
     is_alone = identity.is_alone_with(storage.node_id)
-    mended: set[Path] = set()
+    repaired: set[Path] = set()
     while True:
         log, producers = _recover(directory, config, storage, identity, checks_all=is_alone and topic in _READ_AT_START)
-        # Damage may hide a record that names more voters; the file `synced` is removed before one is written.
+        # Damage may hide a record that adds voters. But the file `synced` is removed before such a record is written.
         was_left_alone = log.voter_sets.latest[1] == (storage.node_id,) and log.synced_end.load() is not None
         path = None if log.damage is None else log.damage.segment
-        if path is None or path in mended or not (is_alone or was_left_alone):
+        if path is None or path in repaired or not (is_alone or was_left_alone):
             break
-        if not _mend(log, Offset(int(path.stem)), storage, may_lose=topic != METADATA_TOPIC):
+        if not _repair(log, Offset(int(path.stem)), storage, may_lose=topic != METADATA_TOPIC):
             break
-        mended.add(path)
+        repaired.add(path)
         log.close()
     return Partition(topic, index, identity, log, producers, storage)
 
 
-def _mend(log: Log, base: Offset, storage: Storage[Partition], *, may_lose: bool) -> bool:
-    """Whether the segment at `base` was replaced by a mended one; the log has to be opened again then."""
+def _repair(log: Log, base: Offset, storage: Storage[Partition], *, may_lose: bool) -> bool:
+    """Repair the segment at `base`, and return whether it was replaced. The log must then be reopened."""
     later = [other for other in segment_bases(log.directory) if other > base]
-    mending = Mending(
+    repair = SegmentRepair(
         directory=log.directory,
         base_offset=base,
         end_offset=later[0] if later else max(log.recovery_offset, log.synced_end.load() or base),
@@ -75,7 +73,7 @@ def _mend(log: Log, base: Offset, storage: Storage[Partition], *, may_lose: bool
         may_lose=may_lose,
     )
     try:
-        new = mending.run(storage.running_ms())
+        new = repair.run(storage.running_ms())
     except (OSError, PartitionDamaged) as error:
         _logger.error("damage_not_mended", path=str(log.directory), error=str(error))  # noqa: TRY400
         return False
@@ -108,7 +106,7 @@ def _recover(
         is_alone=identity.is_alone_with(storage.node_id),
         checks_all=checks_all,
     )
-    if replay_from > log.log_end_offset and log.failure is None:  # a crash while it was cut
+    if replay_from > log.log_end_offset and log.failure is None:  # a crash during a truncation
         remove_snapshots(directory, log.log_end_offset)
         try:
             producers = rebuild_producers(log, log.log_end_offset, now_ms)
@@ -117,7 +115,7 @@ def _recover(
     first = log.segments[0].base_offset
     if first > replay_from and identity.is_shared:
         problem = f"{directory}: who wrote the records before offset {first} is not known any more"
-        log.damage = log.damage or PartitionDamaged(problem, hint="the partition is fetched anew from its leader")
+        log.damage = log.damage or PartitionDamaged(problem, hint="the partition will be fetched again from its leader")
     if len(log.voter_sets.latest[1]) > 1:  # another node has what is damaged here
         log.failure = log.failure or log.damage
     return log, producers

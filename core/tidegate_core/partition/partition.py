@@ -1,8 +1,8 @@
-"""One partition on this node: its log, high watermark, producers, and everyone who waits for it.
+"""Holds one partition on this node: its log, its high watermark, its producers, and the requests that wait for it.
 
-It stores, and is told what to do: who leads, what is committed and what must be cut is decided by `raft.replica`, whose
-owner (`replication.replicas`) calls `lead`, `follow`, `set_high_watermark`, `truncate` and `reset`.
-It calls nobody back: what happens to it is left in `news`, for that owner to take.
+It makes no replication decisions. `raft.replica` decides who leads, what is committed and what to truncate, and
+`replication.replicas` calls `lead`, `follow`, `set_high_watermark`, `truncate` and `reset` accordingly. The partition
+never calls back. It posts its events to `news`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _logger = structlog.get_logger()
 
 
 class Partition:
-    """Owned by the event loop's thread: every method is called there."""
+    """One partition's replica on this node. All methods must be called on the event loop's thread."""
 
     __slots__ = (
         "_committed_waits",
@@ -89,15 +89,18 @@ class Partition:
         """The epoch in which this node leads or follows."""
         self.is_leader = False
         self.is_draining = False
-        """About to lead no more: appends are refused, so that those before are committed and answered."""
+        """Whether leadership is about to end.
+
+        Appends are refused, so that earlier ones can be committed and answered.
+        """
         self.is_epoch_begun = False
-        """Whether the record that begins the epoch that this node leads is written: appends come behind it."""
+        """Whether this leader has written the record that starts its epoch. Appends must come after that record."""
         self.log = log
         self.producers = producers
         self.failure: PartitionError | None = log.failure
         """Why appends are refused, if they are."""
         self.set_aside: list[SetAside] = []
-        """Damage that was mended, until somebody removes its files."""
+        """Repaired damage whose `.damaged` files still exist."""
         self._lost_to = 0
         self.note_set_aside()
         self.news = storage.news
@@ -124,22 +127,22 @@ class Partition:
 
     @property
     def high_watermark(self) -> Offset:
-        """One after the last record that is safe; what a consumer may read is below."""
+        """The offset after the last committed record. Consumers read only below it."""
         return self._high_watermark.offset
 
     @property
     def committed_end(self) -> LogPosition:
-        """Where in the files the high watermark stands; to be asked while `reading`."""
+        """The file position of the high watermark. Use it only inside `reading`."""
         return self._high_watermark.position
 
     @property
     def client_offsets(self) -> ClientOffsets:
-        """Between the log's offsets, which all here are unless it is said, and those that clients know."""
+        """Translates between client offsets and log offsets. This class uses log offsets unless it says otherwise."""
         return self.log.client_offsets
 
     @property
     def client_span(self) -> tuple[Offset, Offset]:
-        """The log's start and the high watermark, as clients are told them."""
+        """The log start and the high watermark, as client offsets."""
         return self.log.client_offsets.span(self.log.log_start_offset, self._high_watermark.offset)
 
     @property
@@ -149,7 +152,7 @@ class Partition:
 
     @property
     def last_epoch(self) -> LeaderEpoch:
-        """Of the last batch; -1 if there never was one."""
+        """The epoch of the last batch, or -1 if there never was one."""
         latest = self.log.epochs.latest
         return LeaderEpoch(-1) if latest is None else latest
 
@@ -160,12 +163,12 @@ class Partition:
 
     @property
     def voters_offset(self) -> Offset:
-        """Where those voters stand in the log; -1 for those that the partition was made with."""
+        """The offset of the record that set those voters, or -1 for the initial ones."""
         return Offset(self.log.voter_sets.latest[0])
 
     @property
     def former_voters(self) -> tuple[NodeId, ...]:
-        """The voters before the newest; nobody, if the log does not know them any more."""
+        """The previous voters, or none if the log no longer has them."""
         return self.log.voter_sets.former
 
     @property
@@ -175,7 +178,7 @@ class Partition:
 
     @property
     def is_only_copy(self) -> bool:
-        """Whether no other node can give back what is damaged here."""
+        """Whether no other node could supply records that are damaged here."""
         offset, voters = self.log.voter_sets.latest
         if voters != (self._storage.node_id,):
             return False
@@ -188,25 +191,23 @@ class Partition:
 
     @property
     def size_bytes(self) -> int:
-        """Of all segments (DescribeLogDirs)."""
+        """The total size of all segments (DescribeLogDirs)."""
         return self.log.size_bytes
 
     # --- appending
 
     def append_as_leader(self, batch: memoryview, now_ms: int, *, may_resume: bool = False) -> AppendResult:
-        """Check, deduplicate, stamp and write one record batch (Kafka allows one a partition in a Produce request).
+        """Validate, deduplicate, stamp and append one record batch, which is all that Produce allows per partition.
 
-        A writable `batch` is stamped in place; a read-only one is copied first. The append is synced in the
-        background with all others made meanwhile: await `committed(result.end_offset)`, also for a duplicate, whose
-        first copy may still be on its way to the disk. Appends to many partitions may be made first and awaited then.
-        `now_ms` is Unix time; for `may_resume` see `log.producers`.
+        A writable `batch` is stamped in place, and a read-only one is copied. The append is synced in the background.
+        Await `committed(result.end_offset)` before acknowledging, even for a duplicate, whose original may not be
+        synced yet. `now_ms` is Unix time. For `may_resume`, see `log.producers`.
 
         Raises:
-            AppendRefused: a subclass says why; nothing was written.
-            DiskFull: nothing was written, and a later append may work.
-            StorageFailed: the disk failed under this partition.
-            PartitionDamaged: the end of the log is not known.
-            PartitionClosed: deleted, or shutting down.
+        - AppendRefused (a subclass gives the reason) or DiskFull if nothing was written.
+        - StorageFailed if the disk failed.
+        - PartitionDamaged if the end of the log is unknown.
+        - PartitionClosed if the partition is deleted or the node is shutting down.
         """
         if self.failure is not None:
             raise self.failure.with_traceback(None)
@@ -243,12 +244,10 @@ class Partition:
         )
 
     def append_control(self, record: ControlRecord, now_ms: int, *, may_hide: bool = False) -> Offset:
-        """Write a control record in the epoch that this node leads; returns the offset after it.
+        """Append a control record as leader, and return the offset after it.
 
-        `may_hide`: all voters know `log.client_offsets`, so that it need not take one. Once so, always so.
-
-        Raises:
-            DiskFull, StorageFailed, PartitionDamaged, PartitionClosed: as `append_as_leader`.
+        With `may_hide`, all voters support `log.client_offsets`, so the record takes no client offset. Once one record
+        is hidden, all later ones are. Raises the storage errors of `append_as_leader`.
         """
         assert self.is_leader
         if self.failure is not None:
@@ -303,7 +302,7 @@ class Partition:
             checked.note_controls(log.voter_sets, log.client_offsets, log.log_end_offset)
 
     def _share(self) -> None:
-        """Other nodes have a say from here on: written down before, since the records that say so may be deleted."""
+        """Durably mark the partition as replicated, since the records that add voters may later be deleted."""
         try:
             self.log.synced_end.remove()
             if not self.identity.is_shared:
@@ -328,16 +327,14 @@ class Partition:
         self._syncing.flusher.request(self._syncing)
 
     def has_committed(self, offset: Offset, in_epoch: LeaderEpoch) -> bool:
-        """Whether what this node wrote before `offset`, leading in `in_epoch`, is committed, as far as it knows."""
+        """Return whether what this node appended before `offset`, in `in_epoch`, is known to be committed."""
         return self.is_leader and self.leader_epoch == in_epoch and self._high_watermark.offset >= offset
 
     async def committed(self, offset: Offset, in_epoch: LeaderEpoch | None = None) -> None:
-        """Return when `high_watermark >= offset`.
+        """Wait until `high_watermark >= offset`.
 
-        Raises:
-            NotLeader: this node does not lead (any more), or not in `in_epoch` if that is given, so it can't know.
-            StorageFailed: it can't, because the disk failed.
-            PartitionClosed: the partition was deleted or closed before.
+        Raises NotLeader if this node does not lead (in `in_epoch`, if given), so that the outcome is unknown. Raises
+        StorageFailed if the disk failed, and PartitionClosed if the partition was deleted or closed.
         """
         if self.failure is not None and self._high_watermark.offset < offset:
             raise self.failure.with_traceback(None)
@@ -349,19 +346,19 @@ class Partition:
     # --- what replication decides
 
     def lead(self, epoch: LeaderEpoch) -> None:
-        """This node leads from now on: appends are taken, and get `epoch`."""
+        """Become the leader: accept appends, and stamp them with `epoch`."""
         self.leader_epoch = epoch
         self.is_leader, self.is_draining, self.is_epoch_begun = True, False, True
 
     def follow(self, epoch: LeaderEpoch) -> None:
-        """This node does not lead, or no more: who waits for a commit or for records is told."""
+        """Become a follower, and notify the requests that wait for a commit or for records."""
         self.leader_epoch = epoch
         if self.is_leader:
             self.is_leader = False
             self._tell_all(self._not_leader())
 
     def set_high_watermark(self, offset: Offset) -> None:
-        """Everything before `offset` is committed: answer who waits for it. Never falls."""
+        """Raise the high watermark to `offset`, and wake the requests that wait for it. It never decreases."""
         if offset <= self._high_watermark.offset:
             return
         self._high_watermark.advance(offset)
@@ -370,11 +367,10 @@ class Partition:
             self._read_waits.reached(offset)
 
     def truncate(self, offset: Offset) -> None:
-        """Remove the batches that end after `offset`, which are not committed; they are gone for good on return.
+        """Durably remove the uncommitted batches that end after `offset`.
 
-        Raises:
-            DiskFull, StorageError: nothing was done, and a later time may work.
-            StorageFailed, PartitionDamaged: it could not be done; the partition takes nothing more.
+        Raises DiskFull or StorageError if nothing changed and a retry may work. After StorageFailed or
+        PartitionDamaged, the partition refuses appends.
         """
         assert not self.is_leader
         assert offset >= self._high_watermark.offset, "what is committed is never cut"
@@ -395,13 +391,10 @@ class Partition:
         self._syncing.cut(min(self.synced_offset, log.log_end_offset))
 
     def reset(self, snapshot: PartitionSnapshot) -> None:
-        """Remove every record and begin where the leader's log does; on disk when this returns.
+        """Atomically and durably replace the log with an empty one that starts from the leader's snapshot.
 
-        A crash leaves all as it was, or as the snapshot says.
-
-        Raises:
-            DiskFull: nothing was done, and a later time may work.
-            StorageFailed, StorageError: it could not be done; the partition takes nothing more.
+        Raises DiskFull if nothing changed and a retry may work. After any other StorageError, the partition refuses
+        appends.
         """
         assert not self.is_leader
         if self.failure is not None:
@@ -413,7 +406,7 @@ class Partition:
         try:
             decide_reset(log.directory, snapshot)
         except OSError as error:
-            refused = storage_error(error, f"{log.directory} can't begin anew")
+            refused = storage_error(error, f"{log.directory} can't be reset")
             raise (self._failed(refused) if isinstance(refused, StorageFailed) else refused) from error
         try:
             log.reset(snapshot, now_ms)
@@ -424,11 +417,9 @@ class Partition:
         self._syncing.cut(snapshot.offset)
 
     def snapshot(self) -> bytes:
-        """What a follower needs that is behind the log's start: who wrote, who votes, what the app made of it.
+        """Return the snapshot for a follower whose position is before the log's start.
 
-        Raises:
-            PartitionDamaged, StorageFailed, StorageError: the log can't be read.
-            OSError: a state beside it can't be.
+        Raises a StorageError if the log can't be read, and OSError if a state file can't be.
         """
         with self.reading():
             return take_snapshot(self.log, self.producers, self.high_watermark, self._running_ms())
@@ -468,7 +459,7 @@ class Partition:
 
     @contextmanager
     def reading(self, *, can_wait: bool = False) -> Iterator[None]:
-        """Around each read of the log, so that damage is repaired; at once, unless the reader `can_wait`."""
+        """Wrap a read of the log, so that any damage is repaired. The repair starts at once unless `can_wait`."""
         self._check_open()
         was_whole = self.log.damage is None
         try:
@@ -483,20 +474,20 @@ class Partition:
             raise
 
     def notice_damage(self, error: StorageError) -> None:
-        """Somebody did not find what was written. A replica serves the rest until the others can do without it."""
+        """Record damage. A replica keeps serving the rest of its log until the others can do without it."""
         segment = error.segment if isinstance(error, PartitionDamaged) else None
         self.log.note_damage(PartitionDamaged(str(error), hint=error.hint, segment=segment))
         if self.is_only_copy:
-            self._storage.needs_mending.set()
+            self._storage.needs_repair.set()
 
     def found_damaged(self, error: StorageError) -> None:
-        """As `notice_damage`, but a replica stops at once, to be fetched anew."""
+        """Record damage, and stop a replica at once so that it is fetched again."""
         self.notice_damage(error)
         if self.identity.is_shared and not self.is_only_copy:
             self.news.failed(self)
 
     def note_set_aside(self) -> None:
-        """Look at what is set aside now."""
+        """Refresh `set_aside` from the directory."""
         self.set_aside = find_set_aside(self.log.directory)
         for first_offset, lost_records, _ in self.set_aside:
             if lost_records:
@@ -520,7 +511,7 @@ class Partition:
         self._check_open()
         if not 0 <= offset <= self.high_watermark:
             raise OffsetOutOfRange(f"offset {offset} is not between 0 and the high watermark, {self.high_watermark}")
-        if offset > self.synced_offset:  # committed by others: a start that is behind the log's end is no log
+        if offset > self.synced_offset:  # committed by other replicas; the log start must not pass the synced end
             try:
                 self.log.sync_from(self.synced_offset)
             except StorageFailed as error:
@@ -530,17 +521,16 @@ class Partition:
         return self.log.log_start_offset
 
     def remove_deleted(self) -> None:
-        """Free what lies before the log's start, as far as no cut of the log can need it to know its producers.
+        """Free the segments before the log start, except those needed to rebuild the producers after a truncation.
 
-        Raises:
-            DiskFull, StorageFailed, StorageError: a file can't be renamed.
+        Raises a StorageError if a file can't be renamed.
         """
         if self.log.has_deleted:
             self.log.remove_deleted(self.safe_snapshot_offset)
 
     @property
     def safe_snapshot_offset(self) -> Offset:
-        """Of the newest snapshot of the producers that no cut removes."""
+        """The offset of the newest producer snapshot that no truncation can remove."""
         return snapshot_offset(self.log.directory, self.high_watermark)
 
     def close(self) -> None:
@@ -550,7 +540,7 @@ class Partition:
         self.log.close()
 
     def swap_in(self, new: Segment, bases: Sequence[Offset]) -> bool:
-        """Let a compacted or mended segment take the place of others; see `Log.swap_in`."""
+        """Replace segments with a compacted or repaired one. See `Log.swap_in`."""
         self._high_watermark.forget_position()
         return self.log.swap_in(new, bases)
 
@@ -575,7 +565,7 @@ class Partition:
         self.news.synced(self)
 
     def _fail(self, error: PartitionError) -> None:
-        """Refuse appends from now on and tell everyone who waits; never undone, not even by a sync that works."""
+        """Permanently refuse appends and fail all waiting requests. A later successful sync does not undo this."""
         if self.failure is not None and not isinstance(error, PartitionClosed):
             return
         self.failure = error
@@ -586,7 +576,7 @@ class Partition:
         self.news.failed(self)
 
     def _failed(self, error: StorageError) -> StorageError:
-        """`error`, to be raised, after which nothing is taken."""
+        """Fail the partition with `error`, and return it to be raised."""
         self._fail(error)
         return error
 
@@ -596,5 +586,5 @@ class Partition:
 
     def _not_leader(self) -> NotLeader:
         return NotLeader(
-            f"{self.topic}-{self.index} is led by another node, or by nobody just now", hint="ask who leads it"
+            f"this node is not the leader of {self.topic}-{self.index}", hint="refresh the metadata to find the leader"
         )

@@ -1,4 +1,4 @@
-"""What is committed in a partition, as its readers want it: by the offsets of clients, by time, or all of it."""
+"""Reads a partition's committed records: by client offset, by timestamp, or from start to end."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchHeader, Record, iter_batches, read_records
 
 READ_BYTES: Final = 1024 * 1024
-"""One read at a time: large enough that reading is not the cost, small enough to hold."""
+"""The size of one read, which amortizes the system call without taking much memory."""
 
 
 def read_for_client(partition: Partition, offset: Offset, bytes_max: int) -> ReadResult:
@@ -30,17 +30,18 @@ def read_for_client(partition: Partition, offset: Offset, bytes_max: int) -> Rea
     if offset < start and offset < offsets.end_at(partition.log_start_offset):
         raise OffsetOutOfRange(f"offset {offset} is not in {partition.topic}-{partition.index}: {start} to {end}")
     first = offsets.to_log(offset)
-    if first >= high_watermark and partition.log.failure is not None:  # this is not where it ends
+    if first >= high_watermark and partition.log.failure is not None:  # the real end of the log is unknown
         raise partition.log.failure.with_traceback(None)
     with partition.reading(can_wait=True):
         buffers, read_to = tuple(partition.log.read(first, bytes_max, partition.committed_end)), high_watermark
     if buffers and not offsets.is_same_from(first):
         batches, read_to = offsets.translate(buffers)
         buffers = (batches,) if batches else ()
-    if not buffers and offset < end:  # no record is left there, and the reader has to get past that
+    if not buffers and offset < end:  # no records remain in this range, but the reader must advance
         epoch = partition.log.epochs.at(first) or LeaderEpoch(0)
         buffers = (empty_batches(offset, min(offsets.from_log(read_to), end), epoch),)
-    if end < offset <= offsets.from_log(high_watermark):  # it was once given a control record: it is at the end
+    # an older version gave this reader a control record, so it is at the end
+    if end < offset <= offsets.from_log(high_watermark):
         end = offset
     return ReadResult(buffers, sum(map(len, buffers)), end, start)
 

@@ -1,7 +1,7 @@
-"""Reads all segments again and again, slowly, so that a bit that flipped where nobody reads is found in time.
+"""Slowly rereads all segments in the background, to find corruption in data that nobody reads.
 
-A log is checked when it is read; what nobody reads would be damaged unnoticed, on one replica after the other, until no
-whole copy is left to repair from.
+Logs are otherwise verified only when they are read. Unread data could be damaged on one replica after another, until no
+intact copy is left for a repair.
 """
 
 from __future__ import annotations
@@ -27,56 +27,58 @@ from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
 
 ROUND_PAUSE_S: Final = 10.0
-"""Between two passes through everything: a small log need not be read all the time."""
+"""The pause between two passes, so that small logs are not read constantly."""
 
 ROUND_PAUSE_BYTES: Final = 40 * 1024 * 1024
-"""The pause is no longer than reading so much takes: who sets a faster scrub gets one of a small log too."""
+"""The pause is capped at the time needed to read this much, so that a higher rate also speeds up small logs."""
 
 LATE_S: Final = 0.05
-"""A loop that is so late has clients who wait: the scrub does too."""
+"""If the event loop is this late, clients are waiting, so the scrub pauses."""
 
 BUSY_FACTOR: Final = 10
-"""So much longer than between two pieces it waits then, before it looks again."""
+"""A pause for load is this many times the usual pause between chunks."""
 
 BUSY_PAUSE_S_MIN: Final = 0.1
-"""And at least so long."""
+"""The shortest pause for load."""
 
 BUSY_PAUSES_MAX: Final = 5
-"""In a row: a node that is always busy still reads a fiftieth of the rate, or it would never find anything."""
+"""The most pauses in a row. A node that is always busy still scrubs at a fiftieth of the rate."""
 
 BATCH_CHECK_BYTES: Final = 2048
-"""To check a batch takes as long as so many bytes of a large one, however small it is; they count for the rate."""
+"""The fixed cost of verifying a batch, expressed in bytes. It counts toward the rate."""
 
 IOPRIO_SET: Final = {"x86_64": 251, "aarch64": 30}
-"""The system call's number, which the C library has no name for; elsewhere reads have the usual priority."""
+"""The number of the ioprio_set system call, which libc does not wrap. Other machines use the normal priority."""
 
 LAST_IN_TURN: Final = 2 << 13 | 7
-"""Best effort, the last of its eight levels: behind what clients wait for, and never starved. The processor's priority
-stays as it is: a thread that is kept from it while it holds the interpreter's lock would keep everybody waiting."""
+"""The lowest best-effort I/O priority: after client requests, but never starved.
+
+The CPU priority is unchanged, because a descheduled thread that holds the GIL would block the whole process.
+"""
 
 _log = structlog.get_logger()
 
 Found = Callable[[Partition, PartitionDamaged], None]
 
 PIECE_BYTES: Final = 256 * 1024
-"""Read and checked at once, one batch excepted: about a millisecond of a disk, so that nobody waits behind it."""
+"""The chunk size, unless one batch is larger. It takes a disk about a millisecond, so no request waits long."""
 
 
 @dataclass(slots=True)
 class ScrubStats:
-    """Since the node started."""
+    """Scrub statistics since the node started."""
 
     bytes_checked: int = 0
     damage_found: int = 0
     """Damaged segments; one that is still there at the next pass counts again."""
     passes: int = 0
-    """Through everything."""
+    """Completed passes over all logs."""
     pauses: int = 0
-    """For load."""
+    """Pauses because of load."""
 
 
 class Scrubber:
-    """One task and one thread of a node. `found` is told of damage, and sees to the repair."""
+    """Scrubs a node's logs with one task and one thread. It reports damage to `found`, which starts the repair."""
 
     def __init__(
         self,
@@ -99,7 +101,7 @@ class Scrubber:
             self._task = asyncio.create_task(self._run(), name="scrub")
 
     async def close(self) -> None:
-        """Stop; a piece that is read just now is read to its end."""
+        """Stop after the current chunk."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -119,7 +121,7 @@ class Scrubber:
         """Check everything that a partition has now."""
         for segment in list(partition.log.segments):
             if _is_current(partition, segment) and not await self._is_whole(partition, segment):
-                return  # what is fetched anew is another log
+                return  # the repair replaces this log
 
     async def _is_whole(self, partition: Partition, segment: Segment) -> bool:
         check = SegmentCheck.of(segment, partition.log.epochs)
@@ -136,7 +138,7 @@ class Scrubber:
                     return True  # it was replaced, or cut, while it was read
                 self.stats.damage_found += 1
                 _log.error("log_damaged", path=str(segment.path), problem=str(damage), found_by="scrub")
-                partition.log.damage = partition.log.damage or damage  # which is said already
+                partition.log.damage = partition.log.damage or damage  # this has been logged already
                 self._found(partition, damage)
                 return False
             self.stats.bytes_checked += size_bytes
@@ -146,7 +148,7 @@ class Scrubber:
         return True
 
     async def _rest(self, size_bytes: int) -> None:
-        """Keep the rate, and stay away while the node has better things to do."""
+        """Sleep to keep to the rate, and longer while the node is busy."""
         pause_s = size_bytes / self._bytes_per_second
         busy_pause_s = max(pause_s * BUSY_FACTOR, BUSY_PAUSE_S_MIN)
         for _ in range(BUSY_PAUSES_MAX):
@@ -163,17 +165,17 @@ def _is_current(partition: Partition, segment: Segment) -> bool:
 
 
 def _read_last_in_turn() -> None:
-    """Have this thread's reads wait behind those of others, where the disk's scheduler knows of priorities."""
+    """Lower this thread's I/O priority, if the disk's scheduler supports priorities."""
     number = IOPRIO_SET.get(platform.machine())
     if number is not None:
-        ctypes.CDLL(None).syscall(number, 1, 0, LAST_IN_TURN)  # of a process or thread: this one
+        ctypes.CDLL(None).syscall(number, 1, 0, LAST_IN_TURN)  # applies to the calling thread
 
 
 @dataclass(slots=True, kw_only=True)
 class SegmentCheck:
-    """One pass through a segment; `piece` goes on with it until `is_done`.
+    """Verifies one segment. Call `piece` until `is_done`.
 
-    For a thread of its own: it does not look at the segment, which its log may change meanwhile.
+    It can run in another thread, because it never touches the `Segment` object, which the log may change meanwhile.
     """
 
     path: Path
@@ -181,15 +183,15 @@ class SegmentCheck:
     end_offset: Offset
     is_dense: bool
     epochs: LeaderEpochs
-    """Of the log's batches, a copy: no CRC covers them, and other nodes believe what they say."""
+    """A copy of the log's epochs. No CRC covers a batch's epoch, and other nodes trust it."""
     next_offset: Offset
     position: int = 0
     batches: int = 0
-    """In the last piece."""
+    """The number of batches in the last chunk."""
 
     @classmethod
     def of(cls, segment: Segment, epochs: LeaderEpochs) -> SegmentCheck:
-        """For a segment as it is now: what is appended later is left for the next time."""
+        """Start a check of the segment's current content. Later appends are left for the next pass."""
         return cls(
             path=segment.path,
             size_bytes=segment.size_bytes,
@@ -213,7 +215,7 @@ class SegmentCheck:
         """
         descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)  # read ahead, it would stay in the page cache
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)  # read-ahead would leave pages in the cache
             before = self.position
             self._check(descriptor)
             return self.position - before

@@ -1,4 +1,4 @@
-"""What passes between partitions and their owner: what they share, what they answer, what news they leave."""
+"""Defines what partitions share with their owner: common resources, result types and the event mailbox."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
 
 class AppendResult(NamedTuple):
-    """Where a batch stands in the log. It is safe once `Partition.committed(end_offset, leader_epoch)` returned."""
+    """The result of an append. The batch is durable once `Partition.committed(end_offset, leader_epoch)` returns."""
 
     base_offset: Offset
-    """The first record's, as clients know it; so is `log_start_offset`."""
+    """The first record's client offset. `log_start_offset` is a client offset too."""
     end_offset: Offset
-    """One after the last record's, in the log: what to pass to `Partition.committed`."""
+    """The log offset after the last record, to pass to `Partition.committed`."""
     leader_epoch: LeaderEpoch
-    """In which it is there: a later leader may have cut it."""
+    """The epoch in which the batch is in the log. A later leader may truncate it."""
     log_append_time_ms: int
     """The time given to the records, or -1 where they keep their own."""
     log_start_offset: Offset
     is_duplicate: bool
-    """The batch was there already; these are the offsets it has. Answer as for the first one."""
+    """Whether the batch was stored before. The offsets are then those of the original."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class ReadResult:
 
 
 def duplicate_of(written: WrittenBatch, leader_epoch: LeaderEpoch, log: Log) -> AppendResult:
-    """The answer to a batch that `log` has already: that of the first time."""
+    """Return the original result for a batch that `log` already has."""
     return AppendResult(
         log.client_offsets.from_log(written.base_offset),
         Offset(written.last_offset + 1),
@@ -59,7 +59,7 @@ P = TypeVar("P")
 
 
 class News(NamedTuple, Generic[P]):
-    """Partitions, each once, in the order in which it happened to them."""
+    """The partitions that have had each kind of event, in order and without duplicates."""
 
     appended: dict[P, None]
     """This node, as the leader, wrote records."""
@@ -70,7 +70,7 @@ class News(NamedTuple, Generic[P]):
 
 
 class Mailbox(Generic[P]):
-    """Partitions leave their news here, and one reader takes it."""
+    """Collects the events of partitions for a single reader."""
 
     def __init__(self) -> None:
         self._news: News[P] = News({}, {}, {})
@@ -94,7 +94,7 @@ class Mailbox(Generic[P]):
             self._arrived.set_result(None)
 
     async def take(self) -> News[P]:
-        """All that happened since the last time; waits until there is something."""
+        """Wait for at least one event, and return all since the last call."""
         if not any(self._news):
             self._arrived = asyncio.get_running_loop().create_future()
             await self._arrived
@@ -104,7 +104,7 @@ class Mailbox(Generic[P]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Storage(Generic[P]):
-    """One for a node."""
+    """The resources that all partitions of a node share."""
 
     node_id: NodeId
     files: OpenFiles
@@ -114,7 +114,7 @@ class Storage(Generic[P]):
     running_ms: Callable[[], int]
     """The time by which segments and producers age: it does not jump when the date is set."""
     news: Mailbox[P] = field(default_factory=Mailbox)
-    needs_mending: asyncio.Event = field(default_factory=asyncio.Event)
-    """Damage was found in a partition that no other node has."""
+    needs_repair: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when damage is found in an unreplicated partition."""
     damage_read: Counter[str] = field(default_factory=Counter)
-    """How often a read found damage that was not known, by topic."""
+    """How often a read has found new damage, by topic."""

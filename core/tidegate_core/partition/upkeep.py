@@ -1,4 +1,4 @@
-"""What is done to a partition now and then: roll, let go what is old, forget producers, compact, erase, mend."""
+"""Runs a partition's periodic maintenance: rolling, retention, producer expiry, compaction, erasure and repair."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import structlog
 
 from tidegate_core.errors import PartitionDamaged, StorageError
 from tidegate_core.log.compaction import CompactionStopped, Compactor, Rewriter, plan_compaction
-from tidegate_core.log.damage import Mending
+from tidegate_core.log.damage import SegmentRepair
 from tidegate_core.log.erasure import Eraser, load_erased, save_erased
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.history import retention_start
@@ -21,7 +21,7 @@ from tidegate_core.partition.partition import Partition
 
 CHECKPOINT_POLL_S: Final = 0.05
 CHECKPOINT_WAIT_S: Final = 30.0
-"""How a mending waits for the checkpoint behind its segment; a full disk may never write it."""
+"""How long a repair waits for a checkpoint after its segment. On a full disk, none may ever be written."""
 
 _logger = structlog.get_logger()
 
@@ -34,7 +34,8 @@ def keep_in_bounds(partition: Partition, now_ms: int, producer_expiration_ms: in
     """
     log = partition.log
     log.roll_if_old(now_ms)
-    start = retention_start(log, partition.high_watermark, now_ms) if partition.is_leader else None  # followers follow
+    # followers adopt the leader's log start
+    start = retention_start(log, partition.high_watermark, now_ms) if partition.is_leader else None
     if start is not None:
         partition.delete_before(start)
         _logger.info("retention_applied", topic=partition.topic, partition=partition.index, log_start_offset=start)
@@ -72,9 +73,9 @@ async def compact_partition(partition: Partition, files: OpenFiles, now_ms: int)
                 partition.found_damaged(error)
             raise
         cleaned = []
-    if partition.is_closed or log.generation != generation:  # what stands under these names now is something else
+    if partition.is_closed or log.generation != generation:  # the files with these names have been replaced
         return
-    # From here on the log may have gaps, and lack tombstones, and says so.
+    # Record that the log may now have gaps and lack tombstones.
     state = replace(load_state(log.directory), tombstones_removed_to=compactor.tombstones_removed_to)
     save_state(log.directory, state)
     for new in cleaned:
@@ -91,10 +92,9 @@ async def compact_partition(partition: Partition, files: OpenFiles, now_ms: int)
 
 
 async def erase_in_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
-    """Take out what `tidegate.erased` names, once this replica knows all of that to be committed.
+    """Erase the events that `tidegate.erased` lists, once this replica knows that they are all committed.
 
-    Raises:
-        PartitionError, OSError: it was not done, or not all; the next time may do.
+    After a PartitionError or OSError, the erasure is incomplete and should be retried.
     """
     log, index = partition.log, partition.index
     if not log.config.erased or partition.failure is not None or partition.is_damaged:
@@ -127,7 +127,7 @@ async def erase_in_partition(partition: Partition, files: OpenFiles, now_ms: int
 
 
 async def _run(compactor: Rewriter) -> list[CleanedSegment]:
-    """In a thread; whoever cancels this waits until the thread stopped."""
+    """Run a rewriter in a thread. Cancellation waits until the thread has stopped."""
     round_task = asyncio.create_task(asyncio.to_thread(compactor.run))
     try:
         return await asyncio.shield(round_task)
@@ -139,11 +139,10 @@ async def _run(compactor: Rewriter) -> list[CleanedSegment]:
         raise
 
 
-async def mend_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
-    """Mend the segment of an only copy in which damage was found, in a thread; appends and other reads go on.
+async def repair_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
+    """Repair the damaged segment of an unreplicated partition in a thread, while appends and other reads continue.
 
-    Raises:
-        PartitionError, OSError: it was not done; the next time may do.
+    After a PartitionError or OSError, the repair should be retried.
     """
     log = partition.log
     if log.damage is None or log.damage.segment is None or partition.failure is not None or not partition.is_only_copy:
@@ -154,7 +153,7 @@ async def mend_partition(partition: Partition, files: OpenFiles, now_ms: int) ->
             log.roll(now_ms)
         await _settled(partition, segment)
         end = next(one.base_offset for one in log.segments if one.base_offset > segment.base_offset)
-        mending = Mending(
+        repair = SegmentRepair(
             directory=log.directory,
             base_offset=segment.base_offset,
             end_offset=end,
@@ -164,7 +163,7 @@ async def mend_partition(partition: Partition, files: OpenFiles, now_ms: int) ->
             client_offsets=log.client_offsets.before(end),
             may_lose=partition.topic != METADATA_TOPIC,
         )
-        new = await asyncio.to_thread(mending.run, segment.last_append_ms) if segment in log.segments else None
+        new = await asyncio.to_thread(repair.run, segment.last_append_ms) if segment in log.segments else None
         if partition.is_closed or not partition.is_only_copy:
             return
         if new is not None:
@@ -198,5 +197,5 @@ def _swap_in(partition: Partition, files: OpenFiles, new: CleanedSegment, *, is_
     try:
         return partition.swap_in(segment, new.bases)
     except OSError:
-        partition.close()  # which files stand where is not known; the next start finishes the swap
+        partition.close()  # the state of the files is unknown; the next start finishes the swap
         raise

@@ -1,4 +1,4 @@
-"""How far a partition's log is on this disk and how far it is committed, and who waits for the commit."""
+"""Tracks how far a partition's log is synced and committed, and wakes the requests that wait for either."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import BatchHeader
 
 ENDS_KEPT: Final = 4096
-"""Ends of batches that are not committed yet and whose places are remembered: more are looked up in the index."""
+"""How many end positions of uncommitted batches are cached. Others are looked up in the index."""
 
 
 class HighWatermark:
-    """Its place is taken from the batches this process wrote, or looked up when somebody reads."""
+    """The high watermark and its file position, which is cached from appends or looked up on demand."""
 
     __slots__ = ("_log", "_position", "ends", "offset")
 
@@ -34,11 +34,7 @@ class HighWatermark:
 
     @property
     def position(self) -> LogPosition:
-        """Its place in the log.
-
-        Raises:
-            PartitionDamaged, StorageFailed, StorageError: it can't be found.
-        """
+        """Return the high watermark's file position. Raise a StorageError if it can't be found."""
         position = self._position
         if position is None:
             position = self._position = self._log.position_at(self.offset)
@@ -54,7 +50,7 @@ class HighWatermark:
         self.ends.append(end)
 
     def advance(self, offset: Offset) -> None:
-        """It is at `offset` now, which is in the log."""
+        """Move the high watermark to `offset`, which must be in the log."""
         log, ends = self._log, self.ends
         assert self.offset <= offset <= log.log_end_offset
         self.offset = offset
@@ -68,25 +64,25 @@ class HighWatermark:
         self._position = position if position is not None and position.offset == offset else None
 
     def truncated(self) -> None:
-        """The log is shorter, but not shorter than this."""
+        """Drop cached positions after a truncation, which never goes below the high watermark."""
         end = self._log.log_end_offset
         while self.ends and self.ends[-1].offset > end:
             self.ends.pop()
 
     def begin_anew(self) -> None:
-        """The log is another one."""
+        """Start again after the log was reset."""
         self.offset = self._log.log_start_offset
         self.ends.clear()
         self._position = None
 
     def forget_position(self) -> None:
-        """Segments were replaced."""
+        """Drop the cached position after segments were replaced."""
         self.ends.clear()
         self._position = None
 
 
 class Syncing:
-    """Owned by a partition."""
+    """Tracks the syncs and checkpoints of one partition."""
 
     __slots__ = (
         "_is_checkpointing",
@@ -109,7 +105,7 @@ class Syncing:
         on_synced: Callable[[], None],
         on_failed: Callable[[StorageFailed], None],
     ) -> None:
-        """`take_snapshot` returns what writes, in a thread, the producers as they are now."""
+        """`take_snapshot` captures the producers, and returns a function that writes them in a thread."""
         self.synced_offset = log.log_end_offset
         """One after the last record that is on this disk."""
         self.is_stopped = log.failure is not None
@@ -129,7 +125,7 @@ class Syncing:
             self.flusher.request(self)
 
     def cut(self, synced_offset: Offset) -> None:
-        """The log was cut, and is on disk up to `synced_offset`; a sync that runs says nothing any more."""
+        """Handle a truncation, after which the log is synced up to `synced_offset`. A running sync no longer counts."""
         end = self._log.log_end_offset
         self.synced_offset = synced_offset
         if synced_offset < end:
@@ -157,17 +153,17 @@ class Syncing:
         return job
 
     def end_sync(self, job: SyncJob | None, error: Exception | None) -> None:
-        """Everything up to where the job ended is on disk, or the disk failed for good."""
+        """Advance the synced offset after a job, or fail the partition permanently if the job failed."""
         if error is not None or job is None:
             self._on_failed(
                 StorageFailed(
                     f"{self._log.directory} can't be synced: {error}",
-                    hint="look at the kernel's log for disk errors, then start the core again",
+                    hint="check the kernel log for disk errors, then restart the core",
                 )
             )
         elif self.is_stopped:
             pass
-        elif job.generation != self._log.generation:  # the log was cut meanwhile: sync what is there now
+        elif job.generation != self._log.generation:  # the log was truncated meanwhile, so sync again
             self.flusher.request(self)
         elif job.end.offset > self.synced_offset:
             self.synced_offset = job.end.offset
@@ -196,7 +192,7 @@ class OffsetWaits:
         return future
 
     def reached(self, offset: Offset) -> None:
-        """Everything up to `offset` is."""
+        """Complete the futures that wait for offsets up to `offset`."""
         heap = self._heap
         while heap and heap[0][0] <= offset:
             future = heappop(heap)[2]
@@ -204,7 +200,7 @@ class OffsetWaits:
                 future.set_result(None)
 
     def reject(self, error: PartitionError) -> None:
-        """Nothing that is waited for will be reached."""
+        """Fail all waiting futures."""
         heap, self._heap = self._heap, []
         for _, _, future in heap:
             if not future.done():
@@ -244,14 +240,14 @@ class ReadWaits:
         return wait
 
     def reached(self, offset: Offset) -> None:
-        """What is before `offset` can be read."""
+        """Call the callbacks that wait for offsets below `offset`."""
         for wait in [wait for wait in self._waits if wait.offset < offset]:
             if wait in self._waits:  # another callback may have cancelled it
                 del self._waits[wait]
                 wait.callback()
 
     def call_all(self) -> None:
-        """Nothing will be readable here: let all see for themselves."""
+        """Call all callbacks, because no more records will become readable here."""
         for wait in list(self._waits):
             if wait in self._waits:
                 del self._waits[wait]

@@ -1,1 +1,1 @@
-"""The Kafka protocol as the core speaks it: versions, the hot codecs, and who handles which request."""
+"""Implements the Kafka wire protocol for the core: versions, error codes, and the Produce and Fetch codecs."""

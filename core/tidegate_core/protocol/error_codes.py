@@ -1,4 +1,4 @@
-"""Which Kafka error a client is told for which exception: the one place where that is decided."""
+"""Maps exceptions to the Kafka errors that clients receive. No other module does this."""
 
 from __future__ import annotations
 
@@ -31,17 +31,16 @@ ACCEPTED = Refusal(ErrorCode.none, None)
 
 
 def refusal_of(error: Exception) -> Refusal:
-    """The error code and message for an exception of the storage or of a handler.
+    """Return the error code and message for an exception from the storage or a handler.
 
-    Whatever has no code of its own is our own mistake: it is logged with its traceback, and the client is told
-    UNKNOWN_SERVER_ERROR.
+    An exception without a code is a bug. It is logged with its traceback, and the client gets UNKNOWN_SERVER_ERROR.
     """
     if isinstance(error, KafkaError):
         return Refusal(error.code, str(error))
     if isinstance(error, PartitionError | PartitionExists | InvalidLogConfig):
         return Refusal(_code(error.kafka_error), str(error))
     _log.error("request_failed", exc_info=error)
-    return Refusal(ErrorCode.unknown_server_error, "the node's own mistake; its log says more")
+    return Refusal(ErrorCode.unknown_server_error, "internal error; see the node's log")
 
 
 def _code(kafka_error: str) -> ErrorCode:

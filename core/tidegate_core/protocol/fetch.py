@@ -1,10 +1,10 @@
-"""Fetch responses by hand: the hot path out. Record batches go to the socket as the buffers they were read in.
+"""Encodes Fetch responses by hand, because they are on the hot path. Record batches are not copied.
 
     response   throttle time, error and session id (from 7), [topic, [partition, error, high watermark, last stable
                offset, log start (from 5), aborted transactions, preferred read replica (from 11), records]]
 
-From version 12 the message is flexible (KIP-482). Requests are read by kio, which is fast enough for them. Session id 0
-declines incremental fetch sessions (KIP-227): the client then names all its partitions in every request.
+From version 12 the message is flexible (KIP-482). Requests are decoded by kio, which is fast enough for them. Session
+id 0 declines incremental fetch sessions (KIP-227), so the client lists all its partitions in every request.
 """
 
 from __future__ import annotations

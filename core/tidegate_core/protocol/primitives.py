@@ -1,4 +1,4 @@
-"""The few primitive types that the hand-written codecs and the internal topics' records need (Kafka protocol guide)."""
+"""Encodes and decodes the Kafka primitive types that the hand-written codecs and internal topics need."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def encode_uvarint(value: int) -> bytes:
 
 
 def encode_string(text: str) -> bytes:
-    """A string with an int16 length; a text that is too long for one is cut."""
+    """Encode a string with an int16 length, truncating it if it is too long."""
     encoded = text.encode()
     if len(encoded) > STRING_BYTES_MAX:
         encoded = encoded[:STRING_BYTES_MAX].decode(errors="ignore").encode()

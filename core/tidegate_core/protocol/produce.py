@@ -1,11 +1,13 @@
-"""Produce by hand: the hot path in. Record batches are views into the request; nothing is copied and kio is not asked.
+"""Decodes Produce requests and encodes their responses by hand, because they are on the hot path.
+
+Record batches are views into the request, so nothing is copied.
 
     request    transactional id (from 3), acks, timeout, [topic, [partition, records]]
     response   [topic, [partition, error, base offset, append time (from 2), log start (from 5),
                [position in the batch, null] (from 8), message (from 8)]], throttle time (from 1)
 
-From version 9 the message is flexible (KIP-482): lengths are unsigned varints plus one, and tagged fields, which are
-passed over, end each part. Versions 0 to 2 are read only to be refused.
+From version 9 the message is flexible (KIP-482): lengths are unsigned varints plus one, and each part ends with tagged
+fields, which are skipped. Versions 0 to 2 are decoded only to be refused.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from tidegate_wire.kafka.messages import MessageError, skip_tags
 FLEXIBLE_FROM: Final = 9
 
 PARTITIONS_MAX: Final = 10_000
-"""In one request; a client's batch of work has as many as it leads to on this node, and each takes a reply of ours."""
+"""The most partitions in one request. Each needs an entry in the response."""
 
 _API_KEY: Final = 0
 _HEADER: Final = struct.Struct(">hhih")  # API key, version, correlation id, length of the client id
@@ -63,7 +65,7 @@ class ProduceRequest(NamedTuple):
 
 
 class ProduceResult(NamedTuple):
-    """What became of one partition's records."""
+    """The result of producing to one partition."""
 
     topic: str
     partition: int

@@ -1,9 +1,9 @@
-"""Between a message's version on the wire and the newest one served, which is the only one that handlers know.
+"""Converts messages between their wire version and the newest supported one, which is all that handlers know.
 
-kio has a dataclass for each version of each message. A request is lifted to the newest version: fields that its version
-lacks get the protocol's defaults. A response is written by a handler as a mapping from field names (kio's) to values,
-lists of mappings for arrays, and becomes the dataclass of the requested version: fields that it lacks are left out.
-Where versions differ in shape and not only in fields, `_LIFTED` and `_LOWERED` hold the few functions for it.
+kio has a dataclass for each version of each message. A request is lifted to the newest version, and fields that its own
+version lacks get the protocol's defaults. A handler returns a response as a mapping from kio's field names to values,
+with lists of mappings for arrays. That is lowered to the requested version, dropping the fields that it lacks.
+`_LIFTED` and `_LOWERED` hold the few conversions for versions that also differ in structure.
 """
 
 from __future__ import annotations
@@ -149,9 +149,9 @@ def _copy(schema: Any, source: Any) -> Any:
 
 
 def compose(schema: Any, source: Mapping[str, Any], *, checked: bool = False) -> Any:
-    """The dataclass `schema` with the fields of `source`; those it lacks are left out, those not given are defaults.
+    """Build the dataclass `schema` from `source`, dropping unknown fields and defaulting missing ones.
 
-    `checked`: none is left out, which only the newest version can say of everything that handlers write.
+    With `checked`, no field may be unknown. That holds only for the newest version.
     """
     values: dict[str, Any] = {}
     for name, nested, default in _fields(schema):
@@ -173,7 +173,7 @@ def compose(schema: Any, source: Mapping[str, Any], *, checked: bool = False) ->
 
 
 THIS_NODE: Final = ""
-"""In place of a client's host; no client has it."""
+"""The client host of a request that a node sends for itself. No real client has it."""
 
 _LENGTH_BYTES: Final = 4
 

@@ -1,4 +1,4 @@
-"""Which APIs and versions the core speaks, and the ApiVersions response that says so (KIP-35, KIP-511)."""
+"""Lists the APIs and versions that the core supports, as advertised in ApiVersions (KIP-35, KIP-511)."""
 
 from __future__ import annotations
 
@@ -64,8 +64,11 @@ class VersionRange(NamedTuple):
 
 
 PRODUCE_SERVED_FROM: Final = 3
-"""The first Produce version that carries record batches. 0 to 2 are advertised too, because librdkafka takes a missing
-0 for a broker without compression; a request of theirs is answered with an error for each partition."""
+"""The first Produce version with record batches.
+
+Versions 0 to 2 are advertised too, because librdkafka disables compression if version 0 is missing. Requests in those
+versions get an error for each partition.
+"""
 
 VERSIONS: Final[dict[int, VersionRange]] = {
     Api.PRODUCE: VersionRange(0, 11),
@@ -112,7 +115,7 @@ VERSIONS: Final[dict[int, VersionRange]] = {
     Api.DESCRIBE_USER_SCRAM_CREDENTIALS: VersionRange(0, 0),
     Api.ALTER_USER_SCRAM_CREDENTIALS: VersionRange(0, 0),
 }
-"""What clients are told."""
+"""The versions that are advertised to clients."""
 
 _BETWEEN_NODES: Final[dict[int, VersionRange]] = {
     Api.ALLOCATE_PRODUCER_IDS: VersionRange(0, 0),

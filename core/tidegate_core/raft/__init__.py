@@ -1,1 +1,1 @@
-"""Raft for one partition, pull-based (KIP-595), without I/O."""
+"""Implements pull-based Raft (KIP-595) for one partition, without I/O."""

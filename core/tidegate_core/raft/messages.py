@@ -1,6 +1,6 @@
-"""What replicas of one partition say to each other and to their owner, and what each has to know of its log.
+"""Defines the messages that Raft replicas exchange, and a replica's interfaces to its owner and its log.
 
-Source: KIP-595 (Vote, BeginQuorumEpoch, EndQuorumEpoch, Fetch), KIP-996 (pre-vote), Ongaro's Raft thesis.
+Sources: KIP-595 (Vote, BeginQuorumEpoch, EndQuorumEpoch, Fetch), KIP-996 (pre-vote), Ongaro's Raft thesis.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tidegate_wire.kafka.messages import ErrorCode
 
 
 class ReplicaKey(NamedTuple):
-    """A partition by the id of its topic: a topic that is deleted and made again is another one."""
+    """Identifies a partition by topic id, so that a recreated topic is distinct from the deleted one."""
 
     topic_id: UUID
     partition: int
@@ -24,15 +24,17 @@ class ReplicaKey(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class VoteState:
-    """What a replica may never forget: on disk before anybody hears of it."""
+    """A replica's persistent election state. It is synced to disk before any message reveals it."""
 
     epoch: LeaderEpoch
     """The newest epoch in which this replica voted or stood."""
     voted_for: NodeId | None = None
     """Its vote in `epoch`."""
     may_vote: bool = True
-    """False while the replica lacks records that it had once acknowledged: its disk was wiped or damaged. It then
-    votes only on the condition that every voter agrees, until it has caught up with a leader."""
+    """False while the replica may lack records that it acknowledged, because its disk was wiped or damaged.
+
+    Until it has caught up with a leader, its vote counts only in a unanimous election.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,28 +45,28 @@ class VoteRequest:
     epoch: LeaderEpoch
     """The epoch the candidate stands in; in a pre-vote the one it would stand in."""
     last_epoch: LeaderEpoch
-    """Of the last batch in its log; -1 if that is empty."""
+    """The epoch of the last batch in its log, or -1 if the log is empty."""
     end_offset: Offset
     is_pre_vote: bool
 
 
 @dataclass(frozen=True, slots=True)
 class VoteResponse:
-    """The answer; a higher epoch than the request's ends the candidacy."""
+    """The response to a vote request. An epoch higher than the request's ends the candidacy."""
 
     epoch: LeaderEpoch
     leader: NodeId | None
     """Whom the voter follows in `epoch`, if it knows."""
     is_granted: bool
     is_conditional: bool = False
-    """Granted only if every voter grants: see `VoteState.may_vote`."""
+    """Whether the vote counts only in a unanimous election. See `VoteState.may_vote`."""
     is_pre_vote: bool = False
-    """Which of the two questions this answers."""
+    """Whether this answers a pre-vote."""
 
 
 @dataclass(frozen=True, slots=True)
 class BeginEpoch:
-    """A leader says that it won."""
+    """A leader announces that it has won an election."""
 
     leader: NodeId
     epoch: LeaderEpoch
@@ -72,7 +74,7 @@ class BeginEpoch:
 
 @dataclass(frozen=True, slots=True)
 class EndEpoch:
-    """A leader steps down; the first of `successors` that hears it stands at once."""
+    """A leader resigns. The first of `successors` stands for election at once."""
 
     leader: NodeId
     epoch: LeaderEpoch
@@ -80,7 +82,7 @@ class EndEpoch:
 
 
 class Log(Protocol):
-    """What a replica has to know of its log; all of it may change between two calls."""
+    """A replica's view of its log. Any of these values may change between calls."""
 
     @property
     def log_end_offset(self) -> Offset:
@@ -92,7 +94,7 @@ class Log(Protocol):
 
     @property
     def last_epoch(self) -> LeaderEpoch:
-        """Of the last batch; -1 if there never was one."""
+        """The epoch of the last batch, or -1 if there never was one."""
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
@@ -100,7 +102,7 @@ class Log(Protocol):
 
     @property
     def voters_offset(self) -> Offset:
-        """Where that set stands in the log; -1 for the one that the partition was made with."""
+        """The offset of the record that set those voters, or -1 for the initial ones."""
 
     @property
     def former_voters(self) -> tuple[NodeId, ...]:
@@ -114,18 +116,18 @@ _PAIR: Final = 2
 
 
 def is_unsure(log: Log) -> bool:
-    """Whether the newest voters came after two, or are two that came after more, and nobody confirmed them yet.
+    """Return whether the voters have changed from two to more, or from more to two, without confirmation yet.
 
-    Of two voters one alone can elect itself, if the other lost its disk and grants whatever it is asked. It must not do
-    so beside a third one, which has joined without its knowledge, or which it took out without anybody else's. So a
-    third voter counts only when both of the two know of it, and has to be asked as long as it is not known to be out.
-    The leader writes the set once more when it is committed: nobody after it has to ask the former ones again.
+    One of two voters can elect itself if the other has lost its disk and grants any request. That is unsafe if there is
+    a third voter that joined without its knowledge, or that it removed without anyone else's. So a third voter counts
+    only once both others know of it, and must be asked until its removal is known to be committed. The leader confirms
+    a committed change by writing the set again, after which no later leader needs to ask the former voters.
     """
     sizes = len(log.former_voters), len(log.voters)
     return min(sizes) == _PAIR < max(sizes)
 
 
-# Between a replica and its owner.
+# The interface between a replica and its owner.
 
 
 class Randomness(Protocol):
@@ -136,7 +138,7 @@ class Randomness(Protocol):
 
 
 class Role(Enum):
-    """What a replica does just now."""
+    """A replica's current Raft role."""
 
     UNATTACHED = auto()
     """Knows no leader."""
@@ -151,13 +153,16 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """How long things take, in milliseconds."""
+    """Election timing, in milliseconds."""
 
     election_timeout_ms: int = 1000
-    """How long a replica that knows no leader waits to hear of one, before it stands."""
+    """How long a replica without a leader waits before it stands for election."""
     stagger_ms: int = 160
-    """Between two voters that miss the same leader: long enough for the first to win hundreds of elections at once,
-    with two syncs, before the second stands, so that they do not split the votes."""
+    """The delay between two voters that have lost the same leader.
+
+    It avoids split votes by letting the first win hundreds of elections, which takes two syncs, before the second
+    stands.
+    """
     retry_ms: int = 250
     """Before asking for votes again; a random time of up to the same is added."""
 
@@ -167,19 +172,19 @@ class Progress:
     """What a leader knows of one follower in its epoch."""
 
     end_offset: Offset = Offset(-1)  # noqa: RUF009  # a NewType is an int
-    """On the follower's disk; -1 until it has fetched."""
+    """The end of the follower's synced log, or -1 until it has fetched."""
     last_fetch_ms: int = -1
     last_caught_up_ms: int = -1
-    """When it last had everything that the leader had at its fetch before."""
+    """When it last had everything that the leader had at the time of its previous fetch."""
     leader_end_at_fetch: Offset = Offset(-1)  # noqa: RUF009
-    """-1 until it has fetched: a first fetch alone shows nothing of how fast it is."""
+    """The leader's log end at the follower's last fetch, or -1 before the first."""
     confirmed_offset: Offset = Offset(-1)  # noqa: RUF009
-    """The most that it had as a voter, in any session: a disk that keeps its word never has less."""
+    """The highest offset that it has acknowledged as a voter, in any session. Only a rolled-back disk has less."""
 
 
 @dataclass(frozen=True, slots=True)
 class FetchVerdict:
-    """What a leader thinks of a follower's position."""
+    """The leader's assessment of a follower's fetch position."""
 
     error: ErrorCode = ErrorCode.none
     diverging: tuple[LeaderEpoch, Offset] | None = None
@@ -187,28 +192,28 @@ class FetchVerdict:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """To be sent to `voter`."""
+    """A message to send to `voter`."""
 
     voter: NodeId
     message: VoteRequest
 
 
 Standing = tuple[bool, LeaderEpoch, NodeId | None]
-"""Whether a replica leads, in which epoch, and who does as far as it knows."""
+"""Whether a replica leads, its epoch, and the leader that it knows."""
 
 
 class Ready(NamedTuple):
     """What the owner has to do after a step, in this order."""
 
     standing: Standing
-    """Bring the log and the fetches in line with it."""
+    """The role to apply to the log and the fetchers."""
     high_watermark: Offset
     """Everything before is committed."""
     is_settled: bool
-    """Whether it leads, and may tell clients what is committed."""
+    """Whether the replica leads and has established its high watermark."""
     vote: VoteState | None
-    """Put it on disk, then call `saved`. No answer that the step returned may go out before."""
+    """The state to sync to disk before calling `saved`. No response from this step may be sent before that."""
     requests: Sequence[Request]
-    """Send them. Each is handed out once, and only when the vote that it depends on is saved."""
+    """The requests to send. Each is returned once, and only after the vote that it depends on is saved."""
     deadline_ms: int | None
-    """Call `tick` then."""
+    """When to call `tick`."""

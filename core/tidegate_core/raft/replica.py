@@ -1,12 +1,11 @@
-"""One replica of one partition: who leads, who may vote, and what is committed. It does no I/O and has no clock.
+"""Implements Raft for one replica of one partition: elections, voting and commitment. It has no I/O and no clock.
 
-The owner feeds it messages and time, and ends each such step with `ready`, which says all that is to be done.
+The owner passes in messages and the time, and ends each step with `ready`, which returns everything to be done.
 
-A follower of a leader that is heard has no timer of its own: whether a node is heard is one question for all partitions
-that it leads, and the owner calls `leader_lost` where the answer is no. Likewise a leader resigns when the owner says
-that too few voters are heard (`check_quorum`).
+A follower of a live leader has no timer of its own. The owner tracks liveness once per node, and calls `leader_lost`
+when the leader's node goes silent. Likewise, a leader resigns when `check_quorum` shows that too few voters are alive.
 
-Source: KIP-595 (pull-based Raft), KIP-996 (pre-vote), KIP-853 (changing voters), Ongaro's thesis (single-server
+Sources: KIP-595 (pull-based Raft), KIP-996 (pre-vote), KIP-853 (changing voters), Ongaro's thesis (single-server
 changes, leader stickiness).
 """
 
@@ -35,7 +34,7 @@ from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
 SLOW_DISK_FACTOR: Final = 3
-"""So much longer than its own vote took to be saved does a candidate wait for those of others."""
+"""A candidate waits for votes this many times as long as saving its own vote took."""
 
 NO_EPOCH: Final = LeaderEpoch(-1)
 
@@ -44,12 +43,12 @@ _ACCEPTED: Final = FetchVerdict()
 
 
 def majority_offset(offsets: Sequence[int]) -> int:
-    """What a majority of the voters with these end offsets has."""
+    """Return the highest offset that a majority of these end offsets has reached."""
     return sorted(offsets)[(len(offsets) - 1) // 2]
 
 
 class Replica:
-    """Owned by whoever owns its log."""
+    """The Raft state machine of one replica. It has the same owner as its log."""
 
     __slots__ = (
         "_granted",
@@ -85,7 +84,7 @@ class Replica:
         high_watermark: Offset,
         is_partial: bool = False,
     ) -> None:
-        """`is_partial`: the log is a new copy, and has not been seen to have all that is committed."""
+        """With `is_partial`, the log is a new copy that is not yet known to have all committed records."""
         self.node_id = node_id
         self._log = log
         self._is_partial = is_partial
@@ -99,19 +98,19 @@ class Replica:
         self.deadline_ms: int | None = None
         self.unsaved: VoteState | None = None
         self.high_watermark = high_watermark
-        """The highest that is known; never falls."""
+        """The highest known high watermark. It never decreases."""
         self.leader_high_watermark = Offset(-1)
-        """What the leader said last, which may be beyond this log's end; -1 while it has committed nothing."""
+        """The leader's last high watermark, which may be beyond this log's end. -1 until the leader has committed."""
         self.epoch_start = Offset(-1)
         """Where the log ended when this replica was elected."""
         self.progress: dict[NodeId, Progress] = {}
         self._granted: dict[NodeId, bool] = {}
-        """Who granted a vote, and whether without condition."""
+        """The voters that granted a vote, and whether each vote is unconditional."""
         self._requests: list[Request] = []
         self._misses_leader = False
-        """Its leader is gone, and it waits for its turn to stand."""
+        """Whether it has lost its leader and is waiting for its turn to stand for election."""
         self._stood_ms = 0
-        """When it began to stand, if it does."""
+        """When its current candidacy began."""
 
     # --- what the owner asks
 
@@ -127,10 +126,10 @@ class Replica:
 
     @property
     def _may_stand(self) -> bool:
-        """Whether it may ask for votes.
+        """Whether this replica may stand for election.
 
-        A copy that is not complete may name voters of long ago, who could elect it beside the leader of today's. And
-        who was taken out may be needed until that is committed: it may be the only one left that knows of it.
+        An incomplete copy may not: it may list outdated voters, who could elect a second leader. A removed voter may,
+        until its removal is committed, because it may be the only replica left that knows of the change.
         """
         log = self._log
         if not self.is_voter and (log.voters_offset < self.high_watermark or self.node_id not in log.former_voters):
@@ -143,7 +142,7 @@ class Replica:
 
     @property
     def is_settled(self) -> bool:
-        """Whether it leads, and knows what is committed: a record of its own epoch is, or there never was a record."""
+        """Whether it leads and knows the high watermark: its epoch has a committed record, or the log is empty."""
         return self.role is Role.LEADER and (self.high_watermark > self.epoch_start or self.epoch_start == 0)
 
     @property
@@ -152,7 +151,7 @@ class Replica:
         return self.is_settled and self._log.voters_offset < self.high_watermark
 
     def ready(self) -> Ready:
-        """End a step."""
+        """End a step, and return what the owner must do."""
         requests: Sequence[Request] = ()
         if self._requests and self.unsaved is None:
             requests, self._requests = self._requests, []
@@ -160,13 +159,13 @@ class Replica:
         return Ready(standing, self.high_watermark, self.is_settled, self.unsaved, requests, self.deadline_ms)
 
     def vote_state(self) -> VoteState:
-        """What must be known after a restart."""
+        """The state that must survive a restart."""
         return VoteState(self.epoch, self.voted_for, self.may_vote)
 
     # --- time
 
     def start(self, now_ms: int, *, is_new: bool) -> None:
-        """Begin; a partition that was just made has a preferred leader, which stands at once."""
+        """Start the replica. The preferred leader of a new partition stands for election at once."""
         voters = self._log.voters
         if voters == (self.node_id,) and self._may_stand:
             self._stand(now_ms)
@@ -176,7 +175,7 @@ class Replica:
             self._wait_for_leader(now_ms)
 
     def lead_alone(self) -> None:
-        """Go on leading in the same epoch: nobody else ever was a voter, so nobody else can have led in it."""
+        """Keep leading in the same epoch, which is safe because the partition never had another voter."""
         assert self._log.voters == (self.node_id,)
         self.role = Role.LEADER
         self.leader = self.node_id
@@ -184,7 +183,7 @@ class Replica:
         self._move_high_watermark()
 
     def tick(self, now_ms: int) -> None:
-        """`deadline_ms` has come."""
+        """Handle the expiry of `deadline_ms`."""
         if self.deadline_ms is None or now_ms < self.deadline_ms:
             return
         self.deadline_ms = None
@@ -196,7 +195,7 @@ class Replica:
             self._ask(now_ms)
 
     def leader_lost(self, now_ms: int) -> None:
-        """The leader's node is not heard any more, or says that it does not lead."""
+        """Handle the loss of the leader, whose node is silent or reports that it does not lead."""
         if self.role is not Role.FOLLOWER:
             return
         lost = self.leader
@@ -206,7 +205,7 @@ class Replica:
             self.deadline_ms = now_ms + self._turn(lost)
 
     def check_quorum(self, is_heard: Callable[[NodeId], bool], now_ms: int) -> None:
-        """Resign if too few voters are heard: nothing could be committed, and others may have elected another."""
+        """Resign if too few voters are alive, since nothing can commit and another leader may have been elected."""
         if self.role is not Role.LEADER:
             return
         voters = self._log.voters
@@ -215,7 +214,10 @@ class Replica:
             self.resign(now_ms)
 
     def resign(self, now_ms: int) -> EndEpoch | None:
-        """Lead no more; returns what to tell the voters, those that have most first. None if it did not lead."""
+        """Resign, and return the message for the voters, most up-to-date first.
+
+        Return None if it was not the leader.
+        """
         if self.role is not Role.LEADER:
             return None
         others = [voter for voter in self._log.voters if voter != self.node_id]
@@ -225,7 +227,7 @@ class Replica:
         return EndEpoch(self.node_id, self.epoch, tuple(others))
 
     def halt(self) -> None:
-        """The disk failed: what it holds is not known, so this replica has no say any more."""
+        """Stop leading and voting, because the disk has failed and its content is unknown."""
         self._detach()
         self.role = Role.HALTED
         self.deadline_ms = None
@@ -233,7 +235,7 @@ class Replica:
         self._requests.clear()
 
     def forget_log(self) -> None:
-        """The log was damaged, missing or from the past: records that were acknowledged may be gone."""
+        """Restrict this replica's vote, because its log was damaged, lost or rolled back."""
         if self.may_vote:
             self.may_vote = False
             self.unsaved = self.vote_state()
@@ -243,7 +245,7 @@ class Replica:
             self.deadline_ms = now_ms + self._timing.election_timeout_ms + self._turn(None)
 
     def _turn(self, lost: NodeId | None) -> int:
-        """Voters take turns, in the order of their set, so that they do not split the votes."""
+        """Return this voter's turn. Voters stand in the order of the voter set, to avoid split votes."""
         voters = [voter for voter in self._log.voters if voter != lost]
         rank = voters.index(self.node_id) if self.node_id in voters else len(voters)
         stagger_ms = self._timing.stagger_ms
@@ -255,7 +257,7 @@ class Replica:
     # --- standing for election
 
     def _ask(self, now_ms: int) -> None:
-        """Ask whether votes would be given."""
+        """Start a pre-vote."""
         self._detach()
         self.role = Role.PROSPECTIVE
         self.deadline_ms = self._retry_at(now_ms)
@@ -263,7 +265,7 @@ class Replica:
         self._send_requests(is_pre_vote=True)
 
     def _stand(self, now_ms: int) -> None:
-        """Begin an epoch, and vote for oneself; others are asked once that is saved."""
+        """Start a new epoch and vote for this replica. The other voters are asked once that vote is saved."""
         self._detach()
         self.role = Role.CANDIDATE
         self.epoch = LeaderEpoch(self.epoch + 1)
@@ -272,7 +274,7 @@ class Replica:
         self.unsaved = self.vote_state()
 
     def saved(self, state: VoteState, now_ms: int) -> None:
-        """`state`, which was `unsaved`, is on disk."""
+        """Continue after `state` has been synced to disk."""
         if self.unsaved is state:
             self.unsaved = None
         if self.role is Role.CANDIDATE and state.epoch == self.epoch and not self._granted:
@@ -304,12 +306,12 @@ class Replica:
             self._count(now_ms)
 
     def on_unknown_here(self, now_ms: int) -> None:
-        """A voter has no such replica yet: the partition was just made, so ask again soon."""
+        """Retry soon, because a voter has not yet created its replica of this new partition."""
         if self.role is Role.PROSPECTIVE and self.deadline_ms is not None:
             self.deadline_ms = min(self.deadline_ms, now_ms + self._timing.stagger_ms // 2)
 
     def _asked(self) -> tuple[NodeId, ...]:
-        """All who have to agree where a majority can't vote freely."""
+        """The voters that must all agree if too few can vote unconditionally."""
         voters = self._log.voters
         return tuple(dict.fromkeys((*voters, *self._log.former_voters))) if self._is_unsure else voters
 
@@ -338,17 +340,17 @@ class Replica:
     # --- voting
 
     def on_vote_request(self, request: VoteRequest, now_ms: int, *, hears_leader: bool) -> VoteResponse:
-        """Answer a candidate; `hears_leader` says whether the node of this replica's leader is heard."""
+        """Answer a candidate. `hears_leader` says whether this replica's leader is alive."""
         if self.role is Role.HALTED:
             return VoteResponse(self.epoch, None, is_granted=False, is_pre_vote=request.is_pre_vote)
         if request.is_pre_vote:
-            # The candidate is in the epoch before that (KIP-996). Whoever missed it moves on, and be it the leader: it
-            # would never be fetched from by the candidate, nor its answer be counted there.
+            # The candidate is in the epoch before the requested one (KIP-996). A replica that missed that epoch must
+            # move to it, even a leader, because the candidate would never fetch from it or count its response.
             self._observe(LeaderEpoch(request.epoch - 1), None, now_ms)
             is_led = self.role is Role.LEADER or (self.role is Role.FOLLOWER and hears_leader)
             is_granted = request.epoch > self.epoch and not is_led and self._is_up_to_date(request)
             if self._misses_leader and not self._is_up_to_date(request):
-                self.deadline_ms = now_ms  # whose turn it is can't win
+                self.deadline_ms = now_ms  # the candidate whose turn it is can't win
         else:
             if request.epoch > self.epoch:
                 self._observe(request.epoch, None, now_ms)
@@ -373,11 +375,11 @@ class Replica:
     # --- epochs and leaders
 
     def on_begin_epoch(self, message: BeginEpoch, now_ms: int) -> None:
-        """A leader, or somebody who knows it, says who leads."""
+        """Handle the announcement of a leader, from the leader itself or from another node."""
         self._observe(message.epoch, message.leader, now_ms)
 
     def on_end_epoch(self, message: EndEpoch, now_ms: int) -> None:
-        """The leader steps down: the first of its successors stands at once, without asking first."""
+        """Handle a leader's resignation. Its first successor stands at once, without a pre-vote."""
         if self._observe(message.epoch, None, now_ms) is False and message.epoch < self.epoch:
             return
         if self.role is Role.HALTED or self.leader not in (None, message.leader) or self.role is Role.CANDIDATE:
@@ -391,7 +393,7 @@ class Replica:
             self.deadline_ms = now_ms + self._timing.stagger_ms + self._turn(message.leader)
 
     def _observe(self, epoch: LeaderEpoch, leader: NodeId | None, now_ms: int) -> bool:
-        """Somebody is in `epoch`, led by `leader` if that is known; says whether this replica's own state changed."""
+        """Handle evidence of `epoch` and, if known, its `leader`. Return whether this replica's state changed."""
         if self.role is Role.HALTED or epoch < self.epoch:
             return False
         if epoch > self.epoch:
@@ -423,7 +425,7 @@ class Replica:
     def on_fetch(
         self, follower: NodeId, epoch: LeaderEpoch, offset: Offset, last_epoch: LeaderEpoch, now_ms: int
     ) -> FetchVerdict:
-        """A follower has everything before `offset`, the last of it from `last_epoch`, on its disk."""
+        """Handle a fetch, which acknowledges everything before `offset`, ending in `last_epoch`, as synced."""
         if epoch < self.epoch:
             return FetchVerdict(ErrorCode.fenced_leader_epoch)
         if epoch > self.epoch:
@@ -448,7 +450,7 @@ class Replica:
         return _ACCEPTED
 
     def on_session(self, follower: NodeId) -> None:
-        """A follower's node fetches anew, perhaps from another disk: it has what it says from now on."""
+        """Reset a follower's progress at a new fetch session, because it may now have another disk."""
         known = self.progress.get(follower)
         if known is not None:
             self.progress[follower] = Progress(
@@ -479,7 +481,7 @@ class Replica:
             self._follow_high_watermark()
 
     def _move_high_watermark(self) -> None:
-        """Only a record of this epoch commits, and with it everything before (Raft 5.4.2)."""
+        """Advance the high watermark. Earlier records commit only together with one of this epoch (Raft 5.4.2)."""
         log = self._log
         ends = [
             log.synced_offset if voter == self.node_id else self._progress_of(voter).end_offset for voter in log.voters
@@ -503,7 +505,7 @@ class Replica:
     # --- replicating: the follower's side
 
     def truncation_point(self, diverging: tuple[LeaderEpoch, Offset]) -> Offset:
-        """Where to cut this log, so that what is left may be a part of the leader's; then fetch again."""
+        """Return where to truncate this log so that the rest may match the leader's. The next fetch checks again."""
         epoch, leader_end = diverging
         own_epoch, own_end = self._log.end_offset_for_epoch(epoch)
         if own_epoch == NO_EPOCH:
@@ -511,7 +513,7 @@ class Replica:
         return Offset(min(leader_end, own_end))
 
     def on_fetched(self, leader: NodeId, epoch: LeaderEpoch, high_watermark: Offset) -> bool:
-        """The leader answered, and its records are appended; says whether it is still the one that is followed."""
+        """Handle a fetch response whose records are appended. Return whether its sender is still the leader."""
         if self.role is not Role.FOLLOWER or leader != self.leader or epoch != self.epoch:
             return False
         self.leader_high_watermark = Offset(max(self.leader_high_watermark, high_watermark))
@@ -521,7 +523,7 @@ class Replica:
     def on_fetch_error(
         self, leader: NodeId, error: ErrorCode, epoch: LeaderEpoch, true_leader: NodeId | None, now_ms: int
     ) -> None:
-        """The leader refused; it may know who leads."""
+        """Handle a refused fetch, whose response may name the current leader."""
         if self.role is not Role.FOLLOWER or leader != self.leader:
             return
         if self._observe(epoch, true_leader, now_ms):

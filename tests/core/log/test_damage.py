@@ -18,7 +18,7 @@ from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import voters_record
 from tidegate_core.log.producers import GAP_PATIENCE_MS
 from tidegate_core.partition.readers import offset_for_time, read_for_client
-from tidegate_core.partition.upkeep import compact_partition, mend_partition
+from tidegate_core.partition.upkeep import compact_partition, repair_partition
 
 BATCHES = [
     make_batch([(b"%02d" % key, b"v" * 40) for key in (2 * n, 2 * n + 1)], producer=(5, 0, 2 * n)) for n in range(9)
@@ -58,7 +58,7 @@ async def read_mending(partition):
         try:
             return read_all(partition)
         except PartitionDamaged:
-            await mend_partition(partition, partition.log._files, NOW_MS)
+            await repair_partition(partition, partition.log._files, NOW_MS)
     raise AssertionError(partition.log.damage)
 
 
@@ -223,7 +223,7 @@ async def test_a_flipped_offset_in_a_compacted_log_lets_nobody_skip_records(tmp_
         else:
             with pytest.raises(PartitionDamaged):
                 await compact_partition(partition, partition.log._files, NOW_MS)
-        await mend_partition(partition, partition.log._files, NOW_MS)
+        await repair_partition(partition, partition.log._files, NOW_MS)
         assert [record.offset for record in read_all(partition)] == list(range(END + 2))
 
 

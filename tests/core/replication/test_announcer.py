@@ -9,8 +9,8 @@ from uuid import UUID
 from tests.core.replication.virtual_time import in_virtual_time
 from tidegate_core.cluster.replication.election.leader_directory import (
     IDLE_S,
+    PROBE_TIMEOUT_S,
     RETRY_S,
-    ROLL_CALL_S,
     SILENT_S,
     Announcer,
 )
@@ -114,7 +114,7 @@ def test_a_roll_call_waits_only_for_a_node_that_has_just_died() -> None:
             await asyncio.sleep(RETRY_S)
             began_s = now_s()
             await asyncio.gather(announcer.probe_leaders(), announcer.probe_leaders())
-            assert (now_s() - began_s > ROLL_CALL_S / 2) == waits
+            assert (now_s() - began_s > PROBE_TIMEOUT_S / 2) == waits
         await announcer.close()
 
     in_virtual_time(work())

@@ -14,7 +14,7 @@ import pytest
 from tests.core.server.harness import batch_of
 from tidegate_core.cluster.metadata.assignments import UNTIL_CONFIGURED, WantedReplica
 from tidegate_core.cluster.replication.election.vote_store import VoteStore
-from tidegate_core.cluster.replication.placement.node_health import Room
+from tidegate_core.cluster.replication.placement.node_health import DiskSpace
 from tidegate_core.cluster.replication.placement.reconciler import Reconciler
 from tidegate_core.cluster.replication.replicas import ReplicaManager, ReplicationRules
 from tidegate_core.cluster.replication.rollback.marker import RollbackMarker
@@ -66,7 +66,7 @@ class One:
             rules=ReplicationRules(
                 timing=Timing(), fetch_wait_ms=250, request_timeout_ms=1000, recovery_bytes_per_s=2**20
             ),
-            room=Room(path, 0, lambda: 0.0),
+            room=DiskSpace(path, 0, lambda: 0.0),
             seal=RollbackMarker(path),
             random=Random(1),
             wall_clock_ms=lambda: 1_700_000_000_000,

@@ -1,4 +1,4 @@
-"""Room of a disk: told once when it is short, and once when there is enough again."""
+"""DiskSpace of a disk: told once when it is short, and once when there is enough again."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 from structlog.testing import capture_logs
 
-from tidegate_core.cluster.replication.placement.node_health import LOOK_S, Room
+from tidegate_core.cluster.replication.placement.node_health import LOOK_S, DiskSpace
 
 
 class Usage(NamedTuple):
@@ -23,7 +23,7 @@ class Disk:
         self.free_bytes = 10 * free_bytes_min
         self.fails = False
         self.now_s = 0.0
-        self.room = Room(path, free_bytes_min, lambda: self.now_s)
+        self.room = DiskSpace(path, free_bytes_min, lambda: self.now_s)
         monkeypatch.setattr("tidegate_core.cluster.replication.placement.node_health.shutil.disk_usage", self._usage)
 
     def _usage(self, path: os.PathLike[str]) -> Usage:

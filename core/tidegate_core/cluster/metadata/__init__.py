@@ -1,1 +1,1 @@
-"""What the cluster is made of: topics, their settings and producer ids, kept in `__cluster_metadata`."""
+"""Keeps the cluster's metadata (nodes, topics, users, ACLs and producer ids) in `__cluster_metadata`."""

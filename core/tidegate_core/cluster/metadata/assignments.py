@@ -1,7 +1,7 @@
-"""Where replicas go: the nodes for new partitions, and what each node is to have. Without I/O.
+"""Assigns the replicas of new partitions to nodes, and lists the replicas that a node should host, without I/O.
 
-Within a topic first, then over all topics: as many replicas on each node, and as many leaders. A node that joined a
-moment ago so gets its share of new topics, not all of them.
+Replicas and leaders are balanced within the topic first, and then across all topics. So a node that has just joined
+gets its share of new topics, not all of them.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ class _Load:
         self.replicas: Counter[NodeId] = Counter()
         self.leaders: Counter[NodeId] = Counter()
         self.pairs: Counter[tuple[NodeId, NodeId]] = Counter()
-        """How often a leader has a follower: not always the same, so that many share the work of one that dies."""
+        """How often each leader is paired with each follower. Varied pairs spread the load of a failed node."""
         for nodes in partitions:
             self.add(nodes)
 
     def add(self, nodes: Replicas) -> None:
-        """A partition is on `nodes`, the first of which leads."""
+        """Count a partition on `nodes`, of which the first is the leader."""
         self.replicas.update(nodes)
         leader, *followers = nodes
         self.leaders[leader] += 1
@@ -49,13 +49,11 @@ def place_partitions(
     in_all: Iterable[Replicas] = (),
     is_alive: Callable[[NodeId], bool] = lambda _: True,
 ) -> tuple[Replicas, ...]:
-    """The replicas of `count` more partitions, the preferred leader first.
+    """Choose the replicas of `count` new partitions, each with its preferred leader first.
 
-    `in_topic` are the partitions that the topic has already, `in_all` those of all topics. Nodes that are not alive
-    are taken where the others are not enough: they will be, and a majority does until then.
-
-    Raises:
-        KafkaError: INVALID_REPLICATION_FACTOR.
+    `in_topic` holds the topic's existing partitions, and `in_all` those of all topics. Offline nodes are used if there
+    are too few online ones, since a majority is enough until they return. Raises KafkaError with
+    INVALID_REPLICATION_FACTOR if there are too few nodes.
     """
     if not 1 <= replication_factor <= len(nodes):
         raise KafkaError(
@@ -90,7 +88,7 @@ def check_assignment(nodes: Collection[NodeId], replicas: Sequence[NodeId]) -> N
     if not replicas or len(set(replicas)) < len(replicas):
         raise KafkaError(
             ErrorCode.invalid_replica_assignment,
-            f"{list(replicas)} are no replicas: name each node once, and one at least",
+            f"{list(replicas)} is not a valid replica list: name at least one node, and each node only once",
         )
     unknown = [node for node in replicas if node not in nodes]
     if unknown:
@@ -100,7 +98,7 @@ def check_assignment(nodes: Collection[NodeId], replicas: Sequence[NodeId]) -> N
 
 
 def check_count(placed: Iterable[Replicas], added: int, replication_factor: int, nodes: int, replicas_max: int) -> None:
-    """Raise KafkaError POLICY_VIOLATION where so many more partitions don't fit, wherever they are placed."""
+    """Raise KafkaError (POLICY_VIOLATION) if the cluster can't hold this many more partitions."""
     total = sum(map(len, placed)) + added * replication_factor
     if total > replicas_max * nodes:
         raise KafkaError(
@@ -111,7 +109,7 @@ def check_count(placed: Iterable[Replicas], added: int, replication_factor: int,
 
 
 def check_room(placed: Iterable[Replicas], replicas_max: int) -> None:
-    """Raise KafkaError POLICY_VIOLATION where a node would have more replicas than it takes."""
+    """Raise KafkaError (POLICY_VIOLATION) if a node would exceed its replica limit."""
     counts = Counter(node for nodes in placed for node in nodes)
     node, count = max(counts.items(), key=lambda item: item[1])
     if count > replicas_max:
@@ -122,30 +120,30 @@ def check_room(placed: Iterable[Replicas], replicas_max: int) -> None:
 
 
 UNTIL_CONFIGURED: Final = LogConfig(retention_ms=-1, retention_bytes=-1)
-"""For partitions found on disk until metadata is read: nothing is deleted on a guess."""
+"""Applies to partitions on disk until the metadata is loaded, so that nothing is deleted by a guessed retention."""
 
 METADATA_CONFIG: Final = LogConfig(retention_ms=-1, retention_bytes=-1, segment_bytes=4 * 1024 * 1024)
-"""Of the metadata's own log, whose beginning goes when a snapshot is there; small segments, so that it really does."""
+"""For the metadata log. Its segments are small, so that those before a snapshot can really be deleted."""
 
 _CONFIGS_CACHED: Final = 1024
-"""Topics share few sets of settings, and are looked at after every change."""
+"""Topics share a few combinations of settings, which are looked up after every metadata change."""
 
 
 class WantedReplica(NamedTuple):
-    """A replica that a node is to have."""
+    """A replica that a node should host."""
 
     key: ReplicaKey
     voters: Replicas
-    """Those the partition has, or had when it began to move: what an empty log begins with."""
+    """The initial voters of an empty log: the partition's replicas before any reassignment in progress."""
     config: LogConfig
     is_learner: bool
-    """It is not among the voters yet, or no more."""
+    """Whether the replica is not a voter yet, or no longer one."""
 
 
 def wanted_replicas(
     image: MetadataImage, node_id: NodeId, default_settings: Mapping[str, str]
 ) -> dict[tuple[str, int], WantedReplica]:
-    """All replicas of a node, by topic and index; `default_settings` are of topics that have none of their own."""
+    """Return the replicas that a node should host, by topic and index. Topics override `default_settings`."""
     wanted: dict[tuple[str, int], WantedReplica] = {}
     for topic in image.topics.values():
         config = None
@@ -159,17 +157,13 @@ def wanted_replicas(
 
 
 def move_target(image: MetadataImage, key: ReplicaKey) -> Replicas | None:
-    """The replicas that a partition is to move to, if it is to move."""
+    """Return the target replicas of a partition's reassignment, if there is one."""
     topic = image.topic_by_id(key.topic_id)
     return None if topic is None else topic.reassigning.get(key.partition)
 
 
 def config_of(settings: Mapping[str, str], default_settings: Mapping[str, str]) -> LogConfig:
-    """The configuration of logs of a topic with these settings.
-
-    Raises:
-        InvalidLogConfig: a setting is unknown, or its value not allowed.
-    """
+    """Return the log configuration for a topic's settings. Raise InvalidLogConfig if one is invalid."""
     return _config(tuple(sorted({**default_settings, **settings}.items())))
 
 
@@ -179,5 +173,5 @@ def _config(settings: tuple[tuple[str, str], ...]) -> LogConfig:
 
 
 def config_before_metadata(topic: str) -> LogConfig:
-    """What a partition found on disk is opened with."""
+    """Return the configuration for a partition that is opened before the metadata is loaded."""
     return METADATA_CONFIG if topic == METADATA_TOPIC else UNTIL_CONFIGURED

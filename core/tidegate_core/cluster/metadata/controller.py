@@ -1,8 +1,8 @@
-"""Changes the cluster's metadata: one change after the other, each a record that is in effect once it is committed.
+"""Implements the controller, which changes the cluster's metadata by appending one change at a time to its log.
 
-Only the leader of `__cluster_metadata` does it, and only after a record of its own epoch is committed, so that it knows
-all there is. It writes records and nothing else: the directories of replicas are made and removed by each node for
-itself when the record reaches it.
+Only the leader of `__cluster_metadata` acts as controller, and only after it has committed a record of its own epoch,
+so that it knows all earlier changes. It only writes records. Each node creates and deletes its own replica directories
+when the committed record reaches it.
 """
 
 from __future__ import annotations
@@ -52,26 +52,26 @@ from tidegate_wire.kafka.scram import Credential, Scram
 from tidegate_wire.records import RecordBatchBuilder
 
 PRODUCER_ID_BLOCK: Final = 1000
-"""Ids taken with one record, as in Kafka: a restart of a node wastes at most this many of 2**63."""
+"""The number of ids that one record reserves, as in Kafka. A node restart wastes at most this many of 2**63."""
 
 COMMIT_TIMEOUT_S: Final = 5.0
-"""For one record: longer than it takes to find a new leader, and no client is kept waiting for a lost majority."""
+"""How long to wait for a commit. It outlasts an election, but does not keep clients waiting for a lost majority."""
 
 ACLS_MAX: Final = 10_000
-"""Every node has them in memory, some 500 bytes each, and in each snapshot of the metadata."""
+"""Each ACL takes about 500 bytes of memory on every node, and is part of every metadata snapshot."""
 
 USERS_MAX: Final = 20_000
-"""As ACLs, with a kilobyte each."""
+"""Limited for the same reason as ACLs. Each user takes about a kilobyte."""
 
 RECORDS_AT_ONCE: Final = 500
-"""Of ACLs, in one batch: with the longest names still below a megabyte."""
+"""The most ACL records in one batch. With the longest names, the batch is still below a megabyte."""
 
 _log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewTopic:
-    """What somebody wants made. Without `assignment` the controller chooses the nodes."""
+    """A request to create a topic. Without `assignment`, the controller chooses the nodes."""
 
     name: str
     partition_count: int
@@ -83,17 +83,17 @@ class NewTopic:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ControllerRules:
-    """What the controller goes by, from the node's settings."""
+    """The node settings that the controller uses."""
 
     default_settings: Mapping[str, str]
-    """What topics have that were given nothing else, where it differs from Kafka's defaults."""
+    """The default topic settings that differ from Kafka's defaults."""
     default_replication_factor: int
     partitions_max: int
     """Replicas on one node."""
 
 
 class Controller:
-    """Every node has one; `is_active` says whether it is the one that counts."""
+    """Validates and writes metadata changes. Every node has one, but only the metadata leader's `is_active`."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class Controller:
         self.rules = rules
         self._metadata = metadata
         self._is_settled = is_settled
-        """Whether this node leads the metadata, and knows what is committed."""
+        """Returns whether this node leads the metadata and has established its high watermark."""
         self._is_alive = is_alive
         self._random = random
         self._clock_ms = clock_ms
@@ -121,27 +121,25 @@ class Controller:
 
     @property
     def image(self) -> MetadataImage:
-        """What is committed, as far as this node knows."""
+        """The committed metadata, as far as this node has applied it."""
         return self._metadata.image
 
     @property
     def nodes(self) -> set[NodeId]:
-        """All that may have replicas; voters belong to the cluster even before they register."""
+        """All nodes that may host replicas. Voters count even before they have registered."""
         return {*self._metadata.partition.voters, *self.image.nodes}
 
     # --- topics
 
     async def check_topic(self, wanted: NewTopic) -> Topic:
-        """The topic that `create_topic` would make now; raises as that does."""
+        """Validate like `create_topic`, and return the topic without creating it."""
         async with self._turn():
             return self._plan_topic(wanted)
 
     async def create_topic(self, wanted: NewTopic) -> Topic:
-        """Make a topic; its replicas are made by their nodes as they hear of it.
+        """Create a topic. Each node creates its replicas when the record reaches it.
 
-        Raises:
-            KafkaError, InvalidLogConfig: it can't be one; the message says why.
-            PartitionError: the disk failed.
+        Raises KafkaError or InvalidLogConfig if the request is invalid, and PartitionError if the disk failed.
         """
         async with self._turn():
             topic = self._plan_topic(wanted)
@@ -180,18 +178,17 @@ class Controller:
     async def check_partitions(
         self, name: str, partition_count: int, assignment: tuple[Replicas, ...] | None = None
     ) -> Topic:
-        """The topic that `add_partitions` would make now; raises as that does."""
+        """Validate like `add_partitions`, and return the resulting topic without changing it."""
         async with self._turn():
             return self._plan_partitions(name, partition_count, assignment)
 
     async def add_partitions(
         self, name: str, partition_count: int, assignment: tuple[Replicas, ...] | None = None
     ) -> Topic:
-        """Let a topic have `partition_count` partitions; `assignment` is for those that it has not yet.
+        """Grow a topic to `partition_count` partitions. `assignment` covers only the new ones.
 
-        Raises:
-            KafkaError: there is no such topic, it has as many already, or the nodes can't have them.
-            PartitionError: the disk failed.
+        Raises KafkaError if the topic is unknown, already has that many, or the nodes can't host them. Raises
+        PartitionError if the disk failed.
         """
         async with self._turn():
             topic = self._plan_partitions(name, partition_count, assignment)
@@ -234,27 +231,28 @@ class Controller:
         for replicas in assignment:
             check_assignment(nodes, replicas)
         if len({len(replicas) for replicas in (*topic.replicas[:1], *assignment)}) > 1:
-            raise KafkaError(ErrorCode.invalid_replica_assignment, "each partition is to have as many replicas")
+            raise KafkaError(
+                ErrorCode.invalid_replica_assignment, "all partitions must have the same number of replicas"
+            )
         check_room([*placed, *assignment], self.rules.partitions_max)
         return replace(topic, replicas=(*topic.replicas, *assignment))
 
     def _placed(self, instead: Topic | None = None) -> Iterator[Replicas]:
-        """The nodes of each partition; `instead` takes the place of the topic of its name."""
+        """Yield the nodes of every partition, with `instead` replacing the topic of the same name."""
         for topic in self.image.topics.values():
             now = instead if instead is not None and instead.name == topic.name else topic
             yield from map(now.hosts, range(now.partition_count)) if now.reassigning else now.replicas
 
     async def check_settings(self, name: str, settings_of: Callable[[Mapping[str, str]], Mapping[str, str]]) -> Topic:
-        """The topic that `configure_topic` would make now; raises as that does."""
+        """Validate like `configure_topic`, and return the resulting topic without changing it."""
         async with self._turn():
             return self._plan_settings(name, settings_of)
 
     async def configure_topic(self, name: str, settings_of: Callable[[Mapping[str, str]], Mapping[str, str]]) -> None:
-        """Replace a topic's settings by what `settings_of` makes of those it has.
+        """Replace a topic's settings with `settings_of(current settings)`.
 
-        Raises:
-            KafkaError, InvalidLogConfig: there is no such topic, or a setting is not allowed.
-            PartitionError: the disk failed.
+        Raises KafkaError or InvalidLogConfig for an unknown topic or invalid setting, and PartitionError if the disk
+        failed.
         """
         async with self._turn():
             topic = self._plan_settings(name, settings_of)
@@ -280,13 +278,10 @@ class Controller:
     async def reassign(
         self, name: str, index: int, target: Replicas | None, *, allows_other_factor: bool = True
     ) -> None:
-        """Let a partition move to the nodes `target`, the preferred leader first; None takes a move back.
+        """Start reassigning a partition to `target`, preferred leader first. None cancels a reassignment.
 
-        The partition's leader moves it, and says so with `moved`.
-
-        Raises:
-            KafkaError: there is no such partition, node or move.
-            PartitionError: the disk failed.
+        The partition's leader carries it out, and reports through `moved`. Raises KafkaError for an unknown partition,
+        node or reassignment, and PartitionError if the disk failed.
         """
         async with self._turn():
             topic = self._known(name)
@@ -296,7 +291,7 @@ class Controller:
                 )
             if target is None:
                 if topic.reassigning.get(index, topic.replicas[index]) == topic.replicas[index]:
-                    raise KafkaError(ErrorCode.no_reassignment_in_progress, f"{name}-{index} does not move")
+                    raise KafkaError(ErrorCode.no_reassignment_in_progress, f"{name}-{index} is not being reassigned")
                 target = topic.replicas[index]
             elif not self._is_move(topic, index, target, allows_other_factor=allows_other_factor):
                 return
@@ -308,34 +303,30 @@ class Controller:
         if not allows_other_factor and len(target) != len(topic.replicas[index]):
             raise KafkaError(
                 ErrorCode.invalid_replication_factor,
-                f"{topic.name}-{index} has {len(topic.replicas[index])} replicas, and their number is to stay",
+                f"{topic.name}-{index} has {len(topic.replicas[index])} replicas, and the request does not allow "
+                "that number to change",
             )
         check_min_insync_replicas(topic.settings, len(target))
         check_room(self._placed(topic.moving(index, target)), self.rules.partitions_max)
         return topic.reassigning.get(index, topic.replicas[index]) != target
 
     async def moved(self, key: ReplicaKey, voters: Iterable[NodeId]) -> None:
-        """A partition's leader says that its voters are now `voters`: if it was to move there, the move is over.
+        """Complete a reassignment if the voters that the partition's leader reports match its target.
 
-        Raises:
-            KafkaError, PartitionError: this could not be written; the leader says it again.
+        Raises KafkaError or PartitionError if the write fails. The leader then reports again.
         """
         async with self._turn():
             topic = self.image.topic_by_id(key.topic_id)
             target = None if topic is None else topic.reassigning.get(key.partition)
             if topic is None or target is None or set(target) != set(voters):
-                return  # it was deleted, or is to move elsewhere by now
+                return  # the topic was deleted, or the target has changed
             await self._write(topic.moved(key.partition).to_record())
         _log.info("partition_moved", topic=topic.name, partition=key.partition, replicas=target)
 
     # --- nodes
 
     async def register_node(self, node_id: NodeId, info: NodeInfo) -> None:
-        """A node is there, and tells where it is.
-
-        Raises:
-            KafkaError, PartitionError: this could not be written; the node says it again.
-        """
+        """Record a node's addresses. Raise KafkaError or PartitionError if the write fails, so that it retries."""
         async with self._turn():
             if self.image.nodes.get(node_id) == info:
                 return
@@ -343,11 +334,9 @@ class Controller:
         _log.info("node_registered", node_id=node_id, host=info.host, port=info.port)
 
     async def unregister_node(self, node_id: NodeId) -> None:
-        """Take a node out of the cluster that is gone for good and has no replicas.
+        """Remove a node that is permanently gone and has no replicas.
 
-        Raises:
-            KafkaError: there is no such node, or it is still needed.
-            PartitionError: the disk failed.
+        Raises KafkaError if the node is unknown or still needed, and PartitionError if the disk failed.
         """
         async with self._turn():
             if node_id not in self.image.nodes:
@@ -366,7 +355,7 @@ class Controller:
         _log.info("node_unregistered", node_id=node_id)
 
     async def register_listeners(self, node_id: NodeId, listeners: Mapping[str, Address]) -> None:
-        """A node tells its further listeners; raises as `register_node`."""
+        """Record a node's additional listeners. Raises the same errors as `register_node`."""
         async with self._turn():
             if self.image.listeners.get(node_id, {}) != listeners:
                 await self._write(listeners_registered(node_id, listeners))
@@ -386,35 +375,31 @@ class Controller:
                 if credential is None and scram not in before:
                     raise KafkaError(ErrorCode.resource_not_found, f"{name!r} has no password for {scram.mechanism}")
             if not before and len(self.image.users) >= USERS_MAX:
-                raise KafkaError(ErrorCode.policy_violation, f"there may be {USERS_MAX} users")
+                raise KafkaError(
+                    ErrorCode.policy_violation, f"the limit of {USERS_MAX} users is reached; remove unused users"
+                )
             after = {scram: one for scram, one in {**before, **changes}.items() if one is not None}
             await self._write(user_changed(name, after))
         _log.info("user_changed", user=name, mechanisms=[scram.mechanism for scram in after])
 
     async def add_acls(self, acls: Iterable[Acl]) -> None:
-        """Put ACLs in force; those that are there stay.
+        """Add ACLs, ignoring those that exist.
 
-        Raises:
-            KafkaError: there would be too many; none is added.
-            PartitionError: the disk failed.
+        Raises KafkaError, and adds none, if the limit would be exceeded. Raises PartitionError if the disk failed.
         """
         async with self._turn():
             added = [acl for acl in dict.fromkeys(acls) if acl not in self.image.acls]
             if len(self.image.acls) + len(added) > ACLS_MAX:
                 raise KafkaError(
                     ErrorCode.policy_violation,
-                    f"there may be {ACLS_MAX} ACLs: let some speak for many, by a prefix or for User:*",
+                    f"the cluster holds at most {ACLS_MAX} ACLs: combine some with a prefixed pattern or User:*",
                 )
             await self._write_many([acl_added(acl) for acl in added])
         for acl in added:
             _log.info("acl_added", acl=acl.to_words())
 
     async def remove_acls(self, wanted: AclFilter) -> list[Acl]:
-        """Take back all ACLs that a filter takes; returns them.
-
-        Raises:
-            KafkaError, PartitionError: this could not be written.
-        """
+        """Remove and return the ACLs that match a filter. Raise KafkaError or PartitionError if the write fails."""
         async with self._turn():
             removed = [acl for acl in self.image.acls if wanted.takes(acl)]
             await self._write_many([acl_removed(acl) for acl in removed])
@@ -425,11 +410,7 @@ class Controller:
     # --- producer ids
 
     async def allocate_producer_ids(self) -> range:
-        """Producer ids that nobody was ever given.
-
-        Raises:
-            KafkaError, PartitionError: that could not be written.
-        """
+        """Reserve a block of unused producer ids. Raise KafkaError or PartitionError if the write fails."""
         async with self._turn():
             first = self.image.next_producer_id
             end = ProducerId(first + PRODUCER_ID_BLOCK)
@@ -440,26 +421,28 @@ class Controller:
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
-        """One change at a time, on top of all that was written before: also of what nobody waited for to the end."""
+        """Serialize changes, and first wait for all earlier writes, including those whose callers timed out."""
         async with self._changing:
             self._check_active()
             try:
                 await self._committed(self._metadata.partition.log_end_offset)
             except (TimeoutError, NotLeader) as error:
-                raise KafkaError(ErrorCode.not_controller, "what was written before is not committed") from error
+                raise KafkaError(
+                    ErrorCode.not_controller, "an earlier metadata change is not committed yet; try again"
+                ) from error
             self._check_active()
             yield
 
     def _check_active(self) -> None:
         if not self.is_active:
-            raise KafkaError(ErrorCode.not_controller, "another node is the controller, or nobody is just now")
+            raise KafkaError(ErrorCode.not_controller, "this node is not the controller")
 
     async def _write_many(self, records: Sequence[MetadataRecord]) -> None:
         for begin in range(0, len(records), RECORDS_AT_ONCE):
             await self._write(*records[begin : begin + RECORDS_AT_ONCE])
 
     async def _write(self, *records: MetadataRecord) -> None:
-        """Write records, all or none; in the image when this returns."""
+        """Write records atomically, and return once they are applied to the image."""
         now_ms = self._clock_ms()
         builder = RecordBatchBuilder()
         for record in records:
@@ -473,7 +456,7 @@ class Controller:
         except (TimeoutError, NotLeader) as error:
             raise KafkaError(
                 ErrorCode.request_timed_out,
-                "written, and not committed yet; it may be, once there is a controller again",
+                "the change was written but is not committed yet; it may take effect once a controller is elected",
             ) from error
 
     async def _committed(self, offset: Offset) -> None:

@@ -1,4 +1,4 @@
-"""The way to the controller from any node: a request that only the controller can answer is passed on to it."""
+"""Forwards requests that only the controller can answer, from any node."""
 
 from __future__ import annotations
 
@@ -21,36 +21,34 @@ from tidegate_wire.identifiers import NodeId, ProducerId
 from tidegate_wire.kafka.messages import ErrorCode
 
 CONTROLLER_WAIT_S: Final = 5.0
-"""How long a request waits for a controller: several elections."""
+"""How long a request waits for a controller. It is enough for several elections."""
 
 LEADERS_WAIT_S: Final = 5.0
-"""How long whoever had partitions made waits until they have leaders, so that they can be written at once."""
+"""How long a request that creates partitions waits for their leaders, so that they are writable at once."""
 
 RETRY_S: Final = 0.02
-"""Between two looks for a controller, or for what it did: a small part of an election."""
+"""The polling interval for a controller or its changes. It is a small fraction of an election."""
 
 DELETED_POLL_S: Final = 0.1
-"""Between two looks at whether a topic that is waited for was deleted."""
+"""How often to check whether an awaited topic has been deleted."""
 
 REGISTER_PAUSE_S_MAX: Final = 30.0
-"""A controller of an older version knows no listeners, and is asked until it is upgraded."""
+"""The longest pause between attempts. An older controller rejects listeners, so they continue until its upgrade."""
 
 _DEFAULT: Final = -1
 
 _log = structlog.get_logger()
 
 PassOn = Callable[[Forward, float], Awaitable[bytes | memoryview]]
-"""Passes a request on to the controller, and returns the response frame; the last argument is for how long that may
-take (s).
+"""Forwards a request to the controller and returns the response frame. The last argument is the timeout in seconds.
 
-Raises:
-    KafkaError: NOT_CONTROLLER: there is none, and nothing was done. REQUEST_TIMED_OUT: it did not answer, and nobody
-        knows what it did.
+Raises KafkaError with NOT_CONTROLLER if there is no controller and nothing was done, or with REQUEST_TIMED_OUT if the
+outcome is unknown.
 """
 
 
 class ControllerLink:
-    """Owned by a node; `controller` is its own, which most of the time is not the active one."""
+    """Reaches the active controller. `controller` is this node's own, which is usually not the active one."""
 
     def __init__(self, controller: Controller, leaders: LeaderDirectory, pass_on: PassOn) -> None:
         self._controller = controller
@@ -58,12 +56,10 @@ class ControllerLink:
         self._pass_on = pass_on
 
     async def ask(self, request: Forward, timeout_s: float) -> bytes | memoryview | None:
-        """The controller's answer to a request; None if this node is the controller, and has to answer.
+        """Return the controller's response, or None if this node is the controller and must answer itself.
 
-        Waits up to `timeout_s` for a controller, and as long for its answer, but at least CONTROLLER_WAIT_S.
-
-        Raises:
-            KafkaError: NOT_CONTROLLER, REQUEST_TIMED_OUT: as `PassOn`.
+        Waits up to `timeout_s` for a controller and as long again for its response, but at least CONTROLLER_WAIT_S.
+        Raises the errors of `PassOn`.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + min(timeout_s, CONTROLLER_WAIT_S)
@@ -77,13 +73,10 @@ class ControllerLink:
         return None
 
     async def create_topic(self, wanted: NewTopic) -> None:
-        """Make a topic that something on this node needs; it is in the image, and has leaders, when this returns.
+        """Create a topic that this node needs, and wait until it is in the image and has leaders.
 
-        That somebody else makes it at the same time is no error.
-
-        Raises:
-            KafkaError, InvalidLogConfig: it can't be made.
-            PartitionError: the controller's disk failed.
+        A concurrent creation is not an error. Raises KafkaError or InvalidLogConfig if it can't be created, and
+        PartitionError if the controller's disk failed.
         """
         assert wanted.assignment is None
         topic = {
@@ -108,11 +101,7 @@ class ControllerLink:
             raise KafkaError(ErrorCode.leader_not_available, f"topic {wanted.name!r} has no leaders yet")
 
     async def allocate_producer_ids(self) -> range:
-        """A block of producer ids that nobody was ever given.
-
-        Raises:
-            KafkaError, PartitionError: there is no controller, or it could not write that.
-        """
+        """Get a block of unused producer ids from the controller. Raise KafkaError or PartitionError on failure."""
         response = await self._request(Api.ALLOCATE_PRODUCER_IDS, {"broker_id": _DEFAULT})
         if response is None:
             return await self._controller.allocate_producer_ids()
@@ -120,7 +109,7 @@ class ControllerLink:
         return range(response.producer_id_start, response.producer_id_start + response.producer_id_len)
 
     async def register_listeners(self, node_id: NodeId, listeners: Mapping[str, Address]) -> None:
-        """Return when the metadata has a node's further listeners; nothing is asked where it has them already."""
+        """Register a node's additional listeners, unless the metadata already has them, and retry until it does."""
         told = [{"name": name, "host": address.host, "port": address.port} for name, address in listeners.items()]
         pause_s = RETRY_S
         while self._controller.image.listeners.get(node_id, {}) != listeners:
@@ -131,7 +120,11 @@ class ControllerLink:
                 else:
                     _check(response.error_code, None)
             except (KafkaError, PartitionError) as error:
-                _log.warning("listeners_not_registered_yet", reason=str(error), hint="are all nodes of this version?")
+                _log.warning(
+                    "listeners_not_registered_yet",
+                    reason=str(error),
+                    hint="check that all nodes have been upgraded to this version",
+                )
             await asyncio.sleep(pause_s)
             pause_s = min(4 * pause_s, REGISTER_PAUSE_S_MAX)
 
@@ -140,9 +133,9 @@ class ControllerLink:
         return None if answer is None else read_answer(api, answer)
 
     async def is_usable(self, name: str, topic_id: UUID | None, timeout_s: float) -> bool:
-        """Whether this node knows a topic, and who leads its partitions; waits for that up to `timeout_s`.
+        """Wait up to `timeout_s` until this node knows a topic and its leaders, and return whether it does.
 
-        It does not wait for a topic that was deleted meanwhile. `topic_id` is None where it is not known.
+        The wait ends early if the topic is deleted. `topic_id` is None if it is unknown.
         """
         image = self._controller.image
         loop = asyncio.get_running_loop()
@@ -163,11 +156,11 @@ class ControllerLink:
 
 def _check(code: ErrorCode, message: str | None) -> None:
     if code is not ErrorCode.none:
-        raise KafkaError(code, message or f"the controller says {code.name}")
+        raise KafkaError(code, message or f"the controller returned {code.name}")
 
 
 class ProducerIds:
-    """`allocate` takes the next block from the controller, wherever that is."""
+    """Hands out producer ids from blocks that `allocate` gets from the controller."""
 
     def __init__(self, allocate: Callable[[], Awaitable[range]]) -> None:
         self._allocate = allocate
@@ -175,11 +168,7 @@ class ProducerIds:
         self._taking = asyncio.Lock()
 
     async def take(self) -> ProducerId:
-        """A producer id that nobody was ever given.
-
-        Raises:
-            KafkaError, PartitionError: no more could be allocated.
-        """
+        """Return an unused producer id. Raise KafkaError or PartitionError if no block can be allocated."""
         async with self._taking:
             taken = next(self._block, None)
             if taken is None:

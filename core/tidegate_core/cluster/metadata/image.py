@@ -1,7 +1,7 @@
-"""The cluster's metadata as the log of `__cluster_metadata` describes it, without I/O.
+"""Builds the in-memory image of the cluster's metadata from the records of `__cluster_metadata`, without I/O.
 
-Each record sets one key, or takes it back with a null value; keys are texts, values JSON objects, so that a person can
-read the log with any Kafka tool.
+Each record sets one key, or deletes it with a null value. Keys are text and values are JSON objects, so that any Kafka
+tool can show the log.
 
     topic:NAME          {"id": "7f…", "replicas": [[1, 2, 3], [2, 3, 1]], "settings": {"retention.ms": "1000"}}
                         while partition 1 moves: "reassigning": {"1": [4, 5, 6]}, and "leaving": {"1": [7]} for nodes
@@ -14,8 +14,8 @@ read the log with any Kafka tool.
                         {}
     deleted-topic:ID    {"name": "t"}; in snapshots only, where the record that deleted the topic is no more
 
-A cluster of one node once wrote topics as {"partitions": 4, "settings": {…}}: those have an id made of their name, and
-all replicas on that node.
+Old single-node clusters wrote topics as {"partitions": 4, "settings": {…}}. Such a topic gets an id derived from its
+name, and has all its replicas on that node.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ from tidegate_wire.kafka.acls import Acl, AclBook
 from tidegate_wire.kafka.scram import Credential, Scram
 
 DELETED_TOPICS_MAX: Final = 10_000
-"""Ids of deleted topics that are remembered, the newest: by them a node that was away for as many deletions still
-knows which of its directories may go. What is forgotten is left on its disk, and reported."""
+"""How many ids of deleted topics are remembered.
+
+A node that was offline uses them to decide which directories it may delete. A directory whose id has been forgotten
+stays on disk and is reported.
+"""
 
 _TOPIC: Final = "topic:"
 _NODE: Final = "node:"
@@ -52,17 +55,17 @@ Replicas = tuple[NodeId, ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Topic:
-    """A topic; `settings` are those it was given, by Kafka's names."""
+    """A topic. `settings` holds its explicit settings, under Kafka's names."""
 
     name: str
     topic_id: UUID
     replicas: tuple[Replicas, ...]
-    """Of each partition, the preferred leader first. While one moves, those it had before."""
+    """Each partition's replicas, preferred leader first. During a reassignment, the original ones."""
     settings: Mapping[str, str] = field(default_factory=dict)
     reassigning: Mapping[int, Replicas] = field(default_factory=dict)
-    """Where partitions move to; to their own `replicas` where a move was cancelled."""
+    """The target of each reassignment. A cancelled one has the original `replicas` as its target."""
     leaving: Mapping[int, Replicas] = field(default_factory=dict)
-    """Nodes of a target that another one took the place of: some may vote until the move is over."""
+    """The nodes of a superseded reassignment target. Some may still vote until the reassignment ends."""
 
     @property
     def partition_count(self) -> int:
@@ -70,11 +73,11 @@ class Topic:
         return len(self.replicas)
 
     def key(self, index: int) -> ReplicaKey:
-        """What nodes call a partition among themselves."""
+        """Return the key that identifies a partition between nodes."""
         return ReplicaKey(self.topic_id, index)
 
     def hosts(self, index: int) -> Replicas:
-        """Every node that has, or is to have, a replica of a partition; those it moves to first, as in Kafka."""
+        """Return every node that hosts or will host a partition, with the reassignment target first, as in Kafka."""
         target = self.reassigning.get(index)
         if target is None:
             return self.replicas[index]
@@ -91,7 +94,7 @@ class Topic:
         return () if target is None else tuple(node for node in self.hosts(index) if node not in target)
 
     def moving(self, index: int, target: Replicas) -> Topic:
-        """The topic while a partition moves to `target`, whatever it did before."""
+        """Return the topic with a partition being reassigned to `target`, replacing any earlier target."""
         kept = {*target, *self.replicas[index]}
         before = (*self.reassigning.get(index, ()), *self.leaving.get(index, ()))
         leaving = tuple(node for node in dict.fromkeys(before) if node not in kept)
@@ -103,7 +106,7 @@ class Topic:
         )
 
     def moved(self, index: int) -> Topic:
-        """The topic after a partition's move is over."""
+        """Return the topic with a partition's reassignment completed."""
         replicas = list(self.replicas)
         replicas[index] = self.reassigning[index]
         return replace(
@@ -128,7 +131,7 @@ class Topic:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeInfo:
-    """A node that registered: its disk, and where clients and other nodes reach it."""
+    """A registered node: its data directory id, and its addresses for clients and for other nodes."""
 
     host: str
     port: int
@@ -161,7 +164,7 @@ def node_registered(node_id: NodeId, info: NodeInfo) -> MetadataRecord:
 
 
 def node_unregistered(node_id: NodeId) -> MetadataRecord:
-    """The record that takes a node out of the cluster."""
+    """Return the record that removes a node from the cluster."""
     return f"{_NODE}{node_id}".encode(), None
 
 
@@ -171,18 +174,18 @@ def is_about_node(key: bytes | None) -> bool:
 
 
 def producer_ids_taken(up_to: ProducerId) -> MetadataRecord:
-    """The record that says: every producer id below `up_to` may be in use."""
+    """Return the record that reserves every producer id below `up_to`."""
     return _PRODUCER_IDS.encode(), _encode({"next": up_to})
 
 
 def listeners_registered(node_id: NodeId, listeners: Mapping[str, Address]) -> MetadataRecord:
-    """The record that says which further listeners a node has, if any."""
+    """Return the record that sets a node's additional listeners."""
     fields = {name: str(address) for name, address in listeners.items()}
     return f"{_LISTENERS}{node_id}".encode(), _encode(fields) if fields else None
 
 
 def user_changed(name: str, credentials: Mapping[Scram, Credential]) -> MetadataRecord:
-    """The record that says which credentials a user has; without any the user is gone."""
+    """Return the record that sets a user's credentials, or deletes the user if there are none."""
     fields = {
         scram.mechanism: {
             "iterations": one.iterations,
@@ -196,12 +199,12 @@ def user_changed(name: str, credentials: Mapping[Scram, Credential]) -> Metadata
 
 
 def acl_added(acl: Acl) -> MetadataRecord:
-    """The record that puts an ACL in force."""
+    """Return the record that adds an ACL."""
     return _acl_key(acl), _encode({})
 
 
 def acl_removed(acl: Acl) -> MetadataRecord:
-    """The record that takes it back."""
+    """Return the record that removes an ACL."""
     return _acl_key(acl), None
 
 
@@ -211,7 +214,7 @@ def _acl_key(acl: Acl) -> bytes:
 
 @dataclass(slots=True)
 class Changes:
-    """What some records changed. The keys of `topics` and `nodes` stand in the order of the changes."""
+    """What a series of records changed. `topics` and `nodes` are ordered by the time of the change."""
 
     topics: dict[str, None] = field(default_factory=dict)
     """Names of topics that were made, changed or deleted."""
@@ -222,7 +225,7 @@ class Changes:
 
 
 class MetadataImage:
-    """What all records so far add up to. `old_node` has the replicas of topics in the old format."""
+    """The metadata that results from all records so far. `old_node` hosts the topics in the old format."""
 
     def __init__(self, old_node: NodeId) -> None:
         self.topics: dict[str, Topic] = {}
@@ -232,7 +235,7 @@ class MetadataImage:
         self.users: dict[str, dict[Scram, Credential]] = {}
         self.listeners: dict[NodeId, dict[str, Address]] = {}
         self.version = 0
-        """Rises with every change: what is derived from the image may be kept while it stays."""
+        """Increases with every change, so that derived data can be cached."""
         self._old_node = old_node
         self._names: dict[UUID, str] = {}
         self._deleted: dict[UUID, str] = {}
@@ -244,7 +247,7 @@ class MetadataImage:
         return None if name is None else self.topics[name]
 
     def is_deleted(self, topic_id: UUID) -> bool:
-        """Whether there was a topic of this id, which was deleted. False also for one that nobody ever heard of."""
+        """Return whether the topic with this id is known to be deleted. False for an unknown id."""
         return topic_id in self._deleted
 
     def take_changes(self) -> Changes:
@@ -253,10 +256,9 @@ class MetadataImage:
         return changes
 
     def apply(self, key: bytes | None, value: bytes | None) -> None:
-        """Take one record, in the log's order. Unknown keys are passed over: they come from a newer version.
+        """Apply the next record. Unknown keys come from a newer version and are skipped.
 
-        Raises:
-            PartitionDamaged: the record is none of ours.
+        Raises PartitionDamaged if the record is malformed.
         """
         self.version += 1
         try:
@@ -289,7 +291,7 @@ class MetadataImage:
         if topic is not None:
             self.topics[name] = topic
             self._names[topic.topic_id] = name
-            self._deleted.pop(topic.topic_id, None)  # ids made of a name come back with it
+            self._deleted.pop(topic.topic_id, None)  # an id that is derived from the name returns with the name
         self._changes.topics[name] = None
 
     def _read_topic(self, name: str, fields: dict[str, Any]) -> Topic:
@@ -350,7 +352,7 @@ class MetadataImage:
         self.users[name] = credentials
 
     def to_records(self) -> list[MetadataRecord]:
-        """As many records as are needed to make the same image of."""
+        """Return the records that rebuild this image."""
         deleted: list[MetadataRecord] = [
             (f"{_DELETED_TOPIC}{topic_id}".encode(), _encode({"name": name}))
             for topic_id, name in self._deleted.items()
@@ -369,11 +371,7 @@ class MetadataImage:
         ]
 
     def begin_anew(self, records: Iterable[MetadataRecord]) -> None:
-        """Be what `records` add up to, and nothing else: a snapshot takes the place of what was known.
-
-        Raises:
-            PartitionDamaged: a record is none of ours.
-        """
+        """Replace the whole image with a snapshot's records. Raise PartitionDamaged if one is malformed."""
         fresh = MetadataImage(self._old_node)
         for key, value in records:
             fresh.apply(key, value)

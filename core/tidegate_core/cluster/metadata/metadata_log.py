@@ -1,7 +1,7 @@
-"""Follows the log of `__cluster_metadata` on this node: committed records go into the image, in their order.
+"""Applies the committed records of `__cluster_metadata` to this node's image, in order.
 
-Every so many records the image is written beside the log, and the log's beginning goes; a node that comes late, or
-starts again, begins with that.
+At intervals the image is saved as a snapshot, and the log before it is deleted. A new or restarted node begins from
+that snapshot.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _FORMAT: Final = 1
 
 
 def encode_snapshot(image: MetadataImage) -> bytes:
-    """The whole image."""
+    """Encode the whole image as a snapshot."""
     records = image.to_records()
     lines = [json.dumps({"format": _FORMAT, "records": len(records)})]
     for key, value in records:
@@ -38,11 +38,7 @@ def encode_snapshot(image: MetadataImage) -> bytes:
 
 
 def decode_snapshot(data: bytes | memoryview) -> list[MetadataRecord]:
-    """The records that make the image.
-
-    Raises:
-        PartitionDamaged: these are not the bytes of a snapshot, or not all of them.
-    """
+    """Return a snapshot's records. Raise PartitionDamaged if it is malformed or incomplete."""
     try:
         head, *lines = bytes(data).decode().splitlines()
         fields = json.loads(head)
@@ -63,8 +59,11 @@ def decode_snapshot(data: bytes | memoryview) -> list[MetadataRecord]:
 
 
 SNAPSHOT_INTERVAL_RECORDS: Final = 5000
-"""Between two snapshots: a start reads at most as many records, in a fraction of a second, and a snapshot, which holds
-up the loop for as long as the disk takes to sync it, is written rarely."""
+"""The number of records between snapshots.
+
+Startup replays this many in a fraction of a second, while snapshots, which block the event loop for one sync, stay
+rare.
+"""
 
 READ_BYTES: Final = 1024 * 1024
 
@@ -72,7 +71,7 @@ _log = structlog.get_logger()
 
 
 class MetadataLog:
-    """The image and how far it is. `load` once, then `on_high_watermark` whenever more is committed."""
+    """Keeps the image up to date. Call `load` once, then `on_high_watermark` whenever more is committed."""
 
     def __init__(self, logs: LogManager, *, snapshot_interval_records: int = SNAPSHOT_INTERVAL_RECORDS) -> None:
         self._logs = logs
@@ -81,24 +80,21 @@ class MetadataLog:
         """Records before this one are in the image."""
         self._snapshot_interval = snapshot_interval_records
         self._snapshot_offset = Offset(0)
-        """Of the newest snapshot on the disk."""
+        """The offset of the newest snapshot on disk."""
         self._next_snapshot = Offset(snapshot_interval_records)
         self._waits: list[tuple[Offset, int, asyncio.Future[None]]] = []
         self._wait_numbers = itertools.count()
 
     @property
     def partition(self) -> Partition:
-        """The log itself; another object after it was found damaged and fetched anew."""
+        """The metadata partition. The object is replaced if a damaged log is fetched again."""
         return self._logs.partitions[METADATA_TOPIC, 0]
 
     def load(self) -> None:
-        """Apply the newest snapshot, and what is known to be committed: everything, if no other node has a say.
+        """Apply the newest snapshot and the records known to be committed, which on a sole voter is all of them.
 
-        Where other nodes have the metadata too, a log that can't be read is marked as damaged, and fetched from them.
-
-        Raises:
-            PartitionError: the log can't be read, and without it nothing can be served.
-            BatchError: a batch in it is malformed.
+        If other nodes have the metadata too, an unreadable log is marked as damaged and fetched from them. Otherwise
+        this raises PartitionError, or BatchError for a malformed batch.
         """
         partition = self.partition
         try:
@@ -115,7 +111,7 @@ class MetadataLog:
         self.image.take_changes()
 
     def nodes_on_disk(self) -> dict[NodeId, NodeInfo]:
-        """Where the nodes were, as far as this log has it, committed or not: enough to ask them for votes."""
+        """Return the node addresses in the local log, committed or not. They are good enough to request votes."""
         seen = MetadataImage(self.partition.identity.voters[0])
         seen.nodes |= self.image.nodes
         partition, offset = self.partition, self.applied_offset
@@ -132,9 +128,9 @@ class MetadataLog:
         return seen.nodes
 
     def on_high_watermark(self) -> Changes:
-        """More is committed, or the log began anew from the leader's snapshot: apply it, and say what changed.
+        """Apply newly committed records or the leader's snapshot, and return what changed.
 
-        What can't be read is reported; the image stays where it is until it can be.
+        An unreadable record is reported, and the image does not advance past it.
         """
         try:
             if self.partition.log_start_offset > self.applied_offset:
@@ -193,10 +189,10 @@ class MetadataLog:
         self.applied_offset = Offset(header.last_offset + 1)
 
     def _keep_short(self) -> None:
-        """Write a snapshot if one is due, and let the log begin where the newest one ends.
+        """Write a snapshot if one is due, and delete the log before the newest snapshot.
 
-        Both at once, so that no follower is sent to a log whose beginning is gone without the snapshot of it; what a
-        crash in between left over is done here too.
+        Both happen in one step, so that a follower never finds the log's start deleted without a snapshot. This also
+        finishes the work of a step that a crash interrupted.
         """
         partition, offset = self.partition, self.applied_offset
         try:

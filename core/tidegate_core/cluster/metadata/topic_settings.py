@@ -1,7 +1,7 @@
-"""Topics' names, and their settings by Kafka's names: which are allowed, and what they mean for a log.
+"""Validates topic names and Kafka's topic settings, and selects the settings that affect a log.
 
-A setting of the second kind is taken only with values that this cluster honours without doing anything for it; any
-other value is refused with the reason, so that nobody believes in a setting that does nothing.
+Some Kafka settings have no effect here. Such a setting is accepted only with a value that the core already honours. Any
+other value is refused with the reason, so that nobody relies on a setting that does nothing.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ _NAME: Final = re.compile(r"[a-zA-Z0-9._-]+")
 
 
 def check_topic_name(name: str) -> None:
-    """Raise KafkaError INVALID_TOPIC_EXCEPTION where a topic may not be called `name`."""
+    """Raise KafkaError (INVALID_TOPIC_EXCEPTION) if `name` is not a valid topic name."""
     if _NAME.fullmatch(name) is None or name in {".", ".."} or len(name) > TOPIC_NAME_BYTES_MAX:
         raise KafkaError(
             ErrorCode.invalid_topic_exception,
-            f"{name!r} is no name for a topic: 1 to {TOPIC_NAME_BYTES_MAX} of a-z, A-Z, 0-9, '.', '_' and '-'",
+            f"{name!r} is not a valid topic name: use 1 to {TOPIC_NAME_BYTES_MAX} of a-z, A-Z, 0-9, '.', '_' and '-'",
         )
 
 
 def check_not_internal(name: str) -> None:
     """Raise KafkaError INVALID_TOPIC_EXCEPTION where `name` is a topic that only the cluster itself may change."""
     if name in INTERNAL_TOPICS:
-        raise KafkaError(ErrorCode.invalid_topic_exception, f"{name} is the cluster's own; clients can't change it")
+        raise KafkaError(ErrorCode.invalid_topic_exception, f"{name} is an internal topic; clients can't change it")
 
 
 MIN_INSYNC_REPLICAS: Final = "min.insync.replicas"
 
 
 class FixedSetting(NamedTuple):
-    """A setting with nothing to set."""
+    """A Kafka setting whose behaviour is fixed in the core."""
 
     is_allowed: Callable[[str], bool]
     value: str
-    """What this cluster does, as a value of the setting."""
+    """The value that describes what the core does."""
     note: str
     """Why no other value is taken, or why the value makes no difference."""
 
@@ -66,7 +66,7 @@ FIXED_SETTINGS: Final[Mapping[str, FixedSetting]] = {
     "compression.type": FixedSetting(
         _matches("producer|uncompressed|gzip|snappy|lz4|zstd"),
         "producer",
-        "batches are kept as producers compressed them, whatever this says",
+        "no effect: batches keep the producer's compression",
     ),
     "unclean.leader.election.enable": FixedSetting(
         _matches("(?i:false)"), "false", "a leader has every acknowledged record; only 'false' is possible"
@@ -77,24 +77,24 @@ FIXED_SETTINGS: Final[Mapping[str, FixedSetting]] = {
     "remote.storage.enable": FixedSetting(
         _matches("(?i:false)"), "false", "logs are kept on the nodes' own disks; only 'false' is possible"
     ),
-    "flush.messages": FixedSetting(_NUMBER, "1", "every acknowledged record is synced, whatever this says"),
-    "flush.ms": FixedSetting(_NUMBER, "0", "every acknowledged record is synced, whatever this says"),
+    "flush.messages": FixedSetting(_NUMBER, "1", "no effect: every acknowledged record is synced"),
+    "flush.ms": FixedSetting(_NUMBER, "0", "no effect: every acknowledged record is synced"),
     "file.delete.delay.ms": FixedSetting(_NUMBER, "0", "files are removed in the background, at once"),
-    "index.interval.bytes": FixedSetting(_NUMBER, "4096", "the index has its own density, whatever this says"),
-    "segment.index.bytes": FixedSetting(_NUMBER, "10485760", "the index grows with its segment, whatever this says"),
-    "segment.jitter.ms": FixedSetting(_NUMBER, "0", "segments are rolled without jitter, whatever this says"),
-    "preallocate": FixedSetting(_BOOLEAN, "false", "segments grow as they are written, whatever this says"),
+    "index.interval.bytes": FixedSetting(_NUMBER, "4096", "no effect: the index has a fixed density"),
+    "segment.index.bytes": FixedSetting(_NUMBER, "10485760", "no effect: the index grows with its segment"),
+    "segment.jitter.ms": FixedSetting(_NUMBER, "0", "no effect: segments are rolled without jitter"),
+    "preallocate": FixedSetting(_BOOLEAN, "false", "no effect: segments grow as they are written"),
     "message.downconversion.enable": FixedSetting(
-        _BOOLEAN, "false", "only the newest record format is served, whatever this says"
+        _BOOLEAN, "false", "no effect: only the newest record format is served"
     ),
     "message.format.version": FixedSetting(
-        _matches(r"[0-9][0-9.]*(-IV[0-9]+)?"), "3.0-IV1", "only the newest record format is kept, whatever this says"
+        _matches(r"[0-9][0-9.]*(-IV[0-9]+)?"), "3.0-IV1", "no effect: only the newest record format is stored"
     ),
     "leader.replication.throttled.replicas": FixedSetting(
-        _matches(r"[0-9:,*]*"), "", "recovery is slowed down by recovery_bytes_per_s, whatever this says"
+        _matches(r"[0-9:,*]*"), "", "no effect: recovery is throttled by recovery_bytes_per_s"
     ),
     "follower.replication.throttled.replicas": FixedSetting(
-        _matches(r"[0-9:,*]*"), "", "recovery is slowed down by recovery_bytes_per_s, whatever this says"
+        _matches(r"[0-9:,*]*"), "", "no effect: recovery is throttled by recovery_bytes_per_s"
     ),
 }
 
@@ -105,11 +105,7 @@ def majority(replication_factor: int) -> int:
 
 
 def log_settings(settings: Mapping[str, str]) -> dict[str, str]:
-    """Those that logs have, of `settings`, after a look at the others.
-
-    Raises:
-        InvalidLogConfig: one of the others has a value that is not honoured here.
-    """
+    """Validate the fixed settings, and return the others. Raise InvalidLogConfig for an unsupported value."""
     own: dict[str, str] = {}
     for name, text in settings.items():
         fixed = FIXED_SETTINGS.get(name)
@@ -125,11 +121,7 @@ def log_settings(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_min_insync_replicas(settings: Mapping[str, str], replication_factor: int) -> None:
-    """Refuse to promise more copies than an acknowledgement stands for.
-
-    Raises:
-        InvalidLogConfig: `min.insync.replicas` is above the majority of the replicas.
-    """
+    """Raise InvalidLogConfig if `min.insync.replicas` is above a majority, which is all that an ack guarantees."""
     copies = majority(replication_factor)
     if int(settings.get(MIN_INSYNC_REPLICAS, "1")) > copies:
         raise InvalidLogConfig(
@@ -147,8 +139,8 @@ def describe_settings(config: LogConfig, settings: Mapping[str, str], replicatio
 
 
 def note_on(name: str) -> str | None:
-    """What to know of a setting that changes nothing."""
+    """Return the explanation for a setting that has no effect."""
     if name == MIN_INSYNC_REPLICAS:
-        return "an acknowledged record is on a majority of the replicas' disks, whatever this says"
+        return "no effect: an acknowledged record is always on the disks of a majority of the replicas"
     fixed = FIXED_SETTINGS.get(name)
     return None if fixed is None else fixed.note

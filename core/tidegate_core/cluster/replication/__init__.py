@@ -1,1 +1,1 @@
-"""Replication at work: the asyncio shells around `tidegate_core.raft`, and the words of the nodes among themselves."""
+"""Runs replication: the asyncio layer around `tidegate_core.raft`, and the protocol between nodes."""

@@ -1,11 +1,13 @@
-"""How a node finds its cluster when it starts, and how a cluster begins.
+"""Finds a starting node's cluster, or bootstraps a new cluster.
 
-Every node is told some voters, and asks them. If one belongs to a cluster, a node with an empty data directory joins
-that: as a founder, if the cluster began with just this data directory, else as a new node, or a replacement of one
-whose disk is gone. Only if all of them answer, were told the same, and none has a cluster, does the one with the lowest
-id begin one; it is on its disk, with the directories of all founders, before anybody hears of it.
+Every node is configured with some voters, and asks them. If one belongs to a cluster, a node with an empty data
+directory joins that cluster. It joins as a founder if the cluster was created with this very directory, and otherwise
+as a new node or as the replacement of a lost disk.
 
-From then on the metadata's log says who votes, and what nodes are told is where they look for their cluster.
+A cluster is created only if all voters answer, have the same voter list, and have no cluster. The node with the lowest
+id creates it, and syncs the cluster id and the founders' directory ids to disk before it tells any other node.
+
+From then on the metadata log defines the voters. The configured list only says where to look for the cluster.
 """
 
 from __future__ import annotations
@@ -26,51 +28,51 @@ from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
 POLL_S: Final = 0.2
-"""Between two rounds of questions while the node has no cluster."""
+"""The pause between two rounds of requests while the node has no cluster."""
 
 HELLO_TIMEOUT_S: Final = 2.0
-"""For an answer to one."""
+"""How long to wait for the response to a Hello."""
 
 PROGRESS_S: Final = 5.0
-"""Between two lines that say for whom the node waits."""
+"""How often to log which nodes this one is waiting for."""
 
 ALIVE_S: Final = 3.0
-"""A node that asked something this recently is alive, and nobody else may take its id."""
+"""A node that sent a request this recently counts as alive, and no other process may take its id."""
 
 TAKEN_S: Final = 2 * ALIVE_S
-"""How long a node asks again that is told its id is taken: what it replaces may have died just now."""
+"""How long a node retries when its id is taken, because the node that it replaces may have only just died."""
 
 GREETED_MAX: Final = 1000
-"""Nodes whose greeting is remembered; more than there are in a cluster."""
+"""The most Hello senders to remember. It is more than any cluster has nodes."""
 
 _log = structlog.get_logger()
 
 
 class Identity(Protocol):
-    """What is on the disk of who this node is; `DataDir`."""
+    """The node's persistent identity, implemented by `DataDir`."""
 
     @property
     def node_id(self) -> NodeId:
-        """Its number."""
+        """The node's id."""
 
     @property
     def directory_id(self) -> UUID:
-        """Made with the data directory."""
+        """A random id that was created with the data directory."""
 
     @property
     def cluster_id(self) -> str | None:
-        """None until it has one."""
+        """The cluster's id, or None until the node has joined one."""
 
     @property
     def founders(self) -> Founders:
-        """Of the cluster."""
+        """The nodes and directory ids with which the cluster was created."""
 
     def found(self, cluster_id: str, founders: Founders, *, is_replacement: bool) -> None:
-        """The node belongs to the cluster from now on; on disk when this returns."""
+        """Durably record that the node belongs to this cluster."""
 
 
 class Greeter:
-    """Answers other nodes that start."""
+    """Answers the Hello requests of starting nodes."""
 
     def __init__(
         self,
@@ -87,9 +89,9 @@ class Greeter:
         self._heard = heard
         self._clock_s = clock_s
         self.voters_of_today: Callable[[], tuple[NodeId, ...]] = tuple
-        """Who votes on the metadata; nobody while this node does not know what is committed."""
+        """Returns the metadata's current voters, or none until this node has caught up."""
         self._greeted: dict[NodeId, tuple[UUID, float]] = {}
-        """As `heard`, of nodes that have no cluster yet, so that two under one id don't found one each."""
+        """Like `heard`, for nodes without a cluster. It keeps two nodes with one id from each creating a cluster."""
 
     @property
     def node_id(self) -> NodeId:
@@ -97,7 +99,7 @@ class Greeter:
         return self._identity.node_id
 
     def hello(self, message: Hello) -> Welcome | Refused:
-        """Who this node is, or why the other one may not be here."""
+        """Return this node's identity, or the reason why the sender may not join."""
         me = self._identity
         if message.node_id == me.node_id and message.incarnation != self._incarnation:
             return Refused(
@@ -161,22 +163,18 @@ async def find_cluster(
     incarnation: UUID,
     new_cluster_id: Callable[[], str],
 ) -> None:
-    """Return when the node belongs to a cluster; if it begins one, when most voters belong to it.
+    """Wait until the node belongs to a cluster. A node that creates one waits until most voters have joined.
 
-    `voters` are those that the node was told.
-
-    Raises:
-        DataDirError: the data directory belongs to another cluster, or the voters to several.
-        ConfigError: the id is taken, the node takes itself for a voter and is none, or others that have no cluster
-            either were told other voters.
-        OSError: the data directory can't be written.
+    `voters` is the configured list. Raises DataDirError if the data directory belongs to another cluster, or the voters
+    to several. Raises ConfigError if the id is taken, the node lists itself as a voter but is none, or other new nodes
+    have different voter lists. Raises OSError if the data directory can't be written.
     """
     others = [voter for voter in voters if voter != identity.node_id]
     loop = asyncio.get_running_loop()
     progress_s = loop.time() + PROGRESS_S
     taken_since_s: float | None = None
     begins = is_elsewhere = False
-    # Its directory began as a cluster of this node alone, which is told to look elsewhere: it must not go on alone.
+    # The directory began as a single-node cluster, but `voters` now points elsewhere, so it must not run alone.
     is_hermit = identity.node_id not in voters and [node for node, _ in identity.founders] == [identity.node_id]
     while True:
         hello = Hello(
@@ -186,8 +184,8 @@ async def find_cluster(
             incarnation=incarnation,
             voters=voters,
         )
-        # A new node asks at its own address too: if another process is there, that one has its id, and none of the
-        # others is to hear of this one, which would keep that one out.
+        # A new node also asks its own voter address. If another process answers there, that process owns the id. The
+        # other nodes must then not hear from this one, or they would lock the real one out.
         me = [voter for voter in voters if voter == identity.node_id and others and identity.cluster_id is None]
         asked = me if is_elsewhere else me + others
         answers = await asyncio.gather(*(_ask(network, voter, hello) for voter in asked))
@@ -207,7 +205,7 @@ async def find_cluster(
             _check_refusals(refusals, is_outvoted=is_outvoted, has_cluster=identity.cluster_id is not None)
             if identity.cluster_id is None:
                 begins = _decide(identity, voters, welcomes, new_cluster_id)
-            # Who began a cluster goes on asking until others belong to it: they hold its id for taken meanwhile.
+            # The creator of a cluster keeps asking until the others have joined, so that they keep its id reserved.
             is_agreed = _is_majority_of_one_cluster(identity, voters, welcomes)
             is_found = not is_hermit or any(welcome.cluster_id == identity.cluster_id for welcome in welcomes)
             if identity.cluster_id is not None and is_found and (is_agreed or not begins):
@@ -239,7 +237,7 @@ async def _ask(network: PeerNetwork, voter: NodeId, hello: Hello) -> Welcome | P
 
 
 def _is_majority_of_one_cluster(identity: Identity, voters: tuple[NodeId, ...], welcomes: list[Welcome]) -> bool:
-    """Whether most of the voters, this node among them, belong together: whoever disagrees is the odd one then."""
+    """Return whether most voters, including this node, are in one cluster. A node that disagrees is then wrong."""
     cluster_ids = [welcome.cluster_id for welcome in welcomes]
     if identity.node_id in voters:
         cluster_ids.append(identity.cluster_id)
@@ -253,7 +251,7 @@ def _check_refusals(refusals: list[PeerRefused], *, is_outvoted: bool, has_clust
             error: DataDirError | ConfigError = DataDirError(str(refusal), hint="check --data-dir and --voters")
         elif refusal.error is ErrorCode.inconsistent_voter_set:
             error = ConfigError(str(refusal), hint="give every node the same --voters until they have a cluster")
-            is_harmless = is_outvoted or has_cluster  # this node's log says who votes
+            is_harmless = is_outvoted or has_cluster  # this node's log defines the voters
         elif refusal.error is ErrorCode.voter_not_found:
             error = ConfigError(
                 str(refusal), hint="leave it out of its --voters; once it runs, `tidegate quorum add` lets it vote"
@@ -268,14 +266,15 @@ def _check_refusals(refusals: list[PeerRefused], *, is_outvoted: bool, has_clust
 def _decide(
     identity: Identity, voters: tuple[NodeId, ...], welcomes: list[Welcome], new_cluster_id: Callable[[], str]
 ) -> bool:
-    """Join a cluster that somebody has, or begin one if all are there and nobody has; says whether it begins one."""
+    """Join an existing cluster, or create one if all voters answered and none has one. Return True on creation."""
     known = {welcome.cluster_id: welcome.node_id for welcome in welcomes if welcome.cluster_id is not None}
     if len(known) > 1:
         belongings = ", ".join(f"node {node} to {cluster_id}" for cluster_id, node in known.items())
         raise DataDirError(f"the voters belong to different clusters: {belongings}", hint="check their --data-dir")
     has_begun = any(welcome.voters for welcome in welcomes) or _is_majority_of_one_cluster(identity, voters, welcomes)
     if identity.node_id not in voters and not has_begun:
-        return False  # the only voter that has begun may lose its disk, and the voters would begin another cluster
+        # the only voter that has joined could lose its disk, and the voters would then create another cluster
+        return False
     for welcome in welcomes:
         if welcome.cluster_id is not None:
             founders = tuple(welcome.founders)

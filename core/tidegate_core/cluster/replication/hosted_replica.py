@@ -17,11 +17,11 @@ from tidegate_core.raft.replica import Replica
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
 REST_S: Final = 0.005
-"""How long a spare follower's fetch is held: what a commit is late by, once, when the faster follower stalls."""
+"""How long a spare follower's fetch is delayed. One commit is late by this much if the faster follower stalls."""
 
 
 class Committed(NamedTuple):
-    """Every leader from `epoch` on has to have what a log has before `offset`."""
+    """A committed prefix: every leader from `epoch` on must have the records before `offset`."""
 
     epoch: LeaderEpoch
     offset: Offset
@@ -32,34 +32,34 @@ NOTHING_COMMITTED: Final = Committed(LeaderEpoch(0), Offset(0))
 
 @dataclass(slots=True, eq=False)
 class HostedReplica:
-    """Changed by the `ReplicaManager` and its parts only."""
+    """One replica on this node. Only the `ReplicaManager` and its components change it."""
 
     key: ReplicaKey
     partition: Partition
     replica: Replica
     standing: Standing = (False, LeaderEpoch(-1), None)
-    """What the partition, the fetchers and the sessions were told last."""
+    """The role that was last applied to the partition, the fetchers and the sessions."""
     term: int = 0
-    """Grows with each change of standing: what was begun in an earlier one is void."""
+    """Increases with each role change. Work that began under an earlier value is discarded."""
     led_since_ms: int = 0
     was_settled: bool = False
-    """Whether the owner was told that this node leads and knows what is committed."""
+    """Whether the owner has been told that this node leads with an established high watermark."""
     scheduled_ms: int = -1
-    """When its deadline is looked at next."""
+    """When its deadline is next checked."""
     saving: VoteState | None = None
-    """On its way to the disk."""
+    """The vote state that is being saved."""
     sessions: list[FollowerSession] = field(default_factory=list)
-    """Of the followers that fetch this partition."""
+    """The sessions of the followers that fetch this partition."""
     awaits_leader: bool = False
-    """The log is damaged: it is fetched anew as soon as a leader is known."""
+    """Whether the log is damaged and will be fetched again once a leader is known."""
     stands_in: bool = False
-    """The log was set aside as damaged, and its copy is not complete yet."""
+    """Whether this log replaces a damaged one and has not caught up yet."""
     sealed: Committed = NOTHING_COMMITTED
-    """What was known before this start; the high watermark begins anew with each."""
+    """The committed prefix known before this start. The high watermark itself does not survive a restart."""
 
     @property
     def committed(self) -> Committed:
-        """What is known to be committed, and is on this disk."""
+        """The prefix of the log that is known to be committed and is on this disk."""
         partition = self.partition
         offset = min(max(partition.high_watermark, self.sealed.offset), partition.synced_offset)
         return Committed(max(self.replica.epoch, self.sealed.epoch), offset)
@@ -82,7 +82,7 @@ class FollowedReplica:
 
 
 class FollowerSession:
-    """What one follower node was told so far."""
+    """The leader's state for one follower node's fetch session."""
 
     def __init__(self, follower: NodeId, session: int) -> None:
         self.follower = follower
@@ -92,24 +92,24 @@ class FollowerSession:
         self.news: dict[ReplicaKey, None] = {}
         """Partitions that have records, or a new state, for the follower."""
         self.watermarks: dict[ReplicaKey, None] = {}
-        """Partitions of which the follower may learn with the next answer, which is not hastened for them."""
+        """Partitions with a new watermark. It goes with the next response, but does not trigger one."""
         self.answer_bytes = 0
-        """Of the records in the last answer."""
+        """The size of the records in the last response."""
         self.is_resting = False
         self.is_recalled = False
-        """The follower has more to ask for: its request is to be answered, even without news."""
+        """Whether the waiting request must be answered even without changes, so that the follower can send another."""
         self.wakeup = Wakeup()
-        """Of the request that waits."""
+        """Wakes the waiting request."""
 
     def has_news(self, key: ReplicaKey, *, can_wait: bool = False) -> None:
-        """Answer the request that waits; after the follower's rest, if the news `can_wait`."""
+        """Wake the waiting request. With `can_wait`, a spare follower's delay runs out first."""
         if key in self.followed:
             self.news[key] = None
             if not can_wait:
                 self.wakeup.wake()
 
     async def rest(self) -> None:
-        """Let records gather for a moment."""
+        """Delay the response briefly, to batch more records."""
         self.is_resting = True
         try:
             await self.wakeup.wait(REST_S)
@@ -117,7 +117,7 @@ class FollowerSession:
             self.is_resting = False
 
     def end(self) -> None:
-        """Another session takes its place."""
+        """End the session, because a new one replaces it."""
         for followed in self.followed.values():
             followed.hosted.sessions.remove(self)
         self.followed.clear()
@@ -126,7 +126,7 @@ class FollowerSession:
 
 
 class Deadlines:
-    """Calls `due` for each replica whose deadline came; one that was set anew meanwhile is called for nothing."""
+    """Calls `due` for each replica whose deadline has passed. A deadline that moved causes a harmless extra call."""
 
     def __init__(self, due: Callable[[HostedReplica], None]) -> None:
         self._due = due
@@ -146,7 +146,7 @@ class Deadlines:
             self._set_timer()
 
     def close(self) -> None:
-        """Call no more."""
+        """Cancel the timer."""
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()

@@ -1,8 +1,8 @@
-"""All replicas of this node at work: joins each one's Raft state with its log, and this node with the others.
+"""Runs all replicas of this node, connecting each one's Raft state to its log and to the other nodes.
 
-Everything happens on the event loop's thread. News comes up from the partitions (`LogManager.news`), messages come from
-other nodes. After each step of a replica comes `settle`, the one place that carries out its `Ready`: in the log, the
-fetchers, the sessions and the directory of leaders. What the floors above have to know is left in `changes`.
+Everything runs on the event loop's thread. Events come from the partitions (`LogManager.news`) and from other nodes.
+Every step of a replica ends in `settle`, the only place that applies its `Ready` to the log, the fetchers, the sessions
+and the leader directory. Changes that the layers above need are queued in `changes`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tidegate_core.cluster.replication.election.voting import Elections
 from tidegate_core.cluster.replication.fetch.follower import LeaderFetcher
 from tidegate_core.cluster.replication.fetch.leader import FollowerSessions, Snapshots, Throttle
 from tidegate_core.cluster.replication.hosted_replica import NOTHING_COMMITTED, Deadlines, HostedReplica
-from tidegate_core.cluster.replication.placement.node_health import Followers, Room, Watch
+from tidegate_core.cluster.replication.placement.node_health import DiskSpace, Followers, HealthMonitor
 from tidegate_core.cluster.replication.rollback.detector import RollbackDetector
 from tidegate_core.cluster.replication.rollback.marker import RollbackMarker, RollbackMarkerWriter
 from tidegate_core.cluster.replication.transport.messages import (
@@ -67,18 +67,18 @@ class ReplicationRules:
 
 
 class Change(Enum):
-    """Of a partition, for those who build on it."""
+    """A change in a partition that the metadata or the consumer groups must react to."""
 
     SETTLED = auto()
-    """This node leads it, and knows what is committed."""
+    """This node leads the partition and has established its high watermark."""
     UNSETTLED = auto()
-    """That is over."""
+    """This node has stopped leading the partition."""
     METADATA_COMMITTED = auto()
-    """It is the metadata, and more of it can be applied."""
+    """More of the metadata is committed and can be applied."""
 
 
 class ReplicaManager:
-    """Owns the replicas. `start` begins with those on the disk; `replication.reconciler` brings them in line."""
+    """Owns the replicas. `start` hosts those on disk, and `placement.reconciler` matches them to the metadata."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class ReplicaManager:
         network: PeerNetwork,
         *,
         rules: ReplicationRules,
-        room: Room,
+        room: DiskSpace,
         seal: RollbackMarker,
         random: Random,
         wall_clock_ms: Callable[[], int],
@@ -97,9 +97,9 @@ class ReplicaManager:
         self.node_id = node_id
         self.leaders = LeaderDirectory()
         self.elections_won = 0
-        """By this node, of all partitions, since the start."""
+        """The elections that this node has won since startup, in all partitions."""
         self.changes: asyncio.Queue[tuple[Change, Partition]] = asyncio.Queue()
-        """For one reader, who never waits for anything else."""
+        """Has one consumer, which must not wait for anything else."""
         self._logs = logs
         self._votes = votes
         self._network = network
@@ -113,7 +113,7 @@ class ReplicaManager:
         self._partitions: dict[tuple[str, int], Partition] = {}
         self._fetchers: dict[NodeId, LeaderFetcher] = {}
         self._told_by: set[NodeId] = set()
-        """Nodes that said all they lead, and were not thought gone since."""
+        """The nodes that have sent their full list of leaderships and have not been considered dead since."""
         self.sessions = FollowerSessions(
             self._hosted,
             settle=self.settle,
@@ -133,7 +133,7 @@ class ReplicaManager:
         )
         self.announcer = Announcer(network, self._leaderships, rules.request_timeout_ms, address)
         self._deadlines = Deadlines(self._due)
-        self._watch = Watch(
+        self._watch = HealthMonitor(
             node_id,
             self._hosted,
             self._fetchers,
@@ -153,7 +153,7 @@ class ReplicaManager:
 
     @property
     def partitions(self) -> Mapping[tuple[str, int], Partition]:
-        """Those that the metadata knows, by topic and index."""
+        """The local partitions that are in the metadata, by topic and index."""
         return self._partitions
 
     def hosted(self, key: ReplicaKey) -> HostedReplica | None:
@@ -172,12 +172,12 @@ class ReplicaManager:
 
     @property
     def hosted_replicas(self) -> Iterable[HostedReplica]:
-        """All of this node."""
+        """Return all replicas of this node."""
         return self._hosted.values()
 
     @property
     def is_short(self) -> bool:
-        """Whether this node's disk has no room to lead, or is stuck."""
+        """Whether this node's disk is stuck or too full to lead."""
         return self._watch.is_disk_stuck or self._room.is_short
 
     def now_ms(self) -> int:
@@ -191,7 +191,10 @@ class ReplicaManager:
     # --- life
 
     def start(self, *, lost: Collection[Partition] = ()) -> None:
-        """Host what is on the disk, and begin to look after it; of `lost` the records were there once, and are not."""
+        """Host the replicas on disk and start the background tasks.
+
+        The partitions in `lost` have lost their records.
+        """
         partitions = list(self._logs.partitions.values())
         if self._seal.is_broken:
             self.past.report("the data directory is a copy")
@@ -210,7 +213,7 @@ class ReplicaManager:
         self._sealer.start()
 
     async def close(self) -> None:
-        """Stop at once; `replication.caretaker` is how to leave politely before."""
+        """Stop at once. For a graceful shutdown, call `leader_balancer.hand_over_all` first."""
         self._deadlines.close()
         await self._watch.close()
         await self.announcer.close()
@@ -223,17 +226,17 @@ class ReplicaManager:
         await self._sealer.close()
 
     def forget_topics(self, topic_ids: Collection[UUID]) -> None:
-        """These topics are deleted, and this node has no replica of them any more."""
+        """Forget deleted topics, whose local replicas have been removed."""
         if topic_ids:
             self._votes.forget_topics(topic_ids)
             self.leaders.forget_topics(topic_ids)
 
     def set_nodes(self, nodes: Iterable[NodeId]) -> None:
-        """The nodes of the cluster, to be told who leads."""
+        """Set the nodes that receive leadership announcements."""
         self.announcer.set_nodes(node for node in nodes if node != self.node_id)
 
     def host(self, partition: Partition, *, is_new: bool, is_lost: bool) -> HostedReplica:
-        """Let a replica take part. `is_new`: it never did; `is_lost`: it may have, and its records are gone."""
+        """Start hosting a replica. `is_new`: it has never taken part. `is_lost`: it may have, but lost its records."""
         key = partition.key
         state = self._votes.get(key) or VoteState(LeaderEpoch(0))
         replica = Replica(
@@ -268,13 +271,13 @@ class ReplicaManager:
             del self._partitions[partition.topic, partition.index]
 
     def adopt(self, topic: str, index: int, partition: Partition) -> None:
-        """The metadata knows a partition by this name."""
+        """Make a partition available to clients under its name in the metadata."""
         self._partitions[topic, index] = partition
 
     # --- settling
 
     def settle(self, hosted: HostedReplica) -> None:
-        """End a replica's step, and do what it says."""
+        """End a replica's step by carrying out its `Ready`."""
         ready, partition = hosted.replica.ready(), hosted.partition
         if ready.standing != hosted.standing:
             self._stand(hosted, ready.standing)
@@ -311,12 +314,12 @@ class ReplicaManager:
         if leader is None:
             self.leaders.lost(key, old_epoch if old_leader is not None else LeaderEpoch(epoch - 1))
             if old_leader is not None:
-                self._told_by.discard(old_leader)  # if it leads after all, it has to say so again
+                self._told_by.discard(old_leader)  # if it still leads, it has to announce that again
             return
         self.leaders.found_again(key, epoch)
         self.leaders.followed(Leadership(key, epoch, leader, partition.voters, (leader,)))
         if hosted.awaits_leader:
-            self._loop.call_soon(self._fetch_anew, hosted)
+            self._loop.call_soon(self._refetch, hosted)
         elif hosted.replica.role is Role.FOLLOWER:
             self._fetcher(leader).follow(hosted)
 
@@ -331,7 +334,7 @@ class ReplicaManager:
                 self.begin_epoch(hosted)
             except PartitionError as error:
                 _log.warning("epoch_not_begun", topic=partition.topic, partition=partition.index, error=str(error))
-                if not isinstance(error, DiskFull):  # with that it leads, and the caretaker sees to it
+                if not isinstance(error, DiskFull):  # on a full disk it keeps leading, and the leader balancer retries
                     self._loop.call_soon(self.resign, hosted, None)
                     return
             self._elections.begin_epoch(hosted, partition.voters)
@@ -339,11 +342,9 @@ class ReplicaManager:
         self._announce(hosted)
 
     def begin_epoch(self, hosted: HostedReplica) -> None:
-        """Write the first record of the epoch that this node leads, unless one is there: appends wait for that.
+        """Write the first record of this leader's epoch if it is missing. Appends wait for that record.
 
-        Raises:
-            DiskFull: a later time may work.
-            PartitionError: as `Partition.append_control`.
+        Raises DiskFull if a retry may work, and otherwise the errors of `Partition.append_control`.
         """
         partition, replica = hosted.partition, hosted.replica
         if 0 < replica.epoch_start == partition.log_end_offset and not self._is_alone(partition):
@@ -353,7 +354,7 @@ class ReplicaManager:
         partition.is_epoch_begun = True
 
     def _may_hide(self, hosted: HostedReplica, voters: Iterable[NodeId]) -> bool:
-        """Whether a control record may be left out of the clients' offsets: all who could lead would count alike."""
+        """Return whether all these voters support hiding control records from client offsets."""
         levels = (self._sealer.feature_levels.get(voter, 0) for voter in {*voters, *hosted.partition.voters})
         return hosted.key != METADATA_KEY and min(levels) >= HIDES_CONTROL_RECORDS
 
@@ -374,21 +375,21 @@ class ReplicaManager:
 
     def _leadership(self, hosted: HostedReplica) -> Leadership:
         voters = hosted.partition.voters
-        in_step = tuple(voter for voter in voters if voter == self.node_id or self.followers.is_in_step(hosted, voter))
+        in_step = tuple(voter for voter in voters if voter == self.node_id or self.followers.is_in_sync(hosted, voter))
         return Leadership(hosted.key, hosted.replica.epoch, self.node_id, voters, in_step)
 
     def is_alive(self, node: NodeId) -> bool:
-        """Whether a node, which may be this one, answers what it is told, or did some seconds ago."""
+        """Return whether a node, which may be this one, has answered within the last few seconds."""
         return not self.announcer.is_silent(node)
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether other nodes know better than this one who leads what (docs/adr/0010)."""
+        """Whether this node is isolated from the controller, so that its metadata may be stale (docs/adr/0010)."""
         return self._watch.is_cut_off
 
     @property
     def hears_controller(self) -> bool:
-        """Whether the node that leads the metadata is known, and answers; or is this one."""
+        """Whether this node is the controller or is in contact with it."""
         metadata = self._hosted.get(METADATA_KEY)
         return metadata is not None and self._watch.hears_leader(metadata)
 
@@ -402,7 +403,7 @@ class ReplicaManager:
         return any(hosted.replica.is_leader for hosted in self._hosted.values())
 
     def announce_changes(self) -> None:
-        """Tell the nodes where followers fell out of step or came back."""
+        """Announce the partitions whose in-sync replicas have changed."""
         for hosted in self._hosted.values():
             if hosted.replica.is_leader and self.leaders.get(hosted.key) != self._leadership(hosted):
                 self._announce(hosted)
@@ -420,25 +421,27 @@ class ReplicaManager:
             self._told_by.add(sender)
             self._sealer.note_level(sender, message.feature_level)
         elif sender not in self._told_by:
-            return Refused(ErrorCode.fetch_session_id_not_found, f"node {self.node_id} has not heard all of it")
+            return Refused(
+                ErrorCode.fetch_session_id_not_found, f"node {self.node_id} needs the full list of leaderships"
+            )
         now_ms = self.now_ms()
         for leadership in message.leaderships:
             self.leaders.heard(leadership)
-            if leadership.leader == sender:  # a replica here that is gone, or damaged, would not find it again
+            if leadership.leader == sender:  # a missing or damaged local replica would not rediscover the leader
                 self.leaders.found_again(leadership.key, leadership.epoch)
             hosted = self._hosted.get(leadership.key)
             if hosted is not None:
                 hosted.replica.on_begin_epoch(BeginEpoch(leadership.leader, leadership.epoch), now_ms)
                 self.settle(hosted)
                 if hosted.awaits_leader:
-                    self._fetch_anew(hosted)
+                    self._refetch(hosted)
         return Done()
 
     def _begin_heard(self, voter: NodeId) -> None:
-        """A voter knows by now that this node leads: let it say from where it wants to fetch."""
+        """Wake a voter's fetch once it knows that this node leads, so that it can report its position."""
         self.sessions.wake(voter)
 
-    # --- what partitions tell
+    # --- events from partitions
 
     async def _read_news(self) -> None:
         while True:
@@ -469,14 +472,14 @@ class ReplicaManager:
 
     def _on_failed(self, hosted: HostedReplica) -> None:
         if hosted.partition.had_one_voter_only and not hosted.partition.is_damaged:
-            return  # nobody else could lead: it takes nothing more, and what is committed can be read
+            return  # no other node could lead, so keep serving committed records
         self._mark_failed(hosted)
         self.settle(hosted)
 
     def _mark_failed(self, hosted: HostedReplica) -> None:
-        """The disk failed under a replica, or its log is damaged: it has no say until it has a whole log again.
+        """Take a failed or damaged replica out of elections until it has an intact log again.
 
-        A replica that is the only one goes on to be read: appends are refused by its partition.
+        A sole replica keeps serving reads, and its partition refuses appends.
         """
         replica, partition = hosted.replica, hosted.partition
         if self._is_alone(partition):
@@ -491,7 +494,7 @@ class ReplicaManager:
         return partition.had_one_voter_only and partition.voters == (self.node_id,)
 
     def _damaged(self, hosted: HostedReplica) -> None:
-        """Bytes that were on disk are not what was written: found while reading."""
+        """Handle damage that a read has found in a replica's log."""
         if hosted.replica.role is not Role.HALTED and len(hosted.partition.voters) > 1:
             self._loop.call_soon(self._repair, hosted)
 
@@ -501,27 +504,29 @@ class ReplicaManager:
             hosted.awaits_leader = True
             self.settle(hosted)
 
-    def _fetch_anew(self, hosted: HostedReplica) -> None:
-        """A leader is known: set the damaged log aside, and fetch the partition from its first record."""
+    def _refetch(self, hosted: HostedReplica) -> None:
+        """Set a damaged log aside, and fetch the whole partition again from the known leader."""
         partition, key = hosted.partition, hosted.key
         leadership = self.leaders.get(key)
         if self._hosted.get(key) is not hosted or leadership is None or leadership.leader == self.node_id:
             return
         self.drop(hosted)
         try:
-            anew = self._logs.set_aside_damaged(partition.topic, partition.index)
+            replacement = self._logs.set_aside_damaged(partition.topic, partition.index)
         except (StorageError, OSError) as error:
             _log.error("replica_not_repaired", topic=partition.topic, partition=partition.index, error=str(error))
             return
         _log.warning("replica_fetched_anew", topic=partition.topic, partition=partition.index, leader=leadership.leader)
-        self._partitions[partition.topic, partition.index] = anew
-        hosted = self.host(anew, is_new=False, is_lost=True)
+        self._partitions[partition.topic, partition.index] = replacement
+        hosted = self.host(replacement, is_new=False, is_lost=True)
         hosted.stands_in = True
         hosted.replica.on_begin_epoch(BeginEpoch(leadership.leader, leadership.epoch), self.now_ms())
         self.settle(hosted)
 
     def _votes_failed(self, error: StorageError) -> None:
-        _log.error("votes_not_saved", error=str(error), hint="this node stops taking part; replace its disk")
+        _log.error(
+            "votes_not_saved", error=str(error), hint="this node no longer takes part in elections; replace its disk"
+        )
         for hosted in list(self._hosted.values()):
             if not hosted.partition.had_one_voter_only:
                 self._mark_failed(hosted)
@@ -575,7 +580,7 @@ class ReplicaManager:
         self._announce(hosted)
 
     def resign(self, hosted: HostedReplica, to: NodeId | None) -> None:
-        """Lead no more; `to` is to stand first, or, where it is None, the follower that has most."""
+        """Resign as leader. `to`, or else the most up-to-date follower, is the first to stand for election."""
         message = hosted.replica.resign(self.now_ms())
         if message is not None:
             if to is not None:

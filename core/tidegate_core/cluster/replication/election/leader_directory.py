@@ -1,6 +1,7 @@
-"""Who leads each partition: what this node heard of the others, and what it tells them.
+"""Tracks the leader of each partition, and announces this node's leaderships to the other nodes.
 
-Nothing here is on a disk. Leaders say at once what changed, and everything again after a node was out of reach.
+None of this is stored on disk. A leader announces each change at once, and sends its full list to a node that has been
+unreachable.
 """
 
 from __future__ import annotations
@@ -18,43 +19,45 @@ from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 IDLE_S: Final = 1.0
-"""Between two words to a node when there is no news: a node that started again meanwhile, or thought this one gone, is
-found by it, since it refuses them."""
+"""The interval of empty announcements.
+
+A node that has restarted, or considered this one dead, refuses them and so gets the full list.
+"""
 
 RETRY_S: Final = 0.1
 """Before the next try to reach a node."""
 
-ROLL_CALL_S: Final = 0.05
-"""How long a roll call waits: by then the replicas here have seen the connections of a dead node end."""
+PROBE_TIMEOUT_S: Final = 0.05
+"""How long a liveness probe waits. By then the local replicas have seen a dead node's connections close."""
 
 SILENT_S: Final = 5.0
-"""A node that answers nothing for so long is taken for dead: elections are over by then, and a restart mostly too."""
+"""A node that is silent for this long counts as dead. Elections, and most restarts, are over by then."""
 
 LEADERSHIPS_MAX: Final = 5000
-"""In one message; the rest follows in the next."""
+"""The most leaderships in one message. The rest follow in the next."""
 
 
 class LeaderDirectory:
-    """The newest epoch wins; within one, what came last."""
+    """The known leader of each partition. The newest epoch wins, and within an epoch the latest report."""
 
     def __init__(self) -> None:
         self._leaderships: dict[ReplicaKey, Leadership] = {}
         self._lost: dict[ReplicaKey, LeaderEpoch] = {}
         """Partitions whose leader of this epoch, and all before, is known to be gone."""
         self._given_up: dict[ReplicaKey, LeaderEpoch] = {}
-        """Partitions whose next leader was waited for long enough, by the epoch of the lost one."""
+        """Partitions for which requests no longer wait for an election, with the epoch of the lost leader."""
         self.version = 0
-        """Grows with every change: what is derived from the directory may be kept while it stays."""
+        """Increases with every change, so that derived data can be cached."""
         self._waits: dict[asyncio.Event, set[ReplicaKey]] = {}
-        """Of each who waits in `known`, the partitions that have had no leader yet."""
+        """For each caller that waits in `known`, the partitions that still have no leader."""
 
     def get(self, key: ReplicaKey) -> Leadership | None:
-        """Who leads; None if nobody is known to."""
+        """Return a partition's leadership, or None if no leader is known."""
         leadership = self._leaderships.get(key)
         return leadership if leadership and self._lost.get(key, -1) < leadership.epoch else None
 
     async def known(self, keys: Iterable[ReplicaKey], timeout_s: float) -> bool:
-        """Return when all these partitions have a leader, or after `timeout_s`; says which."""
+        """Wait up to `timeout_s` until all these partitions have leaders, and return whether they do."""
         missing = {key for key in keys if self.get(key) is None}
         if not missing:
             return True
@@ -69,7 +72,7 @@ class LeaderDirectory:
             del self._waits[done]
 
     def heard(self, leadership: Leadership) -> bool:
-        """Somebody says who leads; returns whether that was new."""
+        """Record an announced leadership, and return whether it was new."""
         key = leadership.key
         known = self._leaderships.get(key)
         if known is not None and (known.epoch > leadership.epoch or known == leadership):
@@ -79,13 +82,13 @@ class LeaderDirectory:
         return True
 
     def followed(self, leadership: Leadership) -> None:
-        """A replica here follows this leader, and nobody said yet who is in step: what the leader says is better."""
+        """Record the leader that a local replica follows, until that leader announces its in-sync replicas."""
         known = self._leaderships.get(leadership.key)
         if known is None or known.epoch < leadership.epoch:
             self.heard(leadership)
 
     def lost(self, key: ReplicaKey, epoch: LeaderEpoch) -> None:
-        """The leader of `epoch` leads no more."""
+        """Record that the leader of `epoch` no longer leads."""
         if self._lost.get(key, -1) < epoch:
             was_known = self.get(key) is not None
             self._lost[key] = epoch
@@ -93,24 +96,24 @@ class LeaderDirectory:
                 self._changed(key)
 
     def is_being_elected(self, key: ReplicaKey) -> bool:
-        """Whether a leader is gone, and the next one may be there in a moment."""
+        """Return whether the partition has lost its leader and a new one is expected shortly."""
         lost = self._lost.get(key)
         return lost is not None and self.get(key) is None and self._given_up.get(key, -1) < lost
 
     def give_up(self, keys: Iterable[ReplicaKey]) -> None:
-        """Whoever waited for these partitions' next leaders has waited long enough; others need not."""
+        """Stop later requests from waiting for these partitions' elections, which have taken too long."""
         for key in keys:
             if self.is_being_elected(key):
                 self._given_up[key] = self._lost[key]
 
     def found_again(self, key: ReplicaKey, epoch: LeaderEpoch) -> None:
-        """The leader of `epoch` was thought gone, and does lead; nothing is said of newer ones."""
+        """Record that the leader of `epoch`, which was considered lost, still leads. Newer epochs are unaffected."""
         if self._lost.get(key) == epoch:
             del self._lost[key]
             self._changed(key)
 
     def forget_topics(self, topic_ids: Collection[UUID]) -> None:
-        """These topics are deleted."""
+        """Forget deleted topics."""
         for of_partitions in (self._lost, self._given_up):
             for key in [key for key in of_partitions if key.topic_id in topic_ids]:
                 del of_partitions[key]
@@ -128,9 +131,10 @@ class LeaderDirectory:
 
 
 class Announcer:
-    """One task a node. `leaderships` gives those of the keys that this node leads; all of them for None.
+    """Announces this node's leaderships, with one task per other node.
 
-    `address` is where other nodes reach this one.
+    `leaderships` returns those of the given keys that this node leads, or all of them for None. `address` is where
+    other nodes reach this one.
     """
 
     def __init__(
@@ -148,13 +152,13 @@ class Announcer:
         self._has_news: dict[NodeId, asyncio.Event] = {}
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._called: dict[NodeId, asyncio.Event] = {}
-        """Set when the node answers the next word that is sent."""
+        """Set when the node answers the next announcement."""
         self._down: set[NodeId] = set()
         self._silent_since_s: dict[NodeId, float] = {}
-        """When the first word went unanswered since the node answered last."""
+        """The time of the first unanswered announcement since the node's last response."""
 
     def set_nodes(self, nodes: Iterable[NodeId]) -> None:
-        """Whom to tell."""
+        """Set the nodes that receive announcements."""
         wanted = set(nodes)
         for node in sorted(wanted - self._tasks.keys()):
             self._news[node] = {}
@@ -168,30 +172,30 @@ class Announcer:
             del self._news[node], self._has_news[node]
 
     def changed(self, key: ReplicaKey) -> None:
-        """There is something new to say of a partition that this node leads."""
+        """Schedule an announcement for a partition that this node leads."""
         for node, news in self._news.items():
             news[key] = None
             self._has_news[node].set()
 
     async def probe_leaders(self) -> None:
-        """Return when all nodes that answered so far have done so once more, or after `ROLL_CALL_S`."""
-        lately_s = asyncio.get_running_loop().time() - ROLL_CALL_S
+        """Probe all responsive nodes, and return when they have answered or after `PROBE_TIMEOUT_S`."""
+        lately_s = asyncio.get_running_loop().time() - PROBE_TIMEOUT_S
         answers = []
         for node, has_news in self._has_news.items():
             if self._silent_since_s.get(node, lately_s) >= lately_s:
                 answers.append(self._called.setdefault(node, asyncio.Event()))
                 has_news.set()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ROLL_CALL_S):
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
                 for answer in answers:
                     await answer.wait()
 
     def is_down(self, node: NodeId) -> bool:
-        """Whether no process was there when the node was last told something: its address refused."""
+        """Return whether the node's address refused the last connection, which means that no process runs there."""
         return node in self._down
 
     def is_silent(self, node: NodeId) -> bool:
-        """Whether the node has answered nothing for `SILENT_S`, though it was asked again and again."""
+        """Return whether the node has left all announcements unanswered for `SILENT_S`."""
         since_s = self._silent_since_s.get(node)
         return since_s is not None and asyncio.get_running_loop().time() - since_s >= SILENT_S
 

@@ -1,12 +1,12 @@
-"""The file `votes`: what the replicas of a node may never forget about elections, as records that are only added to.
+"""Persists the epoch and vote of every replica on a node, in the append-only file `votes`.
 
-Layout: a head, then slots of the same size, each empty (zeros) or a record. The file has its full size from the start,
-so that a vote can be written when the disk is full, and a sync changes no more than bytes. When no slot is free the
-live states are written to a new file, which then takes the place of the old one.
+The file has a header followed by fixed-size slots, each either empty (zeros) or a record. It is allocated at full size,
+so that a vote can be written on a full disk and a sync changes no file metadata. When no slot is free, the current
+states are written to a new file that replaces the old one.
 
-A crash may leave records of the last group half written, and no others: a slot lies within one sector of the disk, and
-ends with a mark that is not zero, so one without its mark is torn; a whole one with a wrong CRC is damage. Which slots
-are of the last group is told by what any of its records says of its place in it.
+A crash can leave half-written records only in the last group of writes. A slot lies within one disk sector and ends
+with a non-zero mark. So a slot without its mark is a torn write, and a complete slot with a wrong CRC is damage. Each
+record stores its position in its group, which shows where the last group begins.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ SLOT_BYTES: Final = 64
 """A divisor of every disk's sector size."""
 
 SLOTS_MIN: Final = 4095
-"""With the head 256 KiB: some elections of a thousand partitions between two times the file is written anew."""
+"""256 KiB with the header, which holds several elections of a thousand partitions between rewrites."""
 
 SLOTS_PER_STATE_MIN: Final = 4
-"""Room for new records in a new file, for each one that it begins with: how much is written twice is bounded."""
+"""The slots that a new file gets for each state that it starts with. This bounds the cost of rewrites."""
 
 _KIND: Final = b"TGVOTES1"
-_HEAD: Final = struct.Struct("<8sIB")  # kind, slots, whether it stands for a damaged file
+_HEAD: Final = struct.Struct("<8sIB")  # kind, slots, whether it replaces a damaged file
 _RECORD: Final = struct.Struct("<B16siiiIx")  # type, topic id, partition, epoch, voted for, place in its group
 _CRC: Final = struct.Struct("<I")
 _CRC_AT: Final = SLOT_BYTES - 5
@@ -57,9 +57,9 @@ Change = tuple[ReplicaKey, VoteState | None]
 
 
 class VoteStore:
-    """Puts votes on disk before anybody hears of them: one sync for all that was to be saved while the last one ran.
+    """Syncs votes to disk before they are sent. One sync covers all saves that arrived during the previous one.
 
-    Owned by the event loop's thread; `open` may be called in another.
+    It belongs to the event loop's thread, but `open` may be called in another.
     """
 
     def __init__(self, journal: VoteJournal) -> None:
@@ -69,33 +69,30 @@ class VoteStore:
         self._writer: asyncio.Task[None] | None = None
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="votes")
         self.is_damaged = journal.is_damaged
-        """Whether votes may be forgotten: no replica of this node may go on as if it knew them all. Found again by each
-        start until `settle_damage`."""
+        """Whether votes may have been lost, so that no replica may trust its voting history.
+
+        Every start reports the damage again until `settle_damage` is called.
+        """
         self.failure: StorageError | None = None
-        """Why nothing is saved any more."""
+        """The error that has stopped all further saves."""
 
     @classmethod
     def open(cls, path: Path, *, must_exist: bool) -> VoteStore:
-        """Read the votes in the file `path`, which is made if it is not there.
+        """Read the votes at `path`, creating the file if needed. Raise OSError if that fails.
 
-        `must_exist`: this node took part in elections before, so having no file is damage.
-
-        Raises:
-            OSError: it can't be read or written.
+        With `must_exist`, the node has taken part in elections, so a missing file counts as damage.
         """
         return cls(VoteJournal(path, must_exist=must_exist))
 
     def get(self, key: ReplicaKey) -> VoteState | None:
-        """What was saved last."""
+        """Return a replica's last saved state."""
         return self._states.get(key)
 
     async def save(self, states: Mapping[ReplicaKey, VoteState]) -> None:
-        """Return when the states are on disk. Saves take effect in the order of the calls.
+        """Save the states, and return once they are on disk. Saves take effect in call order.
 
-        Raises:
-            DiskFull, StorageError: they are not; a later time may work.
-            StorageFailed: nothing can be saved any more.
-            PartitionClosed: the store is closed.
+        Raises DiskFull or StorageError if a retry may work, StorageFailed if nothing can be saved any more, and
+        PartitionClosed after `close`.
         """
         if self.failure is not None:
             raise self.failure.with_traceback(None)
@@ -104,16 +101,15 @@ class VoteStore:
         await saved
 
     def forget_topics(self, topic_ids: Collection[UUID]) -> None:
-        """These topics are deleted, and their ids never come back: nobody will ask for a vote on them."""
+        """Drop the votes of deleted topics, whose ids are never reused."""
         gone = tuple((key, None) for key in self._states if key.topic_id in topic_ids)
         if gone and self.failure is None:
             self._enqueue(gone, None)
 
     async def settle_damage(self) -> None:
-        """Every replica's state that the damage asks for was saved: the next start shall not find it any more.
+        """Clear the damage flag, once every replica has saved that its votes may be lost.
 
-        Raises:
-            DiskFull, StorageFailed, StorageError: it will.
+        Raises DiskFull, StorageFailed or StorageError if the flag is still set on disk.
         """
         await self.save({})
         await asyncio.get_running_loop().run_in_executor(self._pool, self._journal.settle_damage)
@@ -158,24 +154,21 @@ class VoteStore:
 
 
 class VoteJournal:
-    """Used by one thread at a time."""
+    """Reads and writes the `votes` file. Only one thread may use it at a time."""
 
     def __init__(self, path: Path, *, must_exist: bool) -> None:
-        """Read the file, or make one. What a crash left half written is removed.
+        """Read or create the file, and discard records that a crash left half written.
 
-        `must_exist`: the node had a file once, so having none is damage.
-
-        Raises:
-            OSError: it can't be read or written.
+        With `must_exist`, a missing file counts as damage. Raises OSError if the file can't be read or written.
         """
         self._path = path
         self._descriptor = -1
         self.states: dict[ReplicaKey, VoteState] = {}
-        """What the records add up to. Of a damaged file: those that can be read."""
+        """The latest state of each replica, from the records that could be read."""
         self.is_damaged = False
-        """Whether records may be gone, in this file or in one that it took the place of."""
+        """Whether records may be missing from this file or from one that it replaced."""
         self._free_slot = self._slots = 0
-        """The slots before `_free_slot` are used; with none free the file is written anew first."""
+        """The slots before `_free_slot` are in use. If none is free, the file is rewritten first."""
         try:
             data = path.read_bytes()
         except FileNotFoundError:
@@ -190,11 +183,10 @@ class VoteJournal:
             self._rewrite(self.states)
 
     def append(self, changes: Sequence[Change]) -> None:
-        """Write what changed; on disk when this returns.
+        """Append and sync changes.
 
-        Raises:
-            DiskFull, StorageError: nothing was written, and a later time may work.
-            StorageFailed: what the disk holds is not known.
+        Raises DiskFull or StorageError if nothing was written and a retry may work, and StorageFailed if the state of
+        the file is unknown.
         """
         after = self.states.copy()
         for key, state in changes:
@@ -213,11 +205,7 @@ class VoteJournal:
         self.states = after
 
     def settle_damage(self) -> None:
-        """All that the damage asks for is done, and saved: the next start shall not find it any more.
-
-        Raises:
-            DiskFull, StorageError, StorageFailed: it will; nothing else is wrong.
-        """
+        """Clear the damage flag on disk. Raise DiskFull, StorageError or StorageFailed if it is still set."""
         self.is_damaged = False
         try:
             self._rewrite(self.states)
@@ -231,7 +219,7 @@ class VoteJournal:
             self._descriptor = -1
 
     def _read(self, data: bytes) -> bool:
-        """Take the states from the file; returns whether it can be added to."""
+        """Load the states from the file's content, and return whether more can be appended to it."""
         slots = _read_head(data[:SLOT_BYTES])
         if slots is None or len(data) != (1 + slots[0]) * SLOT_BYTES:
             self.is_damaged = True
@@ -253,7 +241,7 @@ class VoteJournal:
                 last_group = slot - place
                 self._free_slot = slot + 1
         if any(slot < last_group for slot in torn):
-            self.is_damaged = True  # what was followed by another group had been synced
+            self.is_damaged = True  # a group that is followed by another had been synced
         is_tail_empty = not any(data[(1 + self._free_slot) * SLOT_BYTES :])
         return is_tail_empty and not self.is_damaged and not any(slot < self._free_slot for slot in torn)
 
@@ -272,14 +260,14 @@ class VoteJournal:
         try:
             write_all(self._descriptor, records, (1 + self._free_slot) * SLOT_BYTES)
         except OSError as error:
-            self._slots = 0  # parts of it may be there: only a new file is without them
+            self._slots = 0  # part of the write may be on disk, so force a rewrite
             raise storage_error(error, f"{self._path} can't be written") from error
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
             raise StorageFailed(
                 f"{self._path} can't be synced: {error.strerror}",
-                hint="look at the kernel's log for disk errors, then start the core again",
+                hint="check the kernel log for disk errors, then restart the core",
             ) from error
 
     def _rewrite(self, states: Mapping[ReplicaKey, VoteState]) -> None:
@@ -296,7 +284,7 @@ class VoteJournal:
 
 
 def _read_head(head: bytes) -> tuple[int, bool] | None:
-    """How many slots there are, and whether the file stands for a damaged one; None if it is no head."""
+    """Return the slot count and the damage flag, or None if the header is invalid."""
     if len(head) < SLOT_BYTES or not head.endswith(_MARK):
         return None
     kind, slots, is_damaged = _HEAD.unpack_from(head)

@@ -1,5 +1,7 @@
-"""Carries votes between replicas and their voters, those of many partitions in one message, and never before the vote
-store has what they depend on."""
+"""Sends and answers vote requests, batching many partitions in one message.
+
+No message leaves before the state that it depends on is in the vote store.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +27,13 @@ from tidegate_core.raft.messages import BeginEpoch, EndEpoch, Ready, ReplicaKey,
 from tidegate_wire.identifiers import NodeId
 
 RETRY_DISK_FULL_S: Final = 1.0
-"""Before votes are saved again for which there was no room."""
+"""The delay before retrying to save votes on a full disk."""
 
 _log = structlog.get_logger()
 
 
 class Elections:
-    """Owned by the replica manager."""
+    """Saves and exchanges the election messages of all replicas. Owned by the replica manager."""
 
     def __init__(
         self,
@@ -62,14 +64,14 @@ class Elections:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
-        """Stop; nothing is saved or said any more."""
+        """Stop saving and sending."""
         self._is_closed = True
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def attend(self, hosted: HostedReplica, ready: Ready) -> None:
-        """Save and send what a replica has to say, together with all others of this turn of the loop."""
+        """Queue a replica's state and messages, to be saved and sent with the others of this loop iteration."""
         if ready.vote is not None and ready.vote is not hosted.saving:
             self._unsaved[hosted.key] = hosted
             self._schedule()
@@ -86,7 +88,7 @@ class Elections:
         self._schedule()
 
     def end_epoch(self, key: ReplicaKey, message: EndEpoch, voters: Iterable[NodeId]) -> None:
-        """Tell voters that this node leads no more."""
+        """Tell voters that this node has resigned."""
         for voter in voters:
             if voter != message.leader:
                 self._ending[voter][key] = message
@@ -163,7 +165,7 @@ class Elections:
         try:
             answer = await self._network.request(voter, Channel.CONTROL, Votes(requests), self._timeout_s)
         except PeerError:
-            return  # the candidate asks again when its time is over
+            return  # the candidate asks again after its timeout
         if not isinstance(answer, VoteAnswers):
             return
         now_ms = self._now_ms()
@@ -181,19 +183,19 @@ class Elections:
         try:
             await self._network.request(voter, Channel.CONTROL, message, self._timeout_s)
         except PeerError:
-            return  # said again while the voter does not fetch
+            return  # this is repeated until the voter fetches
         self._begin_heard(voter)
 
     async def _tell_end(self, voter: NodeId, message: EndEpochs) -> None:
         try:
             await self._network.request(voter, Channel.CONTROL, message, self._timeout_s)
         except PeerError:
-            return  # it will find out by itself
+            return  # the voter will notice by timeout
 
     # --- answering
 
     async def on_votes(self, message: Votes, hears_leader: Callable[[HostedReplica], bool]) -> VoteAnswers:
-        """Answer candidates; a vote that is given is on disk when this returns."""
+        """Answer vote requests. Every granted vote is on disk when this returns."""
         now_ms = self._now_ms()
         answers: list[tuple[ReplicaKey, VoteResponse | None]] = []
         touched: list[HostedReplica] = []
@@ -208,8 +210,8 @@ class Elections:
                 touched.append(hosted)
             self._settle(hosted)
         if touched:
-            # As a task, so that it shares a sync with what `attend` was told of, and goes on when the candidate's
-            # connection breaks, which cancels this.
+            # Run it as a task, so that it shares a sync with the states from `attend`, and survives the cancellation
+            # that follows if the candidate's connection breaks.
             await asyncio.shield(self._spawn(self._save_all(touched)))
             answers = [
                 (key, response if response is None or self._is_kept(key, response) else None)
@@ -218,7 +220,7 @@ class Elections:
         return VoteAnswers(answers)
 
     def _is_kept(self, key: ReplicaKey, response: VoteResponse) -> bool:
-        """Whether the vote store took the vote, which it did not if its disk failed or is full."""
+        """Return whether the vote was saved. It was not if the disk is full or has failed."""
         hosted = self._hosted.get(key)
         is_saved = hosted is not None and hosted.saving is None and hosted.replica.unsaved is None
         return not response.is_granted or response.is_pre_vote or is_saved

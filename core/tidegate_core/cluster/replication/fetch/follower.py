@@ -1,6 +1,6 @@
-"""The follower's side of replication: one loop a leader node, which fetches all partitions that it leads.
+"""Implements the follower's side of replication, with one fetch loop for each leader node.
 
-What an answer brings is appended, then synced, and only then the next request says that it is there.
+Fetched records are appended and synced before the next request reports them, so a fetch offset is an acknowledgement.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
 FETCH_BYTES_MAX: Final = 8 * 1024 * 1024
-"""What one answer may bring: it is held in memory until it is written."""
+"""The largest fetch size. A response is held in memory until it is written."""
 
 FETCH_BYTES_MIN: Final = 64 * 1024
-"""What one answer may always bring, however slow the link is."""
+"""The smallest fetch size, however slow the link is."""
 
 POSITIONS_MAX: Final = 5000
-"""In one request; the rest follows with the next."""
+"""The most positions in one request. The rest follow in the next."""
 
 SNAPSHOT_PIECE_BYTES: Final = 1024 * 1024
 SNAPSHOT_BYTES_MAX: Final = 256 * 1024 * 1024
 """A snapshot is held in memory; a hundred thousand producers take 20 MB."""
 
 DOUBT_POLL_S: Final = 0.01
-"""Between two looks at whether a replica's doubt is on the disk; it happens once in a while, and takes one sync."""
+"""How often to check whether a replica's restricted voting state is saved. This is rare and takes one sync."""
 
 RETRY_DISK_FULL_S: Final = 1.0
-"""Before asking again for records for which there was no room."""
+"""The delay before fetching records again that did not fit on the disk."""
 
 _log = structlog.get_logger()
 
@@ -61,10 +61,10 @@ class FetchOwner(Protocol):
 
     @property
     def is_short(self) -> bool:
-        """Whether this node's disk has no room to lead."""
+        """Whether this node has too little free disk space to lead."""
 
     def settle(self, hosted: HostedReplica) -> None:
-        """A replica's state may have changed."""
+        """Carry out the effects of a change in a replica's state."""
 
     def now_ms(self) -> int:
         """The loop's clock."""
@@ -77,18 +77,20 @@ class _Sent:
 
 
 class LeaderFetcher:
-    """Follows one leader node."""
+    """Fetches all partitions that this node follows from one leader node."""
 
     def __init__(  # noqa: PLR0917  # its parts, each of its own type
         self, owner: FetchOwner, network: PeerNetwork, leader: NodeId, random: Random, timeout_ms: int, wait_ms: int
     ) -> None:
         self.leader = leader
         self.last_answer_ms = owner.now_ms()
-        """When the leader's node was heard last."""
+        """When the leader's node last responded."""
         self.following: dict[ReplicaKey, HostedReplica] = {}
         self._lost: dict[ReplicaKey, LeaderEpoch] = {}
-        """Partitions, and the epochs of their leader, that were given up since the node was heard last. Other nodes may
-        still take it for the leader: to follow it on their word is no sign that it is there."""
+        """The partitions, with their leader epochs, that gave up on this node since its last response.
+
+        Other nodes may still name it as leader, but following it on their word does not show that it is alive.
+        """
         self._owner = owner
         self._network = network
         self._random = random
@@ -96,14 +98,16 @@ class LeaderFetcher:
         self._wait_ms = wait_ms
         self._changed: dict[ReplicaKey, None] = {}
         self._forgotten: dict[ReplicaKey, None] = {}
-        """What the leader said of these was not taken, and has to be said again if they are still followed."""
+        """Partitions whose last response was discarded, so the leader must resend it if they are still followed."""
         self._sent: dict[ReplicaKey, _Sent] = {}
         self._snapshots: dict[ReplicaKey, asyncio.Task[None]] = {}
         self._bytes_max = FETCH_BYTES_MIN * 4
-        """So much that an answer takes no longer than a heartbeat: over a slow link a large one would look like a dead
-        leader."""
+        """The fetch size, adapted so that a response arrives within a heartbeat.
+
+        On a slow link, a large response would make the leader look dead.
+        """
         self._syncing: dict[HostedReplica, None] = {}
-        """What is appended and not on the disk yet; the leader is told when it is."""
+        """Replicas with appended records that are not synced yet. Their positions are reported after the sync."""
         self._all_synced = Wakeup()
         self._session = 0
         self._number = 0
@@ -118,7 +122,7 @@ class LeaderFetcher:
         self._mark(hosted.key)
 
     def leave(self, hosted: HostedReplica) -> None:
-        """No longer."""
+        """Stop fetching a partition from this leader."""
         key = hosted.key
         if self.following.pop(key, None) is None:
             return
@@ -131,7 +135,7 @@ class LeaderFetcher:
             task.cancel()
 
     def synced(self, hosted: HostedReplica) -> None:
-        """More of a log is on the disk; once all is, the leader is told."""
+        """Handle a finished sync, and report the position once the whole log is on disk."""
         if hosted in self._syncing and hosted.partition.synced_offset >= hosted.partition.log_end_offset:
             self._changed[hosted.key] = None
             self._end_sync(hosted)
@@ -183,7 +187,7 @@ class LeaderFetcher:
                 await asyncio.sleep(0.1)
 
     def _adapt(self, answer: ReplicaFetched, took_ms: int) -> None:
-        """Ask for as much as comes in half a heartbeat."""
+        """Adapt the fetch size to what arrives in half a heartbeat."""
         size_bytes = sum(len(buffer) for item in answer.replicas for buffer in item.buffers)
         if size_bytes > FETCH_BYTES_MIN and took_ms > self._wait_ms:
             self._bytes_max = max(self._bytes_max // 2, FETCH_BYTES_MIN)
@@ -193,12 +197,13 @@ class LeaderFetcher:
     async def _failed(self, error: PeerError, failures: int) -> None:
         self._begin_session()
         if isinstance(error, PeerUnreachable) and error.is_down:
-            # At once: clients saw the same, and ask who leads. If the leader is there after all, the pre-vote says so.
+            # React at once, because clients have seen the same and are asking for the leader. If the leader is alive
+            # after all, the pre-vote shows that.
             self.lost()
         await asyncio.sleep(self._random.uniform(0.005, 0.02) * min(failures, 10))
 
     def lost(self) -> None:
-        """The leader's node is gone, or not heard: whoever follows it may look for another leader."""
+        """Tell the replicas that follow this node that it is dead or silent, so that they can start elections."""
         now_ms = self._owner.now_ms()
         for hosted in list(self.following.values()):
             self._lost[hosted.key] = hosted.replica.epoch
@@ -250,7 +255,7 @@ class LeaderFetcher:
             hosted = self.following.get(item.key)
             sent = self._sent.get(item.key)
             if hosted is None or sent is None or sent.term != hosted.term:
-                continue  # it was left, or follows anew, since the request was made
+                continue  # the partition was dropped, or changed its role, since the request was sent
             try:
                 if self._take_one(hosted, item):
                     self._syncing[hosted] = None
@@ -263,8 +268,8 @@ class LeaderFetcher:
                 self._refuse(hosted, error)
             self._owner.settle(hosted)
         for hosted in list(self._syncing):
-            self.synced(hosted)  # a log that was cut meanwhile has no sync to wait for
-        if self._syncing:  # a slow disk is no reason to look dead to the leader, or to think that the leader is
+            self.synced(hosted)  # a log that was truncated meanwhile has no sync to wait for
+        if self._syncing:  # keep fetching, so that a slow disk makes neither node look dead
             await self._all_synced.wait(self._wait_ms / 1000)
         if is_full:
             await asyncio.sleep(RETRY_DISK_FULL_S)
@@ -277,7 +282,7 @@ class LeaderFetcher:
         self._changed[hosted.key] = None
 
     def _take_one(self, hosted: HostedReplica, item: FetchedReplica) -> bool:
-        """Append what came, or do what the leader says; says whether there is something to sync."""
+        """Append the fetched records or follow the leader's instruction. Return whether a sync is needed."""
         replica, partition = hosted.replica, hosted.partition
         now_ms = self._owner.now_ms()
         if item.error is not ErrorCode.none:
@@ -303,7 +308,7 @@ class LeaderFetcher:
             records = item.buffers[0] if len(item.buffers) == 1 else b"".join(item.buffers)
             partition.append_as_follower(memoryview(records))
         replica.on_fetched(self.leader, item.epoch, item.high_watermark)
-        # The beginning of the metadata goes only with a snapshot of this node's own.
+        # The metadata log is trimmed only up to this node's own snapshot.
         if item.log_start_offset > partition.log_start_offset and hosted.key != METADATA_KEY:
             self._owner.settle(hosted)
             partition.delete_before(Offset(min(item.log_start_offset, partition.high_watermark)))
@@ -364,7 +369,7 @@ class LeaderFetcher:
                     self._mark(key)
 
     async def _doubt(self, hosted: HostedReplica) -> None:
-        """Records that were acknowledged are about to go: until they are back, this replica must not vote freely."""
+        """Durably restrict the replica's vote before it discards acknowledged records, until it has caught up."""
         hosted.replica.forget_log()
         self._owner.settle(hosted)
         while True:

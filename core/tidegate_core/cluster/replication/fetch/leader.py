@@ -1,11 +1,12 @@
-"""The leader's side of replication: one session a follower node, which carries all partitions it follows here.
+"""Implements the leader's side of replication, with one fetch session for each follower node.
 
-A request names only the positions that changed, an answer only the partitions that have news, so that a thousand idle
-partitions cost nothing (KIP-227). News wakes the request that waits; without any it is answered after its time, which
-is what tells both nodes that the other one is there.
+A request lists only the positions that changed, and a response only the partitions with changes, so a thousand idle
+partitions cost nothing (KIP-227). A change wakes the waiting request. Otherwise the request is answered at its timeout,
+which serves as the heartbeat in both directions.
 
-A follower that confirms a few records only after a majority has them is a spare: it rests for a moment, and then takes
-all that came meanwhile with one fetch and one sync. So a stream of small writes costs little more than on two nodes.
+A follower that confirms a few records only after a majority already has them is a spare. Its next response is delayed
+briefly, so that one fetch and one sync cover all records that arrive meanwhile. A stream of small writes then costs
+little more than it would on two nodes.
 """
 
 from __future__ import annotations
@@ -33,26 +34,28 @@ from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
 BURST_S: Final = 0.1
-"""What may be sent at once after a pause, in seconds of the rate."""
+"""The throttle's burst size, in seconds at the configured rate."""
 
 WAIT_MS_MAX: Final = 1000
 """The longest a follower may let its request wait."""
 
 ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Of one answer, one batch excepted: large enough that the round trip and the sync after it are not the cost, and a
-follower holds one at a time."""
+"""The most bytes in a response, unless one batch is larger.
+
+It is large enough to amortize the round trip and the sync. A follower holds one response at a time.
+"""
 
 PARTITION_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of one partition in an answer, so that several that have much share it."""
+"""The most bytes per partition in a response, so that busy partitions share it."""
 
-IN_STEP_BYTES: Final = 16 * 1024 * 1024
-"""A follower that lacks more than this recovers: that is throttled, what keeps step is not."""
+IN_SYNC_BYTES: Final = 16 * 1024 * 1024
+"""A follower that lags by more than this is recovering, and is throttled. In-sync followers are not."""
 
 REST_BYTES_MAX: Final = 32 * 1024
-"""After a larger answer a follower does not rest: it has enough to do with each fetch."""
+"""After a response larger than this, a spare follower is not delayed, because its fetches are already full."""
 
 SNAPSHOTS_MAX: Final = 4
-"""Held at once while followers fetch their pieces; a follower whose snapshot had to go begins again."""
+"""The most snapshots kept in memory for followers. A follower whose snapshot was evicted starts again."""
 
 _NOTHING: Final = b""
 
@@ -60,7 +63,7 @@ _log = structlog.get_logger()
 
 
 class Throttle:
-    """A token bucket that all recovering followers share, so that recovery leaves room for what is new."""
+    """A token bucket that all recovering followers share, so that recovery leaves bandwidth for new records."""
 
     def __init__(self, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s
@@ -78,7 +81,7 @@ class Throttle:
         return int(self._room)
 
     def take(self, size_bytes: int) -> None:
-        """Sent; one batch may exceed what was allowed, which is then paid back."""
+        """Count sent bytes. One batch may exceed the allowance, and the excess is deducted later."""
         self._room -= size_bytes
 
 
@@ -101,12 +104,12 @@ class FollowerSessions:
         self._throttle = throttle
         self._sessions: dict[NodeId, FollowerSession] = {}
         self.last_fetch_ms: dict[NodeId, int] = {}
-        """When each node fetched last: whether it is heard."""
+        """When each node last fetched, which shows whether it is alive."""
         self.short: set[NodeId] = set()
-        """Nodes whose disks have no room to lead, as they said last."""
+        """The nodes that last reported too little disk space to lead."""
 
     async def fetch(self, sender: NodeId, request: ReplicaFetch) -> ReplicaFetched:
-        """Answer a follower, with news or after its time."""
+        """Answer a follower's fetch as soon as there are changes, or at its timeout."""
         self.last_fetch_ms[sender] = self._now_ms()
         if request.is_short:
             self.short.add(sender)
@@ -132,7 +135,10 @@ class FollowerSessions:
         return ReplicaFetched(ErrorCode.none, answers)
 
     def _is_spare(self, session: FollowerSession, request: ReplicaFetch) -> bool:
-        """Whether all that a follower confirms was committed without it. Never two at a time: one may be needed."""
+        """Return whether all that a follower confirms was committed without it.
+
+        Only one follower is a spare at a time, because the other may be needed.
+        """
         if not (0 < session.answer_bytes <= REST_BYTES_MAX and request.positions and request.wait_ms):
             return False
         for position in request.positions:
@@ -145,7 +151,7 @@ class FollowerSessions:
         session = self._sessions.get(sender)
         if request.number == 0:
             if session is not None and session.session == request.session:
-                return None  # it came twice
+                return None  # a duplicate request
             if session is not None:
                 session.end()
             session = self._sessions[sender] = FollowerSession(sender, request.session)
@@ -156,10 +162,10 @@ class FollowerSessions:
         session.number = request.number
         return session
 
-    # --- what the follower says
+    # --- reading a fetch request
 
     def _take_positions(self, session: FollowerSession, request: ReplicaFetch) -> list[FetchedReplica]:
-        """Note where the follower stands; returns what it has to be told before anything else."""
+        """Record the follower's positions, and return the errors and corrections that it must get first."""
         answers: list[FetchedReplica] = []
         for key in request.forgotten:
             followed = session.followed.pop(key, None)
@@ -211,17 +217,17 @@ class FollowerSessions:
 
     @staticmethod
     def _is_too_old(hosted: HostedReplica, position: FollowerPosition, is_first: bool) -> bool:
-        """Whether the follower lacks what the leader has no more: records, or word that some were deleted."""
+        """Return whether the follower needs records, or tombstones, that the leader has already deleted."""
         partition = hosted.partition
         start = partition.log_start_offset
         return position.offset < start or (
             is_first and start < position.offset <= partition.log.tombstones_removed_to()
         )
 
-    # --- what it is told
+    # --- building the response
 
     def _gather(self, session: FollowerSession, bytes_max: int) -> list[FetchedReplica]:
-        """News of as many partitions as there is room for, those that keep step first."""
+        """Collect the changes of as many partitions as fit, serving in-sync partitions first."""
         answers: list[FetchedReplica] = []
         room = min(bytes_max, ANSWER_BYTES_MAX)
         if METADATA_KEY in session.news:
@@ -256,12 +262,12 @@ class FollowerSessions:
             records = max(segment.end_offset - segment.base_offset, 1)
             share = 1.0 if begins_after else (segment.end_offset - followed.offset) / records
             lacking_bytes += int(segment.size_bytes * share)
-            if lacking_bytes > IN_STEP_BYTES or not begins_after:
+            if lacking_bytes > IN_SYNC_BYTES or not begins_after:
                 break
-        return lacking_bytes > IN_STEP_BYTES
+        return lacking_bytes > IN_SYNC_BYTES
 
     def _gather_one(self, session: FollowerSession, key: ReplicaKey, room: int, answers: list[FetchedReplica]) -> int:
-        """Append one partition's news; returns its bytes."""
+        """Add one partition's changes to `answers`, and return their size."""
         session.news.pop(key, None)
         followed = session.followed[key]
         hosted = followed.hosted
@@ -290,7 +296,7 @@ class FollowerSessions:
         return size_bytes
 
     def _watermarks(self, session: FollowerSession) -> list[FetchedReplica]:
-        """What moved without records to send: only told when the request's time is over."""
+        """Return the watermark changes that come without records. They are sent only at the request's timeout."""
         keys, session.watermarks = session.watermarks, {}
         answers: list[FetchedReplica] = []
         for key in keys:
@@ -332,13 +338,13 @@ class FollowerSessions:
 
     @staticmethod
     def appended(hosted: HostedReplica) -> None:
-        """The leader wrote records: hand them on."""
+        """Wake the followers' fetches after the leader has appended records."""
         for session in hosted.sessions:
             session.has_news(hosted.key, can_wait=session.is_resting and _can_spare_one(hosted))
 
     @staticmethod
     def watermark_moved(hosted: HostedReplica) -> None:
-        """Followers learn of it with the next answer; for metadata at once, since every node waits to apply it."""
+        """Send a new watermark with the next response, or at once for the metadata, which every node waits for."""
         key = hosted.key
         for session in hosted.sessions:
             if key == METADATA_KEY:
@@ -348,20 +354,20 @@ class FollowerSessions:
 
     @staticmethod
     def stopped(hosted: HostedReplica) -> None:
-        """This node leads the partition no more: tell the followers."""
+        """Tell the followers that this node no longer leads the partition."""
         key = hosted.key
         for session in hosted.sessions:
             session.has_news(key)
 
     def wake(self, follower: NodeId) -> None:
-        """Answer the follower's request that waits, so that it may make another one."""
+        """Answer the follower's waiting request, so that it can send a new one."""
         session = self._sessions.get(follower)
         if session is not None:
             session.is_recalled = True
             session.wakeup.wake()
 
     def removed(self, hosted: HostedReplica) -> None:
-        """The replica is gone from this node."""
+        """Remove a deleted replica from all sessions."""
         for session in list(hosted.sessions):
             session.followed.pop(hosted.key, None)
             session.news.pop(hosted.key, None)
@@ -369,19 +375,19 @@ class FollowerSessions:
 
 
 def _can_spare_one(hosted: HostedReplica) -> bool:
-    """Whether nobody waits for a particular follower, as for one of two voters, or for each node with the metadata."""
+    """Return whether one follower may be delayed. None may with two voters, or for the metadata."""
     return len(hosted.partition.voters) > 2 and hosted.key != METADATA_KEY
 
 
 class Snapshots:
-    """Serves snapshots, in pieces, to followers that are behind their leader's log."""
+    """Serves snapshots in chunks to followers whose position is before the start of the leader's log."""
 
     def __init__(self, hosted: Mapping[ReplicaKey, HostedReplica]) -> None:
         self._hosted = hosted
         self._taken: dict[ReplicaKey, tuple[Offset, bytes]] = {}
 
     def piece(self, request: SnapshotFetch) -> SnapshotFetched:
-        """Answer a follower."""
+        """Return the requested chunk of a snapshot."""
         hosted = self._hosted.get(request.key)
         if hosted is None or not hosted.replica.is_leader or hosted.replica.epoch != request.epoch:
             return SnapshotFetched(ErrorCode.not_leader_or_follower, 0, _NOTHING)

@@ -1,10 +1,10 @@
-"""What a leader does for its partitions now and then: hands them over, moves them, says who is in step.
+"""Does a leader's periodic work: leadership transfers, reassignments, and announcing the in-sync replicas.
 
-A hand-over goes unnoticed: what was written is committed, and answered, before another leads. A leader in whose
-log a reader or the scrub found damage hands over too, and is fetched anew once it follows.
+A transfer loses no request, because all appended records are committed and acknowledged before another node leads. A
+leader whose log is found damaged also transfers leadership, and then fetches the log again as a follower.
 
-A partition moves one voter at a time (KIP-853). First the new replicas, which follow already, catch up and become
-voters; then the old ones leave. A leader that is not to stay hands over before it would remove itself.
+A reassignment changes one voter at a time (KIP-853). First the new replicas catch up and become voters, then the old
+ones leave. A leader that has to leave transfers leadership before it is removed.
 """
 
 from __future__ import annotations
@@ -26,29 +26,34 @@ from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
 ROUND_S: Final = 0.5
-"""Between two looks at all partitions that this node leads."""
+"""How often all partitions that this node leads are checked."""
 
 PREFERRED_AFTER_MS: Final = 5_000
-"""A leader keeps a partition at least this long before it gives it back to the preferred one, so that a node that
-comes and goes does not take its partitions with it each time."""
+"""A leader keeps a partition at least this long before returning it to the preferred leader, so that a flapping node
+does not move its partitions each time.
+"""
 
 HAND_OVERS_MAX: Final = 20
-"""In one round: each costs its clients a metadata request."""
+"""The most transfers in one round. Each makes the partition's clients refresh their metadata."""
 
 HAND_OVER_TIMEOUT_S: Final = 2.0
-"""What may be written when a hand-over begins is committed within this time, or the hand-over is given up."""
+"""A transfer is abandoned unless the records appended before it are committed within this time."""
 
 POLL_S: Final = 0.01
-"""Between two looks at whether a follower has caught up; a hand-over is rare, and takes a few of them."""
+"""How often to check whether a follower has caught up. A transfer is rare, and needs only a few checks."""
 
 LONELY_POLL_S: Final = 0.1
-"""Between two looks at whether anybody is left to hand over to."""
+"""How often to check, during shutdown, whether any node is left to take over."""
 
 _log = structlog.get_logger()
 
 
 class LeaderBalancer:
-    """`target` gives the replicas that a partition is to move to, if any; `moved` tells the controller that it has."""
+    """Transfers leaderships and carries out reassignments.
+
+    `target` returns a partition's reassignment target, if any, and `moved` reports a completed reassignment to the
+    controller.
+    """
 
     def __init__(
         self,
@@ -94,17 +99,17 @@ class LeaderBalancer:
                     )
 
     def _repair(self, hosted: HostedReplica, damage: PartitionDamaged) -> None:
-        """Give up a damaged copy once the others can do without it; its vote may be needed to elect one of them."""
+        """Discard a damaged replica once the others can elect a leader without its vote."""
         replicas, replica = self._replicas, hosted.replica
         if replica.is_leader:
             others, followers = set(hosted.partition.voters) - {replicas.node_id}, replicas.followers
-            if others and all(followers.is_there(one) and followers.is_in_step(hosted, one) for one in others):
+            if others and all(followers.is_there(one) and followers.is_in_sync(hosted, one) for one in others):
                 self._hand_over(hosted, None)
         elif replicas.hears_leader(hosted) and replica.leader_high_watermark >= 0:
             hosted.partition.found_damaged(damage)
 
     def _begin_late(self, hosted: HostedReplica) -> None:
-        """Of an epoch whose first record found no room: it may now, here or where another leads."""
+        """Retry an epoch's first record, which did not fit on the disk, or let another node lead."""
         try:
             self._replicas.begin_epoch(hosted)
         except DiskFull:
@@ -122,7 +127,7 @@ class LeaderBalancer:
             self._give_back(hosted)
 
     def _finish_change(self, hosted: HostedReplica) -> bool:
-        """What is left to do when new voters are committed; says whether there was anything."""
+        """Finish a committed voter change, and return whether there was anything to do."""
         partition = hosted.partition
         if is_unsure(partition):
             self._replicas.set_voters(hosted, partition.voters)
@@ -153,7 +158,7 @@ class LeaderBalancer:
                 pass
 
     def _make_way(self, hosted: HostedReplica) -> None:
-        """Let a node lead whose disk has room."""
+        """Transfer leadership to a node with enough disk space."""
         others = (voter for voter in hosted.partition.voters if voter != self._replicas.node_id)
         able = next((other for other in others if self._replicas.followers.can_lead(hosted, other)), None)
         if able is not None and len(self._handing_over) < HAND_OVERS_MAX:
@@ -170,7 +175,7 @@ class LeaderBalancer:
             self._hand_over(hosted, preferred)
 
     async def elect_preferred(self, key: ReplicaKey) -> ErrorCode:
-        """Let the preferred replica of a partition lead, wherever it is led now (ElectLeaders)."""
+        """Transfer a partition to its preferred leader, whichever node leads it now (ElectLeaders)."""
         leadership = self._replicas.leaders.get(key)
         if leadership is None:
             return ErrorCode.leader_not_available
@@ -187,7 +192,7 @@ class LeaderBalancer:
         return ErrorCode.none
 
     async def give_back(self, key: ReplicaKey) -> ErrorCode:
-        """Let the preferred replica of a partition lead that this node leads."""
+        """Transfer a partition that this node leads to its preferred leader."""
         hosted = self._replicas.hosted(key)
         if hosted is None or not hosted.replica.is_leader:
             return ErrorCode.not_leader_or_follower
@@ -210,10 +215,10 @@ class LeaderBalancer:
 
 
 async def hand_over(replicas: ReplicaManager, hosted: HostedReplica, to: NodeId | None, timeout_s: float) -> bool:
-    """Let another voter lead; says whether this node leads no more.
+    """Transfer leadership to another voter, and return whether this node has stopped leading.
 
-    `to` None takes the one that has most. Appends are refused meanwhile, so that none is written that would have to be
-    told lost; clients then ask who leads, and find the new leader.
+    If `to` is None, the most up-to-date follower is chosen. Appends are refused meanwhile, so that no record is left
+    with an unknown outcome. Clients then refresh their metadata and find the new leader.
     """
     replica, partition = hosted.replica, hosted.partition
     epoch = replica.epoch
@@ -243,8 +248,8 @@ async def _caught_up(replicas: ReplicaManager, hosted: HostedReplica, node: Node
         await asyncio.sleep(POLL_S)
 
 
-async def leave_politely(replicas: ReplicaManager, timeout_s: float) -> None:
-    """Before this node stops: let others lead what it leads, and return when they do, or after `timeout_s`."""
+async def hand_over_all(replicas: ReplicaManager, timeout_s: float) -> None:
+    """Transfer all leaderships before shutdown, and wait up to `timeout_s` for the new leaders."""
     led = [one for one in replicas.hosted_replicas if one.replica.is_leader and _has_successor(replicas, one)]
     if not led or timeout_s <= 0:
         return
@@ -268,7 +273,7 @@ async def leave_politely(replicas: ReplicaManager, timeout_s: float) -> None:
 
 
 async def _nobody_left(replicas: ReplicaManager, led: Sequence[HostedReplica]) -> None:
-    """Return when nobody is there who could lead: where all nodes stop at once, the last one waits for none."""
+    """Return once no other node could lead, so that the last node does not wait when all are stopped together."""
     while True:
         if not any(_has_successor(replicas, hosted) for hosted in led):
             return
@@ -276,7 +281,7 @@ async def _nobody_left(replicas: ReplicaManager, led: Sequence[HostedReplica]) -
 
 
 def _has_successor(replicas: ReplicaManager, hosted: HostedReplica) -> bool:
-    """Whether enough other voters are there to elect one of them."""
+    """Return whether enough other voters are online to elect one of them."""
     voters = hosted.partition.voters
     there = sum(1 for voter in voters if voter != replicas.node_id and replicas.followers.is_there(voter))
     return there > len(voters) // 2 or there == len(voters) - 1 > 0
@@ -291,14 +296,14 @@ class SetVoters:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """Let one of the voters that stay lead."""
+    """Transfer leadership to one of the voters that stay."""
 
     to: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The voters are those that were asked for."""
+    """The voters match the target."""
 
 
 Step = SetVoters | HandOver | Finished
@@ -310,7 +315,7 @@ def next_step(
     target: Sequence[NodeId],
     is_caught_up: Callable[[NodeId], bool],
 ) -> Step | None:
-    """What the leader is to do next, given that its last step is committed; None: wait until somebody caught up."""
+    """Return a reassignment's next step once the last is committed, or None to wait for a replica to catch up."""
     added = [node for node in target if node not in voters]
     if added:
         ready = next((node for node in added if is_caught_up(node)), None)

@@ -1,6 +1,6 @@
-"""Which nodes are heard, in step, and fit to lead: asked once for all partitions, not for each.
+"""Tracks which nodes are alive, in sync and able to lead, once per node instead of once per partition.
 
-A leader is heard by whoever follows it as long as it answers fetches; a follower by its leader as long as it fetches.
+A leader counts as alive while it answers fetches, and a follower while it sends them.
 """
 
 from __future__ import annotations
@@ -24,36 +24,39 @@ from tidegate_core.raft.messages import ReplicaKey, Timing
 from tidegate_wire.identifiers import NodeId, Offset
 
 SWEEP_S: Final = 0.1
-"""Between two looks at which nodes are heard: a tenth of the time after which one is not."""
+"""How often liveness is checked: a tenth of the default election timeout."""
 
 SWEEP_MS_MAX: Final = 200
-"""What one look counts at most as time without a controller: a process that stood still has not listened either."""
+"""The most that one check adds to the time without a controller. A paused process was not listening either."""
 
 DISK_SWEEPS: Final = 5
-"""One look in so many is at the disk too."""
+"""The disk is checked once in this many sweeps."""
 
 HEARD_FACTOR: Final = 1.5
-"""A leader thinks a follower gone after this many election timeouts; others have elected a new leader by then."""
+"""A leader considers a follower dead after this many election timeouts. By then the others have a new leader."""
 
 STUCK_FACTOR: Final = 2.0
 """A disk that finishes no sync of a log for this many election timeouts is stuck. Producers do not wait for that:
 the followers' disks are a majority."""
 
 CUT_OFF_FACTOR: Final = 3.0
-"""A node that hears no controller for this many election timeouts is cut off. An election of another controller takes
-one, and a part of the next where votes are split; a node that turns clients away during those helps nobody."""
+"""A node without contact to a controller for this many election timeouts is isolated.
 
-IN_STEP_MS: Final = 10_000
-"""A follower that had everything at least this recently is in step (Kafka's replica.lag.time.max.ms is 30 s)."""
+Electing a new controller takes one timeout, and part of another after a split vote. Rejecting clients during that time
+would not help them.
+"""
+
+IN_SYNC_MS: Final = 10_000
+"""A follower that was fully caught up this recently is in sync (Kafka's replica.lag.time.max.ms is 30 s)."""
 
 LOOK_S: Final = 0.25
-"""Between two looks at the file system."""
+"""How often the free disk space is read."""
 
 _log = structlog.get_logger()
 
 
-class Watch:
-    """Owned by the replica manager."""
+class HealthMonitor:
+    """Periodically checks the leaders, the followers, the controller and the disk. Owned by the replica manager."""
 
     def __init__(
         self,
@@ -82,7 +85,7 @@ class Watch:
         self.is_disk_stuck = False
 
     def start(self) -> None:
-        """Look from time to time."""
+        """Start the periodic checks."""
         self._task = asyncio.create_task(self._run(), name="watch")
 
     async def close(self) -> None:
@@ -92,13 +95,13 @@ class Watch:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def is_heard(self, follower: NodeId) -> bool:
-        """Whether a follower's node fetched lately."""
+        """Return whether a follower's node has fetched recently."""
         at_ms = self._last_fetch_ms.get(follower)
         return at_ms is not None and self._now_ms() - at_ms <= self._timing.election_timeout_ms
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node has heard no controller, nor been it, for so long that others know better who leads."""
+        """Whether this node has been without a controller for so long that its view of the leaders may be stale."""
         return self._without_controller_ms > self._timing.election_timeout_ms * CUT_OFF_FACTOR
 
     def hears_leader(self, hosted: HostedReplica) -> bool:
@@ -114,7 +117,7 @@ class Watch:
         for number in itertools.count():
             await asyncio.sleep(SWEEP_S)
             if self._now_ms() - looked_ms > SWEEP_MS_MAX:
-                await asyncio.sleep(SWEEP_S)  # it was this node that did not listen: first read what came meanwhile
+                await asyncio.sleep(SWEEP_S)  # this node itself was paused, so first read what has arrived meanwhile
             now_ms = self._now_ms()
             for fetcher in list(self._fetchers.values()):
                 if fetcher.following and now_ms - fetcher.last_answer_ms > self._timing.election_timeout_ms:
@@ -135,7 +138,11 @@ class Watch:
         was_stuck, longest_ms = self.is_disk_stuck, max(self._unsynced_ms.values(), default=0)
         self.is_disk_stuck = longest_ms >= self._timing.election_timeout_ms * STUCK_FACTOR
         if self.is_disk_stuck and not was_stuck:
-            _log.warning("disk_stuck", waited_ms=longest_ms, hint="other nodes lead meanwhile; see the kernel's log")
+            _log.warning(
+                "disk_stuck",
+                waited_ms=longest_ms,
+                hint="other nodes lead its partitions meanwhile; check the kernel log for disk errors",
+            )
         elif was_stuck and not self.is_disk_stuck:
             _log.info("disk_stuck_no_more")
 
@@ -149,7 +156,10 @@ class Watch:
                 "node_cut_off",
                 node_id=self._node_id,
                 reason="a majority of the voters is down, or out of this node's reach",
-                hint="it hears no controller, and turns clients away: start the other nodes, or mend the network",
+                hint=(
+                    "this node can't reach a controller, so it disconnects clients: start the other nodes, or "
+                    "repair the network"
+                ),
             )
         elif was_cut_off and is_heard:
             _log.info("node_cut_off_no_more", node_id=self._node_id)
@@ -167,7 +177,7 @@ class Watch:
                 self._settle(hosted)
 
     def _remind(self, hosted: HostedReplica, now_ms: int) -> None:
-        """Tell voters again who leads that have not fetched since."""
+        """Announce the epoch again to voters that have not fetched in it yet."""
         progress = hosted.replica.progress
         if now_ms - hosted.led_since_ms > self._timing.stagger_ms:
             missing = [voter for voter, known in progress.items() if known.end_offset < 0]
@@ -176,10 +186,10 @@ class Watch:
 
 
 class Followers:
-    """What a leader knows of those that follow it: who is heard, who has everything, who could lead instead."""
+    """Tells a leader which of its followers are alive, in sync, and able to take over."""
 
     def __init__(
-        self, sessions: FollowerSessions, watch: Watch, announcer: Announcer, now_ms: Callable[[], int]
+        self, sessions: FollowerSessions, watch: HealthMonitor, announcer: Announcer, now_ms: Callable[[], int]
     ) -> None:
         self._sessions = sessions
         self._watch = watch
@@ -187,21 +197,21 @@ class Followers:
         self._now_ms = now_ms
 
     def is_heard(self, node: NodeId) -> bool:
-        """Whether a follower's node fetched lately."""
+        """Return whether a follower's node has fetched recently."""
         return self._watch.is_heard(node)
 
     def is_there(self, node: NodeId) -> bool:
-        """Whether a follower's node fetched lately, and its process is not known to be gone since."""
+        """Return whether a follower's node has fetched recently and is not known to have exited since."""
         return self.is_heard(node) and not self._announcer.is_down(node)
 
-    def is_in_step(self, hosted: HostedReplica, node: NodeId) -> bool:
-        """Whether a follower has, or just had, everything."""
+    def is_in_sync(self, hosted: HostedReplica, node: NodeId) -> bool:
+        """Return whether a follower is in sync, which means fully caught up now or recently."""
         progress = hosted.replica.progress.get(node)
         fetched_ms = self._sessions.last_fetch_ms.get(node)
         now_ms = self._now_ms()
-        if progress is None or fetched_ms is None or now_ms - fetched_ms > IN_STEP_MS:
+        if progress is None or fetched_ms is None or now_ms - fetched_ms > IN_SYNC_MS:
             return False
-        has_just_had_all = progress.last_caught_up_ms >= 0 and now_ms - progress.last_caught_up_ms < IN_STEP_MS
+        has_just_had_all = progress.last_caught_up_ms >= 0 and now_ms - progress.last_caught_up_ms < IN_SYNC_MS
         return has_just_had_all or self.has_everything(hosted, node)
 
     def has_everything(self, hosted: HostedReplica, node: NodeId) -> bool:
@@ -210,13 +220,16 @@ class Followers:
         return progress is not None and progress.end_offset >= hosted.partition.log_end_offset
 
     def can_lead(self, hosted: HostedReplica, node: NodeId) -> bool:
-        """Whether a follower is heard, in step, and has room on its disk for more."""
-        return self.is_heard(node) and self.is_in_step(hosted, node) and node not in self._sessions.short
+        """Return whether a follower is alive, is in sync, and has enough disk space."""
+        return self.is_heard(node) and self.is_in_sync(hosted, node) and node not in self._sessions.short
 
 
-class Room:
-    """Of the file system of `directory`. Short below `free_bytes_min`, and until there is twice as much: a node whose
-    disk is just as full as allowed does not take and give leadership in turns. `now_s` is any clock that goes on."""
+class DiskSpace:
+    """Tracks the free space on the file system of `directory`.
+
+    Space counts as short from when it falls below `free_bytes_min` until it is twice that, so that leadership does not
+    flap at the limit. `now_s` is a monotonic clock.
+    """
 
     def __init__(self, directory: Path, free_bytes_min: int, now_s: Callable[[], float]) -> None:
         self._directory = directory
@@ -227,7 +240,7 @@ class Room:
 
     @property
     def is_short(self) -> bool:
-        """Whether less is free than there should be; at most `LOOK_S` old."""
+        """Whether free space is short. The reading is at most `LOOK_S` old."""
         now_s = self._now_s()
         if now_s - self._looked_s >= LOOK_S:
             self._looked_s = now_s
@@ -238,7 +251,7 @@ class Room:
         try:
             free_bytes = shutil.disk_usage(self._directory).free
         except OSError:
-            return  # whoever writes there finds out
+            return  # the next write reports the error
         was_short = self._is_short
         self._is_short = free_bytes < self._free_bytes_min * (2 if was_short else 1)
         if self._is_short and not was_short:
@@ -247,7 +260,7 @@ class Room:
                 directory=str(self._directory),
                 free_bytes=free_bytes,
                 free_bytes_min=self._free_bytes_min,
-                hint="this node leads nothing that a node with more room could lead; free some space",
+                hint="this node passes its leaderships to nodes with more disk space; free some space",
             )
         elif was_short and not self._is_short:
             _log.info("disk_has_room_again", directory=str(self._directory), free_bytes=free_bytes)

@@ -1,7 +1,7 @@
-"""A quorum as operators see and change it: how far the replicas of a partition are, and who votes on the metadata.
+"""Describes a partition's quorum, and changes the metadata's voters.
 
-The controller changes the metadata's voters one at a time (KIP-853). A node that is to vote follows the metadata
-already, as every node does, and becomes a voter once it has all of it. `caretaker` does what is left after a change.
+The controller changes one voter at a time (KIP-853). Every node already follows the metadata, so a new voter only has
+to be fully caught up. `leader_balancer` finishes the work after a change.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
 POLL_S: Final = 0.05
-"""Between two looks at whether a change can begin; it is rare, and waits for disks and elections."""
+"""How often to check whether a change can begin. Changes are rare, and wait for syncs and elections anyway."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +33,7 @@ class ReplicaProgress:
 
     node: NodeId
     end_offset: Offset
-    """Of what it has on its disk; -1 while that is not known."""
+    """The end of its synced log, or -1 if unknown."""
     last_fetch_ms: int
     last_caught_up_ms: int
 
@@ -51,7 +51,7 @@ class QuorumState:
 
 
 def describe_quorum(replicas: ReplicaManager, key: ReplicaKey) -> QuorumState | None:
-    """A partition that this node leads; None if it does not."""
+    """Describe the quorum of a partition, or return None if this node does not lead it."""
     hosted = replicas.hosted(key)
     if hosted is None or not hosted.replica.is_leader:
         return None
@@ -72,7 +72,7 @@ def describe_quorum(replicas: ReplicaManager, key: ReplicaKey) -> QuorumState | 
         def unix(at_ms: int) -> int:
             return -1 if at_ms < 0 else unix_ms - (loop_ms - at_ms)
 
-        # While nothing is new a follower's fetches do not name the partition, and it has all there is.
+        # A follower's fetches omit an idle partition, which means that it is fully caught up.
         fetched_ms = replicas.sessions.last_fetch_ms.get(node, -1)
         has_all = progress.end_offset >= hosted.partition.log_end_offset
         return ReplicaProgress(
@@ -94,17 +94,17 @@ def describe_quorum(replicas: ReplicaManager, key: ReplicaKey) -> QuorumState | 
 
 
 def low_watermark(replicas: ReplicaManager, hosted: HostedReplica) -> Offset:
-    """The lowest log start of the replicas in step, of a partition that this node leads (KIP-107)."""
+    """Return the lowest log start offset among the in-sync replicas of a partition that this node leads (KIP-107)."""
     starts = [hosted.partition.log_start_offset]
     for session in hosted.sessions:
         followed = session.followed.get(hosted.key)
-        if followed is not None and replicas.followers.is_in_step(hosted, session.follower):
+        if followed is not None and replicas.followers.is_in_sync(hosted, session.follower):
             starts.append(followed.log_start_offset)
     return min(starts)
 
 
 class VoterChanges:
-    """Every node has one; `image` says which nodes there are, and which disks they have."""
+    """Adds and removes metadata voters on the controller. `image` supplies the nodes and their directory ids."""
 
     def __init__(self, replicas: ReplicaManager, image: MetadataImage) -> None:
         self._replicas = replicas
@@ -112,15 +112,13 @@ class VoterChanges:
         self._changing = asyncio.Lock()
 
     async def add(self, node: NodeId, directory_id: UUID | None, timeout_s: float, *, awaits_commit: bool) -> None:
-        """Let a node vote that runs as a part of the cluster; `directory_id` is of its disk, None for the one it has.
+        """Make a running node a voter. `directory_id`, if given, must be that of its data directory.
 
-        Raises:
-            KafkaError: DUPLICATE_VOTER, BROKER_ID_NOT_REGISTERED: it votes, or is no node of the cluster.
-                INVALID_VOTER_KEY: it has another disk. REQUEST_TIMED_OUT: it does not catch up, or the change is not
-                committed; the message says which. NOT_CONTROLLER: another node has to do it.
-            PartitionError: the disk failed.
+        Raises KafkaError with DUPLICATE_VOTER, BROKER_ID_NOT_REGISTERED, INVALID_VOTER_KEY (another directory id),
+        NOT_CONTROLLER, or REQUEST_TIMED_OUT (the node has not caught up, or the change is not committed). Raises
+        PartitionError if the disk failed.
         """
-        began_ms = self._replicas.now_ms()  # it has to say something after that: two voters can't do without one
+        began_ms = self._replicas.now_ms()  # the node must fetch after this, because a quorum of two needs both
         async with self._turn(timeout_s, f"node {node} has not caught up with the metadata"):
             while True:
                 hosted = self._led()
@@ -147,12 +145,10 @@ class VoterChanges:
             )
 
     async def remove(self, node: NodeId, directory_id: UUID | None, timeout_s: float) -> None:
-        """Let a node vote no more, which may be gone for good, or be the controller itself; it stays in the cluster.
+        """Remove a voter, which may be dead or be the controller itself. The node stays in the cluster.
 
-        Raises:
-            KafkaError: VOTER_NOT_FOUND: it does not vote, or has another disk. POLICY_VIOLATION: it is the last one,
-                or too few of the others are there to go on without it. REQUEST_TIMED_OUT, NOT_CONTROLLER: as `add`.
-            PartitionError: the disk failed.
+        Raises KafkaError with VOTER_NOT_FOUND, with POLICY_VIOLATION if too few in-sync voters would remain, or with
+        REQUEST_TIMED_OUT or NOT_CONTROLLER as `add` does. Raises PartitionError if the disk failed.
         """
         async with self._turn(timeout_s, "the change before is not committed"):
             while True:
@@ -177,19 +173,19 @@ class VoterChanges:
         there = [
             voter
             for voter in remaining
-            if voter == me or (followers.is_there(voter) and followers.is_in_step(hosted, voter))
+            if voter == me or (followers.is_there(voter) and followers.is_in_sync(hosted, voter))
         ]
         if len(there) <= len(remaining) // 2:
             raise KafkaError(
                 ErrorCode.policy_violation,
-                f"without node {node} there would be {len(remaining)} voters, and {len(there)} of them are in step: "
-                "add one first, or bring one back",
+                f"without node {node} there would be {len(remaining)} voters, and only {len(there)} of them are "
+                "in sync: add one first, or bring one back",
             )
 
     def _led(self) -> HostedReplica:
         hosted = self._replicas.hosted(METADATA_KEY)
         if hosted is None or not self._replicas.is_controller():
-            raise KafkaError(ErrorCode.not_controller, "another node is the controller, or nobody is just now")
+            raise KafkaError(ErrorCode.not_controller, "this node is not the controller")
         return hosted
 
     async def _change(self, hosted: HostedReplica, voters: tuple[NodeId, ...], *, awaits_commit: bool) -> None:
@@ -204,12 +200,13 @@ class VoterChanges:
             await partition.committed(partition.log_end_offset)
         except NotLeader as error:
             raise KafkaError(
-                ErrorCode.request_timed_out, "written, and not committed yet; look at the voters before trying again"
+                ErrorCode.request_timed_out,
+                "the change was written but is not committed yet; check the voters before trying again",
             ) from error
 
     @asynccontextmanager
     async def _turn(self, timeout_s: float, else_what: str) -> AsyncIterator[None]:
-        """One change after the other."""
+        """Serialize voter changes."""
         try:
             async with asyncio.timeout(timeout_s), self._changing:
                 yield

@@ -1,7 +1,7 @@
-"""Brings the replicas on this node's disk in line with the metadata: makes, configures and deletes them.
+"""Creates, configures and deletes this node's replicas so that they match the metadata.
 
-Nothing is made or deleted on the word of metadata that may be old: before this node has applied all there was at its
-start, it only serves what it has. And nothing is deleted because the metadata does not know it.
+Nothing is created or deleted based on metadata that may be stale: until the node has caught up after its start, it only
+serves what it has. A directory is never deleted just because the metadata does not mention it.
 """
 
 from __future__ import annotations
@@ -23,21 +23,24 @@ from tidegate_core.raft.messages import BeginEpoch, ReplicaKey, Role, VoteState
 from tidegate_wire.identifiers import LeaderEpoch
 
 BUSY_S: Final = 0.01
-"""How long the loop may be kept from other things at once while replicas are made."""
+"""The longest that creating replicas may block the event loop at a time."""
 
 _log = structlog.get_logger()
 
 
 class Reconciler:
-    """Called by one task, one time after the other."""
+    """Reconciles the replicas on disk with the metadata. Calls must not overlap."""
 
     def __init__(self, replicas: ReplicaManager, logs: LogManager, votes: VoteStore) -> None:
         self._replicas = replicas
         self._logs = logs
         self._votes = votes
         self._loop = asyncio.get_running_loop()
-        self._was_in_line = False
-        """Whether all replicas were there once, as of this start: one that is missing after that is a new one."""
+        self._was_reconciled = False
+        """Whether a reconciliation has succeeded since startup.
+
+        A replica that is missing after that is new, not lost.
+        """
         self._reported: set[ReplicaKey] = set()
 
     async def reconcile(
@@ -47,20 +50,20 @@ class Reconciler:
         *,
         is_complete: bool,
     ) -> bool:
-        """Make the replicas on the disk those that the metadata gives this node; says whether they are.
+        """Make the replicas on disk match the metadata, and return whether they do.
 
-        `is_gone` says of which partitions the metadata knows that they have no replica here, or none anywhere;
-        `is_complete` whether the metadata is all there was when this node started.
+        `is_gone` says whether a partition is known to be deleted or to have no replica here. `is_complete` says whether
+        the node has caught up with the metadata since it started.
         """
         replicas = self._replicas
         began_s = self._loop.time()
-        is_in_line = is_complete
+        is_reconciled = is_complete
         for (topic, index), want in wanted.items():
             hosted = replicas.hosted(want.key)
             if hosted is None and is_complete:
                 hosted = self._make(topic, index, want, is_gone)
             if hosted is None:
-                is_in_line = False
+                is_reconciled = False
                 continue
             self._reported.discard(want.key)
             replicas.adopt(topic, index, hosted.partition)
@@ -68,14 +71,14 @@ class Reconciler:
                 hosted.partition.log.config = want.config
                 if want.config.erased:
                     self._logs.hasten_upkeep()
-            if self._loop.time() - began_s > BUSY_S:  # each one that is made waits for the disk: let others in between
+            if self._loop.time() - began_s > BUSY_S:  # creating a replica waits for the disk, so yield to other tasks
                 await asyncio.sleep(0)
                 began_s = self._loop.time()
         if is_complete:
             self._remove(wanted, is_gone)
-            self._was_in_line = True
+            self._was_reconciled = True
         await self._note_alone(wanted)
-        return is_in_line
+        return is_reconciled
 
     # --- making
 
@@ -93,13 +96,13 @@ class Reconciler:
                 self._reported.add(want.key)
                 _log.error("replica_not_made", topic=topic, partition=index, error=str(error))
             return None
-        is_new = self._was_in_line or is_alone
+        is_new = self._was_reconciled or is_alone
         hosted = self._replicas.host(partition, is_new=not want.is_learner, is_lost=not is_new)
         self._follow_known_leader(hosted)
         return hosted
 
     def _follow_known_leader(self, hosted: HostedReplica) -> None:
-        """A leader may have said that it leads before there was a replica here to hear it."""
+        """Follow a leader that announced itself before this replica existed."""
         leadership = self._replicas.leaders.get(hosted.key)
         if leadership is not None and leadership.leader != self._replicas.node_id:
             begin = BeginEpoch(leadership.leader, leadership.epoch)
@@ -107,7 +110,7 @@ class Reconciler:
             self._replicas.settle(hosted)
 
     def _clear_the_way(self, topic: str, index: int, is_gone: Callable[[ReplicaKey], bool]) -> None:
-        """A topic of this name was deleted, and its directory may still be there."""
+        """Remove a directory that a deleted topic of the same name left."""
         old = self._logs.partitions.get((topic, index))
         if old is None:
             return
@@ -119,7 +122,7 @@ class Reconciler:
         self._delete(topic, index, old.key)
 
     async def _note_alone(self, wanted: Mapping[tuple[str, int], WantedReplica]) -> None:
-        """Remember of replicas without any other that they were there: should one vanish, it must not begin anew."""
+        """Record that sole replicas exist, so that one that vanishes is not silently recreated empty."""
         node_id = self._replicas.node_id
         made = {
             want.key: VoteState(LeaderEpoch(0))

@@ -1,4 +1,4 @@
-"""What a node does on finding that a disk was put back, its own or that of another node (docs/adr/0023)."""
+"""Handles the discovery that this node's disk, or another node's, was rolled back (docs/adr/0023)."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import BatchHeader, iter_batches
 
 COPY_BYTES: Final = 1024 * 1024
-"""Of diverged records, read at once."""
+"""How much of the diverged records is read at a time."""
 
 _log = structlog.get_logger()
 
 
 class RollbackDetector:
-    """Owned by the replica manager, whose `halt` takes a replica's say, and whose `settle` ends its step."""
+    """Reacts to rolled-back disks. `halt` takes a replica out of elections, and `settle` ends a replica's step."""
 
     def __init__(
         self,
@@ -33,15 +33,15 @@ class RollbackDetector:
         halt: Callable[[HostedReplica], None],
     ) -> None:
         self.times_found = 0
-        """How often this node's disk was found to be a copy, or to lack what it had confirmed, since the start."""
+        """How often since startup this node's disk was found to be a copy or to lack acknowledged records."""
         self.records_diverged = 0
-        """Committed here, missing at a later leader, and put into files of their own, since the start."""
+        """How many locally committed records a later leader lacked since startup. They are saved in separate files."""
         self._hosted = hosted
         self._settle = settle
         self._halt = halt
 
     def report(self, evidence: str) -> None:
-        """This node's disk is from the past."""
+        """Log and count the evidence that this node's disk was rolled back."""
         self.times_found += 1
         _log.warning(
             "disk_from_the_past",
@@ -50,7 +50,10 @@ class RollbackDetector:
         )
 
     def found_behind(self, hosted: HostedReplica) -> None:
-        """The leader says that a replica has less than it had confirmed: so may the others, whose leaders are gone."""
+        """Handle a leader's report that a replica has lost acknowledged records.
+
+        The node's other replicas may have lost some too, so their votes are restricted as well.
+        """
         if not hosted.replica.may_vote:
             return
         partition = hosted.partition
@@ -62,10 +65,10 @@ class RollbackDetector:
                 self._settle(one)
 
     def may_truncate(self, hosted: HostedReplica, offset: Offset) -> bool:
-        """Whether a log may be cut where its leader's leaves it. Before what is committed, other disks lost something.
+        """Return whether a log may be truncated where it diverges from the leader's.
 
-        Raises:
-            PartitionError: what would be cut has to be kept, and can't be.
+        Divergence within the committed prefix means that other disks lost records, so those records are saved first.
+        Raises PartitionError if they can't be saved.
         """
         partition, sealed = hosted.partition, hosted.sealed
         where = {"topic": partition.topic, "partition": partition.index, "leader": hosted.replica.leader}
@@ -84,16 +87,18 @@ class RollbackDetector:
                 diverges_at=offset,
                 records=sealed.offset - offset,
                 kept_in=str(path),
-                hint="another node's disk was put back; docs/how-to/cluster.md says how to produce these records again",
+                hint=(
+                    "another node's disk was rolled back; docs/how-to/diverged-records.md shows how to produce "
+                    "these records again"
+                ),
             )
         return True
 
 
 def _keep_diverged(partition: Partition, offset: Offset) -> Path:
-    """Copy the batches from `offset` on, which are about to be cut, into a file in the data directory; returns it.
+    """Copy the batches from `offset` on into a file in the data directory, and return its path.
 
-    Raises:
-        PartitionError: they can't be read or written.
+    Raises PartitionError if they can't be read or written.
     """
     directory = partition.log.directory
     path = directory.with_name(f"{partition.key.topic_id}-{partition.index}-{partition.last_epoch}-{offset}.diverged")

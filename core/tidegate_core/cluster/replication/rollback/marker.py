@@ -1,13 +1,13 @@
-"""The file `seal`, by which a node notices at its start that its data directory is from the past (docs/adr/0023).
+"""Keeps the file `seal`, with which a starting node detects a rolled-back data directory (docs/adr/0023).
 
-Raft trusts a disk to keep what it confirmed. One that was put back from a backup has forgotten records and votes, and
-could help to elect a leader that lacks them. So the seal names
+Raft assumes that a disk keeps what it acknowledged. A disk that was restored from a backup has lost records and votes,
+and could help to elect a leader that lacks them. So the file records:
 
-- an empty file beside it (`seal.0` and `seal.1` in turn) and that file's ctime, which no program can copy;
-- how much of each shared log was committed and on this disk.
+- the ctime of an empty file beside it (`seal.0` and `seal.1` in turn), which no program can copy;
+- how much of each replicated log was committed and on this disk.
 
-With them go the feature levels that other nodes showed last, which have to be known while those are down.
-It is written anew every few seconds while that changes, and when the node stops. JSON, format version 1.
+It also records the last feature level of each other node, which is needed while that node is down. It is rewritten
+every few seconds while its content changes, and at shutdown. The format is JSON, version 1.
 """
 
 from __future__ import annotations
@@ -34,25 +34,25 @@ from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 FORMAT_VERSION: Final = 1
 
 DOUBT_POLL_S: Final = 0.1
-"""Between two looks at whether all doubts of the start are saved; once in the life of a disk."""
+"""How often to check whether all replicas have saved their restricted voting state. Needed only after a rollback."""
 
 SEAL_INTERVAL_S: Final = 10.0
-"""Between two seals while records are committed: each takes four syncs."""
+"""How often the file is rewritten while records are being committed. Each rewrite takes four syncs."""
 
 _log = structlog.get_logger()
 
 
 class RollbackMarker:
-    """Of one data directory; used by one thread at a time."""
+    """The `seal` file of one data directory. Only one thread may use it at a time."""
 
     def __init__(self, directory: Path) -> None:
-        """Read it. A directory without one is new, or of a node that shares nothing, and is trusted."""
+        """Read the file. A directory without one is trusted, because it is new or has no replicated logs."""
         self._path = directory / "seal"
         self._turn = 0
         self.committed: dict[ReplicaKey, Committed] = {}
         self.feature_levels: dict[NodeId, int] = {}
         self.is_broken = False
-        """The files are not those that the node wrote, but copies, of which nobody knows the age."""
+        """Whether the directory's files are copies of unknown age, instead of those that the node wrote."""
         if not self._path.exists():
             return
         try:
@@ -68,11 +68,7 @@ class RollbackMarker:
             self.is_broken = True
 
     def renew(self, committed: Mapping[ReplicaKey, Committed], feature_levels: Mapping[NodeId, int]) -> None:
-        """Write a new seal; a crash leaves the old one or the new one, whole.
-
-        Raises:
-            OSError: one of the two stands.
-        """
+        """Rewrite the file atomically. On a crash or OSError, either the old or the new version remains."""
         turn = 1 - self._turn
         mark = self._mark(turn)
         mark.unlink(missing_ok=True)
@@ -89,14 +85,15 @@ class RollbackMarker:
         replace_file(self._path, json.dumps(sealed).encode(), durable=True)
         self._turn, self.committed, self.feature_levels = turn, dict(committed), dict(feature_levels)
         self.is_broken = False
-        self._mark(1 - turn).unlink(missing_ok=True)  # or an older seal that is copied over this one would hold
+        # otherwise an older `seal` that is copied over this one would be valid
+        self._mark(1 - turn).unlink(missing_ok=True)
 
     def _mark(self, turn: int) -> Path:
         return self._path.with_suffix(f".{turn}")
 
 
 class RollbackMarkerWriter:
-    """Keeps the seal up to date while the node runs. Owned by the replica manager."""
+    """Keeps the `seal` file up to date while the node runs. Owned by the replica manager."""
 
     def __init__(
         self, node_id: NodeId, seal: RollbackMarker, hosted: Mapping[ReplicaKey, HostedReplica], votes: VoteStore
@@ -110,24 +107,24 @@ class RollbackMarkerWriter:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin; all replicas on the disk are hosted by now."""
+        """Start the updates. All replicas on disk must be hosted first."""
         self._task = asyncio.create_task(self._run(), name="seal")
 
     async def close(self) -> None:
-        """Write the last seal."""
+        """Write the file one last time."""
         self._is_closed = True
         self._is_due.set()
         if self._task is not None:
             await self._task
 
     def note_level(self, node: NodeId, level: int) -> None:
-        """A node showed its feature level."""
+        """Record the feature level that a node has announced."""
         if self.feature_levels.get(node) != level:
             self.feature_levels[node] = level
             self._is_due.set()
 
     async def _run(self) -> None:
-        # Once every replica's doubt is on the disk, the next start need not doubt them all again.
+        # Wait until every replica has saved its restricted state, so that renewing the file forgets nothing.
         while not all(map(self._is_doubt_saved, self._hosted.values())):
             if self._is_closed:
                 return
@@ -161,5 +158,5 @@ class RollbackMarkerWriter:
 
 
 def changed_ns(path: Path) -> int:
-    """When the kernel last saw the file made or changed."""
+    """Return the file's ctime."""
     return path.stat().st_ctime_ns

@@ -1,7 +1,7 @@
-"""The bytes of the nodes' messages: a version, the kind of message, its fields. Record batches are not copied.
+"""Encodes and decodes peer messages as a version, a kind and fields, without copying record batches.
 
-Replication goes through `ReplicaFetch` and `ReplicaFetched` all the time, so these two are packed by hand; for the rest
-being plain is worth more.
+`ReplicaFetch` and `ReplicaFetched` are on the hot path, so they are packed by hand. The others are written field by
+field, for clarity.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ NOBODY: Final = -1
 """A node id where there is none."""
 
 VERSION: Final = 1
-"""Nodes of one cluster run versions that understand each other's messages; another version is refused."""
+"""The version of the peer protocol. Messages of any other version are refused."""
 
 PeerMessage = PeerRequest | PeerResponse
 
@@ -79,13 +79,9 @@ def encode(message: PeerMessage) -> list[bytes | memoryview]:
 
 
 def decode(body: memoryview) -> PeerMessage:
-    """Read what `encode` made.
-
-    Raises:
-        MessageError: it is something else.
-    """
+    """Decode the output of `encode`. Raise MessageError if it is malformed."""
     if len(body) < _HEAD.size:
-        raise MessageError("a message of a node is cut")
+        raise MessageError("a peer message is truncated")
     version, kind = _HEAD.unpack_from(body)
     if version != VERSION:
         raise MessageError(f"a node speaks version {version} of the cluster's protocol, this one version {VERSION}")
@@ -150,7 +146,7 @@ def _decode_fetch(body: memoryview) -> ReplicaFetch:
         ]
         forgotten = [key_of(key) for (key,) in _KEY_READ.iter_unpack(body[end:])]
     except struct.error as error:
-        raise MessageError(f"a fetch of a replica is cut: {error}") from error
+        raise MessageError(f"a replica fetch is truncated: {error}") from error
     return ReplicaFetch(session, number, wait_ms, bytes_max, bool(is_short), positions, forgotten)
 
 
@@ -217,7 +213,7 @@ def _decode_fetched(body: memoryview) -> ReplicaFetched:
             raise MessageError(f"{len(body) - at} bytes follow the answer to a replica's fetch")
         return ReplicaFetched(_CODES[error], replicas)
     except struct.error as failure:
-        raise MessageError(f"the answer to a replica's fetch is cut: {failure}") from failure
+        raise MessageError(f"the response to a replica fetch is truncated: {failure}") from failure
     except KeyError as failure:
         raise MessageError(f"there is no error code {failure}") from failure
 
@@ -483,7 +479,7 @@ def _read_moved(reader: FieldReader) -> Moved:
 def _write_forward(writer: FieldWriter, message: Forward) -> None:
     writer.text(message.host)
     writer.data(message.frame)
-    if message.principal:  # a node that knows no ACLs would take it for a mistake
+    if message.principal:  # a node without ACL support would reject the field
         writer.text(message.principal)
 
 
@@ -493,7 +489,7 @@ def _read_forward(reader: FieldReader) -> Forward:
 
 
 def _write_nothing(_writer: FieldWriter, _message: object) -> None:
-    """The kind of message says it all."""
+    """Write nothing, because the message has no fields."""
 
 
 def _write_refused(writer: FieldWriter, message: Refused) -> None:

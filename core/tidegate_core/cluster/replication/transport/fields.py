@@ -1,4 +1,4 @@
-"""The fields that the nodes' messages are made of: numbers, strings, lists and the keys of replicas."""
+"""Reads and writes the fields of peer messages: numbers, strings, lists and replica keys."""
 
 from __future__ import annotations
 
@@ -21,13 +21,16 @@ _UUID_BYTES: Final = 16
 KEY: Final = struct.Struct(">16si")
 
 KEYS_REMEMBERED: Final = 16_384
-"""Making a UUID takes longer than reading all the rest of a replica's position. More partitions than two nodes have in
-common; about 300 bytes each."""
+"""The size of the key cache, at about 300 bytes per key.
+
+Creating a UUID takes longer than decoding the rest of a replica's position. The cache holds more partitions than two
+nodes share.
+"""
 
 
 @lru_cache(KEYS_REMEMBERED)
 def key_of(key: bytes) -> ReplicaKey:
-    """What `FieldWriter.key` wrote."""
+    """Decode a key that `FieldWriter.key` wrote."""
     topic_id, partition = KEY.unpack(key)
     return ReplicaKey(UUID(bytes=topic_id), partition)
 
@@ -63,30 +66,26 @@ class FieldWriter:
         self.buffers.append(KEY.pack(key.topic_id.bytes, key.partition))
 
     def data(self, value: bytes | memoryview) -> None:
-        """Bytes behind their length."""
+        """Write length-prefixed bytes."""
         self.buffers.append(_INT32.pack(len(value)))
         self.buffers.append(value)
 
     def text(self, value: str | None) -> None:
-        """A string behind its length; -1 is None."""
+        """Write a length-prefixed string. A length of -1 means None."""
         if value is None:
             self.int32(-1)
         else:
             self.data(value.encode())
 
     def each(self, values: Sequence[T], write: Callable[[T], None]) -> None:
-        """A list behind its length."""
+        """Write a length-prefixed list."""
         self.int32(len(values))
         for value in values:
             write(value)
 
 
 class FieldReader:
-    """Reads what a `FieldWriter` wrote.
-
-    Raises (each method):
-        MessageError: the bytes end before the field does, or can't be one.
-    """
+    """Reads what a `FieldWriter` wrote. Every method raises MessageError for a truncated or invalid field."""
 
     def __init__(self, frame: memoryview) -> None:
         self._frame = frame
@@ -139,11 +138,11 @@ class FieldReader:
         return key_of(bytes(self.take(KEY.size)))
 
     def data(self) -> memoryview:
-        """Bytes behind their length."""
+        """Read length-prefixed bytes."""
         return self.take(self.int32())
 
     def text(self) -> str | None:
-        """A string behind its length; -1 is None."""
+        """Read a length-prefixed string. A length of -1 means None."""
         size = self.int32()
         if size == -1:
             return None
@@ -160,7 +159,7 @@ class FieldReader:
         return text
 
     def each(self, read: Callable[[], T]) -> tuple[T, ...]:
-        """A list behind its length."""
+        """Read a length-prefixed list."""
         count = self.int32()
         if not 0 <= count <= len(self._frame) - self._at:
             raise MessageError(f"a list of {count} where {len(self._frame) - self._at} bytes are left")
@@ -172,6 +171,6 @@ class FieldReader:
         return self._at == len(self._frame)
 
     def end(self) -> None:
-        """Nothing may follow."""
+        """Raise MessageError if any bytes remain."""
         if not self.is_at_end:
             raise MessageError(f"{len(self._frame) - self._at} bytes follow the message")

@@ -1,6 +1,6 @@
-"""What the nodes of a cluster say to each other, beside what clients say: requests and their answers.
+"""Defines the requests and responses that core nodes exchange.
 
-All go through the port that clients use, in Kafka frames of the private API key `PEER_API`; `codec` has the bytes.
+They use the clients' port, in Kafka frames with the private API key `PEER_API`. `codec` encodes them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
 PEER_API: Final = 32_000
-"""Far above Kafka's own keys; it is not among the versions that clients are told."""
+"""Far above Kafka's own API keys, and not advertised to clients."""
 
 METADATA_KEY: Final = ReplicaKey(UUID(int=1), 0)
 """The partition of `__cluster_metadata`, whose topic id is fixed, as in Kafka."""
@@ -26,11 +26,11 @@ HIDES_CONTROL_RECORDS: Final = 2
 """From this feature level on, a node leaves control records out of the offsets that clients see."""
 
 FEATURE_LEVEL: Final = 2
-"""Of this version; the first one has 1. What a level brings is used once all nodes that it concerns have it."""
+"""This version's feature level. The first release has level 1. A feature is used once all affected nodes have it."""
 
 
 class Channel(IntEnum):
-    """A connection to a node is used for one kind of request, so that none waits behind another kind."""
+    """A kind of request. Each kind has its own connections, so that it never queues after another kind."""
 
     CONTROL = 0
     """Votes and announcements: answered at once."""
@@ -42,26 +42,26 @@ class Channel(IntEnum):
 
 NO_OFFSET: Final = Offset(-1)
 
-# The first words of a node that starts.
+# Bootstrap.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """Who starts. A node whose data directory is still empty has no cluster id."""
+    """Introduces a starting node. It has no cluster id if its data directory is empty."""
 
     cluster_id: str | None
     node_id: NodeId
     directory_id: UUID
-    """Made with the data directory: a wiped disk comes back with another one."""
+    """Created with the data directory, so a wiped disk has a new one."""
     incarnation: UUID
     """Made at each start of the process."""
     voters: Sequence[NodeId]
-    """Of the metadata quorum, as this node was told them: where it looks for its cluster."""
+    """The node's configured voters, where it looks for its cluster."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """Who answers."""
+    """The response to a Hello, which identifies the responding node."""
 
     cluster_id: str | None
     node_id: NodeId
@@ -70,7 +70,7 @@ class Welcome:
     founders: Sequence[tuple[NodeId, UUID]]
     """The metadata voters that the cluster began with, and their directory ids; empty while it has not begun."""
     voters: Sequence[NodeId] = ()
-    """Those of today; empty while this node does not know what is committed."""
+    """The current voters. Empty until this node has caught up with the metadata."""
 
 
 # Elections: for many partitions at once.
@@ -85,7 +85,7 @@ class Votes:
 
 @dataclass(frozen=True, slots=True)
 class VoteAnswers:
-    """In the order of the requests; None where the node has no such replica (yet)."""
+    """The responses in request order. None stands for a replica that the node does not host (yet)."""
 
     answers: Sequence[tuple[ReplicaKey, VoteResponse | None]]
 
@@ -106,7 +106,7 @@ class EndEpochs:
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """Who leads a partition, and which replicas are in step; said by the leader to all nodes, the newest epoch wins."""
+    """A partition's leader and in-sync replicas. The leader announces it to all nodes, and the newest epoch wins."""
 
     key: ReplicaKey
     epoch: LeaderEpoch
@@ -117,28 +117,28 @@ class Leadership:
 
 @dataclass(frozen=True, slots=True)
 class Leaderships:
-    """Partitions that the sender leads: those of which there is news.
+    """Announces changes in the partitions that the sender leads.
 
-    A node that has not heard of all others, since it just started or thought the sender gone, refuses them
-    (`fetch_session_id_not_found`): then the sender begins again.
+    A node that lacks the full list, because it has restarted or considered the sender dead, refuses this with
+    `fetch_session_id_not_found`. The sender then sends the full list.
     """
 
     leaderships: Sequence[Leadership]
     begins: bool = False
-    """The sender says all that it leads, in this message and those that follow."""
+    """Whether this message starts the sender's full list, which may continue in later messages."""
     address: Address | None = None
-    """Where the sender is reached: a node that has no metadata yet knows it from nobody else."""
+    """The sender's address. A node without metadata has no other way to learn it."""
     feature_level: int = FEATURE_LEVEL
-    """Of the sender; told only with `begins`."""
+    """The sender's feature level. It is sent only with `begins`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """Heard; there is nothing to say."""
+    """An empty acknowledgement."""
 
 
-# Replication. A session is one follower's fetches from one leader, incremental as in KIP-227.
-# Its four messages are made for every record, and frozen ones take three times as long to make.
+# Replication. A session holds one follower's incremental fetches from one leader, as in KIP-227. These four classes are
+# not frozen, because they are created for every record and frozen ones take three times as long.
 
 
 @dataclass(slots=True)
@@ -150,31 +150,31 @@ class FollowerPosition:
     """The epoch in which it follows."""
     offset: Offset
     last_epoch: LeaderEpoch
-    """Of the batch before `offset`; -1 if there is none."""
+    """The epoch of the batch before `offset`, or -1 if there is none."""
     log_start_offset: Offset
 
 
 @dataclass(slots=True)
 class ReplicaFetch:
-    """Positions that changed since the last request of the session, all of them in its first one."""
+    """A follower's fetch, with the positions that changed. The first request of a session has all positions."""
 
     session: int
     number: int
-    """0 begins the session, each next request has the next number."""
+    """The request's sequence number. 0 starts the session."""
     wait_ms: int
     bytes_max: int
     is_short: bool
-    """Whether the follower's disk has no room to lead."""
+    """Whether the follower has too little disk space to lead."""
     positions: Sequence[FollowerPosition]
     forgotten: Sequence[ReplicaKey] = ()
-    """No longer followed here, or, with a position, followed anew: what was said of them before may not be known."""
+    """Partitions whose session state the leader must drop. One that also has a position is followed afresh."""
 
 
 @dataclass(slots=True)
 class FetchedReplica:
-    """News of one partition. With an error, `epoch` and `leader` say whom to follow, if that is known.
+    """The changes of one partition. With an error, `epoch` and `leader` name the leader to follow, if known.
 
-    `offset_out_of_range`: the follower has less than it confirmed before, and is to say its position once more.
+    `offset_out_of_range` means that the follower has less than it acknowledged earlier, and must resend its position.
     """
 
     key: ReplicaKey
@@ -185,9 +185,9 @@ class FetchedReplica:
     """-1 while the leader has not committed a record of its epoch."""
     log_start_offset: Offset
     diverging: tuple[LeaderEpoch, Offset] | None = None
-    """Where the leader's log leaves the follower's: the largest common epoch, and where that ends at the leader."""
+    """Where the two logs diverge: the largest common epoch, and its end offset in the leader's log."""
     snapshot_offset: Offset = NO_OFFSET
-    """Not -1: the leader has nothing so old; take its snapshot and go on from this offset."""
+    """Unless -1, the leader has deleted the requested records. Fetch its snapshot and continue from this offset."""
     buffers: Sequence[bytes | memoryview] = field(default=())
     """Whole record batches, back to back."""
 
@@ -213,11 +213,11 @@ class SnapshotFetch:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFetched:
-    """A piece of it."""
+    """One chunk of a snapshot."""
 
     error: ErrorCode
     size_bytes: int
-    """Of the whole snapshot."""
+    """The size of the whole snapshot."""
     piece: bytes | memoryview
 
 
@@ -233,7 +233,7 @@ class ElectPreferred:
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """A node is there, and tells where clients reach it."""
+    """Registers a node and its addresses with the controller."""
 
     node_id: NodeId
     directory_id: UUID
@@ -258,9 +258,9 @@ class Forward:
 
     frame: bytes | memoryview
     host: str
-    """The client's."""
+    """The client's host."""
     principal: str = ""
-    """Whose ACLs count; empty for who may do everything."""
+    """The client's principal. Empty for a client that may do everything."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +272,7 @@ class Forwarded:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Instead of any other answer: what was asked can't be done, and why."""
+    """The error response to any request, with the reason."""
 
     error: ErrorCode
     reason: str

@@ -1,7 +1,7 @@
-"""Speaks to other nodes: one connection for each node and kind of request, opened when it is needed.
+"""Sends requests to other nodes, with connections per node and channel that are opened on demand.
 
-Every request says in its header's client id who sends it (`PeerName`) and whom it asks, so that nothing depends on what
-was said before on the same connection, and no node votes for another one whose address it has.
+The client id of every request names its sender (`PeerName`) and its intended receiver. So a request does not depend on
+earlier ones on the connection, and a node never votes in place of another whose address it has taken over.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 REQUESTS_MAX: Final = 1000
-"""Waiting for their answers on one connection; more are refused, since the node is not there."""
+"""The most unanswered requests on one connection. More are refused, because the node is evidently unresponsive."""
 
 CONNECT_TIMEOUT_MS: Final = 2_000
-"""For a connection; a node behind a broken link does not even refuse."""
+"""The connect timeout. Across a broken link, a connection is not even refused."""
 
 FORWARD_CONNECTIONS: Final = 4
-"""To one node: an answer of the controller may take seconds, and a connection's requests are answered in turn."""
+"""Forwarding connections per node. The controller may take seconds, and each connection is answered in order."""
 
 TLS_FAILURE_AGAIN_S: Final = 60.0
-"""After this long it is logged again that a node and this one do not believe each other's certificates."""
+"""How often a TLS failure with the same node is logged again."""
 
 NODE_ID_MAX: Final = 2**31 - 1
 
@@ -52,8 +52,10 @@ class PeerError(TidegateError):
 
 
 class PeerUnreachable(PeerError):  # noqa: N818  # named for what happened
-    """There is no connection to the node. `is_down`: its address refuses, so no process is there. `was_sent`: the
-    connection broke after the request was written to it, so it may have been carried out.
+    """The node can't be reached.
+
+    `is_down` means that the connection was refused, so no process runs there. `was_sent` means that the connection
+    broke after the request was written, so it may have been carried out.
     """
 
     def __init__(self, message: str, *, is_down: bool, was_sent: bool = False) -> None:
@@ -67,7 +69,7 @@ class PeerTimeout(PeerError):  # noqa: N818
 
 
 class PeerRefused(PeerError):  # noqa: N818
-    """The node answered that it will not."""
+    """The node refused the request."""
 
     def __init__(self, error: ErrorCode, reason: str) -> None:
         super().__init__(reason)
@@ -75,32 +77,28 @@ class PeerRefused(PeerError):  # noqa: N818
 
 
 class PeerNetwork(Protocol):
-    """How a node speaks to the others."""
+    """The interface for sending requests to other nodes."""
 
     async def request(self, node: NodeId, lane: Channel, message: PeerRequest, timeout_s: float) -> PeerResponse:
-        """Ask `node`, and return its answer.
-
-        Raises:
-            PeerUnreachable, PeerTimeout, PeerRefused: there is none.
-        """
+        """Send a request to `node` and return its response, or raise a `PeerError`."""
 
     def set_addresses(self, addresses: Mapping[NodeId, Address]) -> None:
-        """Where the nodes are."""
+        """Set the nodes' addresses."""
 
     async def close(self) -> None:
         """Close all connections."""
 
 
 class PeerHandler(Protocol):
-    """How a node answers the others."""
+    """The interface for answering other nodes."""
 
     async def handle(self, sender: NodeId, message: PeerRequest) -> PeerResponse:
-        """Answer `sender`, who is a node of the same cluster, unless the message is a Hello."""
+        """Answer `sender`, which belongs to this cluster unless the message is a Hello."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerName:
-    """Who sends a request."""
+    """Identifies the sender of a request."""
 
     node_id: NodeId
     directory_id: UUID
@@ -113,11 +111,7 @@ class PeerName:
 
     @classmethod
     def parse(cls, client_id: str) -> tuple[PeerName, NodeId]:
-        """Read a client id: who sends the request, and whom it asks.
-
-        Raises:
-            MessageError: it is not one of a node.
-        """
+        """Return the sender and the intended receiver in a client id. Raise MessageError if it is not a node's."""
         kind, _, rest = client_id.partition("/")
         try:
             sender, asked, directory_id, cluster_id = rest.split("/", 3) if kind == _NODE else [""]
@@ -134,11 +128,11 @@ def _node_id(text: str) -> NodeId:
 
 
 _Key = tuple[NodeId, Channel, int]
-"""The node, what it is asked, and which of the connections for that."""
+"""Identifies a connection: the node, the channel, and the connection's number within the channel."""
 
 
 class TcpPeerNetwork:
-    """The real network, in TLS with an `identity`. `name` may be set anew when the node learns of its cluster."""
+    """Sends peer requests over TCP, with TLS if there is an `identity`."""
 
     def __init__(self, name: PeerName, identity: TlsIdentity | None = None) -> None:
         self._name = name
@@ -154,22 +148,18 @@ class TcpPeerNetwork:
         """What was logged last of a node, and when (loop's clock)."""
 
     def set_name(self, name: PeerName) -> None:
-        """Who this node is, in every request from now on."""
+        """Set the name that this node sends, for example after it has joined a cluster."""
         self._name = name
         self._client_ids.clear()
 
     def set_addresses(self, addresses: Mapping[NodeId, Address]) -> None:
-        """Where the nodes are; connections to another address than before are closed."""
+        """Set the nodes' addresses, and close the connections to addresses that changed."""
         moved = {node for node, address in self._addresses.items() if addresses.get(node) != address}
         self._addresses = dict(addresses)
         self._pool.drop(key for key in self._pool.known() if key[0] in moved)
 
     async def request(self, node: NodeId, lane: Channel, message: PeerRequest, timeout_s: float) -> PeerResponse:
-        """Ask `node`, and return its answer.
-
-        Raises:
-            PeerUnreachable, PeerTimeout, PeerRefused: there is none.
-        """
+        """Send a request to `node` and return its response, or raise a `PeerError`."""
         key = node, lane, 0
         if lane is Channel.FORWARD:
             key = min(((node, lane, number) for number in range(FORWARD_CONNECTIONS)), key=self._asking.__getitem__)
@@ -210,11 +200,11 @@ class TcpPeerNetwork:
         return answer
 
     def _give_up(self, key: _Key, timeout_s: float) -> None:
-        """End a connection on which nothing came either: what was asked on it would be answered one day, in turn."""
+        """Close a connection that was silent during a timeout, because new requests would queue after the old ones."""
         connection, now_s = self._pool.ready(key), asyncio.get_running_loop().time()
         if (
             connection is not None and now_s - connection.heard_at >= timeout_s / 2
-        ):  # a part may have gone in connecting
+        ):  # connecting may have used part of the timeout
             connection.close(CoreUnreachable(f"it was silent for {timeout_s} s"))
 
     async def _connect(self, key: _Key) -> KafkaConnection:
@@ -224,7 +214,7 @@ class TcpPeerNetwork:
         return await KafkaConnection.open(address, self._options)
 
     def _unreachable(self, node: NodeId, error: CoreUnreachable, *, was_sent: bool) -> PeerUnreachable:
-        """A failure of TLS is logged, once in a while: it is tried again and again."""
+        """Build the error for a failed connection. Log TLS failures at a limited rate, since they repeat."""
         reason, now_s = error.tls_failure, asyncio.get_running_loop().time()
         said, said_s = self._tls_failures.get(node, ("", 0.0))
         if reason and (reason != said or now_s - said_s > TLS_FAILURE_AGAIN_S):
