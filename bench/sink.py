@@ -19,7 +19,7 @@ from bench.report import Measurement, Skipped
 from tidegate import Consumer
 from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, encode_rows
 
-EVENTS = 200_000
+EVENTS = 100_000
 DEVICES = 100
 ROWS_PER_TRANSACTION = 20_000
 ROUNDS = 3
