@@ -17,7 +17,7 @@ from tests.support.postgres import Postgres, postgres_programs, query, row_count
 
 from bench.report import Measurement, Skipped
 from tidegate import Consumer
-from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, encode_rows
+from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, RowEncoder
 
 EVENTS = 100_000
 DEVICES = 100
@@ -61,7 +61,7 @@ def _produce(core: Core, stream: str) -> None:
 
 async def _encoded_rows(core: Core, stream: str) -> list[bytes]:
     async with Consumer(stream, core=core.address, until_end=True) as consumer:
-        return encode_rows([event async for event in consumer])[0]
+        return RowEncoder().encode([event async for event in consumer])
 
 
 def _sink_rate(core: Core, stream: str, dsn: str, directory: Path) -> float:
@@ -74,7 +74,7 @@ def _sink_rate(core: Core, stream: str, dsn: str, directory: Path) -> float:
                 statement = "SELECT coalesce(sum(next_offset), -1) FROM readings_offsets"
                 while connection.execute(statement).fetchall()[0][0] < offsets:
                     assert process.running(), process.output()
-                    time.sleep(0.01)
+                    time.sleep(0.04)
                 return time.perf_counter()
 
             began_s = wait_for(0)

@@ -59,7 +59,8 @@ async def assert_stores_hostile_events(dsn):
     events = hostile_events()
     async with opened(dsn) as target:
         await target.write(batch_of(events))
-    rows = query(dsn, "SELECT payload, json IS NOT NULL, device FROM readings ORDER BY receive_time")
+    rows = query(dsn, "SELECT payload, json IS NOT NULL, device, id FROM readings ORDER BY receive_time")
+    assert [row[3] for row in rows] == [one.id for one in events]
     assert [row[0] for row in rows] == [one.payload for one in events]
     assert [row[0] for row in rows[: len(PAYLOADS)] if row[1]] == STORABLE_JSON
     assert {name.replace("\0", "\\x00") for name in NAMES} <= {row[2] for row in rows}

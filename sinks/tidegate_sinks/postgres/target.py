@@ -19,7 +19,7 @@ from psycopg import errors
 
 from tidegate import Event, StreamPartition
 from tidegate_sinks.postgres.database import Connection, Database, reason_of
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, SeriesKey, encode_rows
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, SeriesKey
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset, global_host
@@ -233,7 +233,9 @@ class PostgresTarget:
             await self._copy(connection, _COPY_TO_STAGING, events, with_json=with_json)
             cursor = await connection.execute(self._schema.statement(_INSERT_NEW))
             new_ids = {row[0] for row in await cursor.fetchall()}
-            _, last_rows = encode_rows((event for event in events if event.id in new_ids), with_json=with_json)
+            encoder = RowEncoder(with_json=with_json)
+            encoder.encode(event for event in events if event.id in new_ids)
+            last_rows = encoder.last_rows
             inserted = cursor.rowcount
             self._expects_duplicates = inserted < len(events)
         else:
@@ -246,16 +248,14 @@ class PostgresTarget:
         self, connection: Connection, template: str, events: Sequence[Event], *, with_json: bool
     ) -> dict[SeriesKey, bytes]:
         """COPY the events, and return the last row of each edge, stream, device and topic."""
-        last_rows: dict[SeriesKey, bytes] = {}
+        encoder = RowEncoder(with_json=with_json)
         async with connection.cursor().copy(self._schema.statement(template)) as copy:
             await copy.write(COPY_HEADER)
             for start in range(0, len(events), _CHUNK_EVENTS):
-                rows, last_of_chunk = encode_rows(events[start : start + _CHUNK_EVENTS], with_json=with_json)
-                last_rows |= last_of_chunk
-                await copy.write(b"".join(rows))
+                await copy.write(b"".join(encoder.encode(events[start : start + _CHUNK_EVENTS])))
                 await asyncio.sleep(0)
             await copy.write(COPY_TRAILER)
-        return last_rows
+        return encoder.last_rows
 
     async def _update_last_values(self, connection: Connection, rows: Iterable[bytes]) -> None:
         async with connection.cursor().copy(self._schema.statement(_COPY_TO_STAGING)) as copy:
