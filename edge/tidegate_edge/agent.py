@@ -14,6 +14,7 @@ from tidegate_broker import MqttEndpoint
 from tidegate_edge.commands.downlink import Downlink, Handler
 from tidegate_edge.devices.access import DeviceAccess, device_access
 from tidegate_edge.devices.broker_store import BrokerStore
+from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.devices.uplink_topics import publish_uplink_topics
@@ -160,6 +161,7 @@ class Agent:
             rules=rules,
         )
         endpoint.restore(kept)
+        store.on_arrivals = SparkplugCertificates(endpoint).take
         self._devices.restore(kept["devices"])
         for name, access in rules.items():
             if access is not None:

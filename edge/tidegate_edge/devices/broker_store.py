@@ -105,6 +105,8 @@ class BrokerStore:
     ) -> None:
         self.applied: dict[str, Applied] = {}
         """What each device last said of its wanted settings."""
+        self.on_arrivals: Callable[[Sequence[Arrival]], None] = lambda _arrivals: None
+        """Called with each group of events before it is stored."""
         self._unkept: Changes = {}
         self._warnings = Warnings()
         self._downlink = downlink
@@ -192,6 +194,7 @@ class BrokerStore:
     async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Host`."""
         now_ms = time.time_ns() // 1_000_000
+        self.on_arrivals(arrivals)
         events = self._router.events(arrivals, now_ms)
         if self.screening.policies:
             await self._append_screened(events, receipts, now_ms)

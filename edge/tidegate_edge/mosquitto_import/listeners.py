@@ -29,7 +29,7 @@ _MISSING: Final = {
 _FILE_PLUGINS: Final = {"mosquitto_acl_file": "acl_file", "mosquitto_password_file": "password_file"}
 _HARMLESS_PLUGINS: Final = {
     "mosquitto_persist_sqlite": "an edge always keeps its state in data_dir; the plugin's database is not read",
-    "mosquitto_sparkplug_aware": "an edge does not republish birth messages below $sparkplug/certificates/",
+    "mosquitto_sparkplug_aware": "an edge always retains birth messages below $sparkplug/certificates/",
 }
 
 

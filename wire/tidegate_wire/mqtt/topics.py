@@ -9,6 +9,7 @@ from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, Prot
 from tidegate_wire.mqtt.primitives import decode_utf8, decode_without_controls
 
 SHARE_PREFIX: Final = "$share/"
+_BROKERS_PREFIXES: Final = ("$SYS/broker/", "$sparkplug/certificates/", SHARE_PREFIX)
 _BRIDGE_STATE: Final = ("$SYS", "broker", "connection", "+", "state")
 _WILDCARDS: Final = ("+", "#")
 
@@ -69,7 +70,7 @@ class TopicNames:
 
 def is_the_brokers(name: str) -> bool:
     """Whether no client may publish on a topic (section 4.7.2). mosquitto's bridges tell their state below `$SYS`."""
-    return name.startswith(("$SYS/broker/", SHARE_PREFIX)) and not filter_matches(_BRIDGE_STATE, name.split("/"))
+    return name.startswith(_BROKERS_PREFIXES) and not filter_matches(_BRIDGE_STATE, name.split("/"))
 
 
 def check_topic_name(name: str) -> None:
