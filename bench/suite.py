@@ -22,6 +22,7 @@ from bench import (
     puback,
     restart,
     sdk,
+    sink,
     startup,
     wear,
 )
@@ -31,7 +32,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, fanout, drain, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
-        *(latency, commands, sdk, startup, memory, monitor),
+        *(latency, commands, sdk, sink, startup, memory, monitor),
     )
 }
 """Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of, and
