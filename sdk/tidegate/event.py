@@ -17,12 +17,17 @@ from tidegate_wire.sparkplug.message import Context, SparkplugError
 from tidegate_wire.sparkplug.message import Message as SparkplugMessage
 from tidegate_wire.sparkplug.topics import parse_topic
 from tidegate_wire.uplink.event import (
+    HEADER_CLIENT,
     HEADER_CLOCK,
     HEADER_CONTENT_TYPE,
     HEADER_EDGE,
+    HEADER_EXPIRY,
     HEADER_RECEIVED,
+    HEADER_RETAIN,
     HEADER_SEQUENCE,
     HEADER_TOPIC,
+    HEADER_WILL,
+    MQTT_HEADERS,
     property_name,
 )
 
@@ -32,7 +37,8 @@ if TYPE_CHECKING:
 Header = tuple[str, bytes | None]
 
 _OWN_HEADERS: Final = frozenset(
-    {HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE, HEADER_CLOCK}
+    {HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE, HEADER_CLOCK, HEADER_CLIENT}
+    | MQTT_HEADERS
 )
 _DIGITS_MAX: Final = len(str(2**63))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -68,7 +74,7 @@ class Event:
     offset: int
     """The event's position in its partition, from 0."""
     device: str
-    """The MQTT client id of the device (the record's key; bytes that are not UTF-8 show as `\\xNN`)."""
+    """The record's key: the MQTT client id, or what `device_topic` found. Bytes that are not UTF-8 show as `\\xNN`."""
     event_time_ms: int
     """When it happened, in ms since the Unix epoch (the record's timestamp)."""
     payload: bytes
@@ -118,6 +124,26 @@ class Event:
         headers: Any = self.headers
         value: bytes | None = (headers.by_name or headers.index_by_name()).get(HEADER_TOPIC)
         return value.decode("utf-8", "backslashreplace") if value else ""
+
+    @property
+    def client_id(self) -> str:
+        """The MQTT client that published it. This differs from `device` only in a stream with `device_topic`."""
+        return self._own_header(HEADER_CLIENT).decode(errors="backslashreplace") or self.device
+
+    @property
+    def retained(self) -> bool:
+        """Whether it was published with the retain flag."""
+        return self._own_header(HEADER_RETAIN) == b"1"
+
+    @property
+    def is_will(self) -> bool:
+        """Whether it is the will of a client whose connection was lost."""
+        return self._own_header(HEADER_WILL) == b"1"
+
+    @property
+    def expiry_s(self) -> int | None:
+        """The MQTT 5 Message Expiry Interval, counted from `receive_time`. Tidegate delivers the event regardless."""
+        return _number(self._own_header(HEADER_EXPIRY))
 
     @property
     def content_type(self) -> str | None:
