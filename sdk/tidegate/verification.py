@@ -1,16 +1,18 @@
-"""What devices published and had acknowledged, against what a consumer read: lost, duplicated, out of order.
+"""Compares what devices published with what a consumer read, and finds lost, duplicated and reordered events.
 
-Without I/O. An event is named by (device, sequence). Memory grows with the devices and the gaps in their sequences, not
-with the events.
+It does no I/O. An event is identified by its edge, device and sequence. Memory grows with the devices and with the gaps
+in their sequences, not with the events.
 """
 
 from __future__ import annotations
 
 import json
 from bisect import bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 from tidegate.damage import Damage
 from tidegate_wire.ledger import LedgerEntry
@@ -139,12 +141,19 @@ class Verdict:
     read: int
     """Events of the ledger that were read, each counted once."""
     lost: int
+    """Acknowledged events that were neither read nor filtered."""
     duplicated: int
     """Readings beyond the first of an event."""
     out_of_order: int
     """First readings of an event after a higher sequence of its device, in the same partition."""
     not_in_ledger: int
     """Events read that the ledger does not know: other devices', or not a simulated device's at all."""
+    filtered: int = 0
+    """Acknowledged events that were not read, and that their edge counts as filtered."""
+    in_loss_records: int = 0
+    """Of the lost events, how many are covered by their edge's loss records."""
+    guessed_devices: int = 0
+    """Devices whose name occurs at several edges, and that were paired with the edge that fits their ledger best."""
     lost_examples: tuple[LostEvent, ...] = ()
     duplicated_examples: tuple[DuplicatedEvent, ...] = ()
     out_of_order_examples: tuple[MisplacedEvent, ...] = ()
@@ -153,65 +162,54 @@ class Verdict:
 
     @property
     def holds(self) -> bool:
-        """Whether every acknowledged event was read, once, and in order."""
+        """Whether every acknowledged event that was not filtered was read, once, and in order."""
         return not (self.lost or self.duplicated or self.out_of_order)
+
+    @property
+    def is_accounted_for(self) -> bool:
+        """The same, except that an event may be in a loss record instead."""
+        return not (self.lost - self.in_loss_records or self.duplicated or self.out_of_order)
 
     def to_json(self) -> str:
         """All of it as one JSON object."""
-        return json.dumps(asdict(self) | {"holds": self.holds})
+        return json.dumps(asdict(self) | {"holds": self.holds, "is_accounted_for": self.is_accounted_for})
 
 
 @dataclass(slots=True)
-class _Device:
+class _Sent:
+    """What a ledger says of one device."""
+
     published: SequenceSet = field(default_factory=SequenceSet)
     acknowledged: SequenceSet = field(default_factory=SequenceSet)
+
+
+@dataclass(slots=True)
+class _Reading:
+    """The events of one device name that were read."""
+
     read: SequenceSet = field(default_factory=SequenceSet)
+    count: int = 0
+    out_of_order: int = 0
     highest: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
     """For each (stream, partition) the highest sequence read, and its offset."""
+    duplicated_examples: list[DuplicatedEvent] = field(default_factory=list)
+    out_of_order_examples: list[MisplacedEvent] = field(default_factory=list)
 
-
-class Verification:
-    """Feed it the whole ledger, then all that was read, partition by partition in offset order; then ask."""
-
-    def __init__(self) -> None:
-        self._devices: dict[str, _Device] = {}
-        self.damage: tuple[Damage, ...] = ()
-        self._duplicated = 0
-        self._out_of_order = 0
-        self._not_in_ledger = 0
-        self._duplicated_examples: list[DuplicatedEvent] = []
-        self._out_of_order_examples: list[MisplacedEvent] = []
-
-    def add_ledger_entry(self, entry: LedgerEntry) -> None:
-        """One line of a ledger; an acknowledged event was published, whether or not that line survived."""
-        device = self._devices.get(entry.device)
-        if device is None:
-            device = self._devices[entry.device] = _Device()
-        device.published.add(entry.sequence)
-        if entry.state == "acknowledged":
-            device.acknowledged.add(entry.sequence)
-
-    def add_read(self, payload: bytes, stream: str, partition: int, offset: int) -> None:
-        """One event that was read; its name stands in the payload's keys `device` and `sequence`."""
-        name, sequence = _event_name(payload)
-        device = self._devices.get(name)
-        if device is None or sequence not in device.published:
-            self._not_in_ledger += 1
-            return
-        if not device.read.add(sequence):
-            self._duplicated += 1
-            if len(self._duplicated_examples) < EXAMPLES_MAX:
-                self._duplicated_examples.append(
+    def add(self, name: str, sequence: int, stream: str, partition: int, offset: int) -> None:
+        self.count += 1
+        if not self.read.add(sequence):
+            if len(self.duplicated_examples) < EXAMPLES_MAX:
+                self.duplicated_examples.append(
                     DuplicatedEvent(device=name, sequence=sequence, stream=stream, partition=partition, offset=offset)
                 )
             return
-        highest, highest_offset = device.highest.get((stream, partition), (-1, -1))
+        highest, highest_offset = self.highest.get((stream, partition), (-1, -1))
         if sequence > highest:
-            device.highest[stream, partition] = (sequence, offset)
+            self.highest[stream, partition] = (sequence, offset)
             return
-        self._out_of_order += 1
-        if len(self._out_of_order_examples) < EXAMPLES_MAX:
-            self._out_of_order_examples.append(
+        self.out_of_order += 1
+        if len(self.out_of_order_examples) < EXAMPLES_MAX:
+            self.out_of_order_examples.append(
                 MisplacedEvent(
                     device=name,
                     sequence=sequence,
@@ -223,32 +221,141 @@ class Verification:
                 )
             )
 
+
+class _Device(NamedTuple):
+    """One device: what it sent, what was read of it, and through which edges."""
+
+    name: str
+    sent: _Sent
+    reading: _Reading
+    edges: tuple[str, ...]
+    is_guessed: bool = False
+
+
+@dataclass(slots=True)
+class _Namesakes:
+    """All devices that have one name."""
+
+    by_ledger: defaultdict[tuple[str, str], _Sent] = field(default_factory=lambda: defaultdict(_Sent))
+    """The key is the ledger's edge if that is known, and otherwise the ledger's name."""
+    by_edge: defaultdict[str, _Reading] = field(default_factory=lambda: defaultdict(_Reading))
+    all_sent: _Sent = field(default_factory=_Sent)
+    all_read: _Reading = field(default_factory=_Reading)
+
+    def devices(self, name: str) -> list[_Device]:
+        """Tell the devices apart, and pair each with an edge."""
+        known = {edge: sent for (edge, _), sent in self.by_ledger.items() if edge}
+        if not known and self._is_one_device():
+            return [_Device(name, self.all_sent, self.all_read, tuple(self.by_edge))]
+        devices = [_Device(name, sent, self.by_edge.get(edge, _Reading()), (edge,)) for edge, sent in known.items()]
+        unpaired = {ledger: sent for (edge, ledger), sent in self.by_ledger.items() if not edge}
+        readings = {edge: reading for edge, reading in self.by_edge.items() if edge not in known}
+        fits = [(_misfit(unpaired[one], readings[edge]), one, edge) for one in unpaired for edge in readings]
+        for _, ledger, edge in sorted(fits):
+            if ledger in unpaired and edge in readings:
+                devices.append(_Device(name, unpaired.pop(ledger), readings.pop(edge), (edge,), is_guessed=True))
+        return devices + [_Device(name, sent, _Reading(), (), is_guessed=True) for sent in unpaired.values()]
+
+    def _is_one_device(self) -> bool:
+        """A device can continue in another ledger or at another edge, but it sends its first event only once."""
+        first = self.all_sent.published.firsts[0]
+        ledgers = sum(first in sent.published for sent in self.by_ledger.values())
+        return ledgers == 1 and sum(first in reading.read for reading in self.by_edge.values()) <= 1
+
+
+def _misfit(sent: _Sent, reading: _Reading) -> int:
+    return len(sent.acknowledged.missing_from(reading.read)) + len(reading.read.missing_from(sent.published))
+
+
+class Verification:
+    """Give it all ledgers, then all that was read, each partition in offset order. Then ask for the verdict.
+
+    Edges report filtered and dropped events as counts, so the missing events of each edge are compared with its counts.
+    """
+
+    def __init__(self) -> None:
+        self.damage: tuple[Damage, ...] = ()
+        self._names: defaultdict[str, _Namesakes] = defaultdict(_Namesakes)
+        self._events = 0
+        self._filtered: Counter[tuple[str, str]] = Counter()
+        self._recorded: Counter[tuple[str, str]] = Counter()
+        """Both are keyed by edge and device. An empty device stands for any."""
+
+    def add_ledger_entry(self, entry: LedgerEntry, ledger: str = "", edge: str = "") -> None:
+        """Add one line of a ledger, whose devices published to `edge` if that is given."""
+        namesakes = self._names[entry.device]
+        for sent in (namesakes.all_sent, namesakes.by_ledger[edge, "" if edge else ledger]):
+            sent.published.add(entry.sequence)  # an acknowledged event was published, even if that line is missing
+            if entry.state == "acknowledged":
+                sent.acknowledged.add(entry.sequence)
+
+    def add_read(self, payload: bytes, stream: str, partition: int, offset: int, edge: str = "") -> None:
+        """Add one event that was read. The payload's keys `device` and `sequence` identify it within its edge."""
+        self._events += 1
+        name, sequence = _event_name(payload)
+        namesakes = self._names.get(name)
+        if namesakes is not None and sequence in namesakes.all_sent.published:
+            namesakes.all_read.add(name, sequence, stream, partition, offset)
+            namesakes.by_edge[edge].add(name, sequence, stream, partition, offset)
+
+    def set_filtered(self, edge: str, count: int) -> None:
+        """Note how many events of the verified streams an edge has filtered, by its latest status report."""
+        self._filtered[edge, ""] = count
+
+    def add_loss(self, edge: str, count: int, device: str = "") -> None:
+        """Add a loss record of one of the verified streams."""
+        self._recorded[edge, device] += count
+
     def verdict(self) -> Verdict:
         """What the comparison has found so far."""
-        published = acknowledged = read = lost = 0
+        devices = [device for name in sorted(self._names) for device in self._names[name].devices(name)]
+        filtered_left, recorded_left = self._filtered.copy(), self._recorded.copy()
+        some_edges = sorted(
+            {edge for one in devices for edge in one.edges} or {edge for edge, _ in filtered_left + recorded_left}
+        )
+        lost = filtered = recorded = 0
         lost_examples: list[LostEvent] = []
-        for name in sorted(self._devices):
-            device = self._devices[name]
-            published += len(device.published)
-            acknowledged += len(device.acknowledged)
-            read += len(device.read)
-            missing = device.acknowledged.missing_from(device.read)
-            lost += len(missing)
-            room = EXAMPLES_MAX - len(lost_examples)
-            lost_examples += [LostEvent(device=name, sequence=number) for number, _ in zip(missing, range(room))]  # noqa: B905 # one of the two is longer
+        for name, sent, reading, edges, _ in devices:
+            missing = sent.acknowledged.missing_from(reading.read)
+            sources = [(edge, device) for device in (name, "") for edge in edges or some_edges]
+            # Loss records are used first, so that a surplus of filtered events can't hide a recorded loss.
+            own_recorded = _take(recorded_left, sources, len(missing))
+            own_filtered = _take(filtered_left, sources, len(missing) - own_recorded)
+            lost += len(missing) - own_filtered
+            filtered += own_filtered
+            recorded += own_recorded
+            if not own_filtered:  # otherwise nobody knows which of the missing events are lost
+                examples = islice(missing, EXAMPLES_MAX - len(lost_examples))
+                lost_examples += [LostEvent(device=name, sequence=number) for number in examples]
+        readings = [one.reading for one in devices]
+        read = sum(len(one.reading.read) - len(one.reading.read.missing_from(one.sent.published)) for one in devices)
+        duplicated = sum(reading.count - len(reading.read) for reading in readings)
         return Verdict(
-            published=published,
-            acknowledged=acknowledged,
+            published=sum(len(one.sent.published) for one in devices),
+            acknowledged=sum(len(one.sent.acknowledged) for one in devices),
             read=read,
             lost=lost,
-            duplicated=self._duplicated,
-            out_of_order=self._out_of_order,
-            not_in_ledger=self._not_in_ledger,
+            duplicated=duplicated,
+            out_of_order=sum(reading.out_of_order for reading in readings),
+            not_in_ledger=self._events - read - duplicated,
+            filtered=filtered,
+            in_loss_records=recorded,
+            guessed_devices=sum(one.is_guessed for one in devices),
             lost_examples=tuple(lost_examples),
-            duplicated_examples=tuple(self._duplicated_examples),
-            out_of_order_examples=tuple(self._out_of_order_examples),
+            duplicated_examples=tuple([e for one in readings for e in one.duplicated_examples][:EXAMPLES_MAX]),
+            out_of_order_examples=tuple([e for one in readings for e in one.out_of_order_examples][:EXAMPLES_MAX]),
             damage=self.damage,
         )
+
+
+def _take(counts: Counter[tuple[str, str]], keys: list[tuple[str, str]], wanted: int) -> int:
+    """Subtract up to `wanted` from the counts of these keys, and return how much there was."""
+    taken = 0
+    for key in keys:
+        if share := min(counts[key], wanted - taken):
+            counts[key] -= share
+            taken += share
+    return taken
 
 
 def _event_name(payload: bytes) -> tuple[str, int]:

@@ -259,3 +259,44 @@ def _first_readings(read: list[Reading], known: set[tuple[str, int]]) -> set[int
         if (device, sequence) in known:
             firsts.setdefault((device, sequence), index)
     return set(firsts.values())
+
+
+def at_sites(ledgers, read, *, names_edges=False):
+    """Both arguments give, for each site, the sequences of its device `d`."""
+    verification = Verification()
+    for edge, sequences in ledgers.items():
+        for sequence in sequences:
+            verification.add_ledger_entry(LedgerEntry("d", sequence, "acknowledged"), edge, edge * names_edges)
+    for edge, sequences in read.items():
+        for sequence in sequences:
+            verification.add_read(payload("d", sequence), "telemetry", 0, sequence, edge)
+    return verification
+
+
+@pytest.mark.parametrize("names_edges", [False, True])
+def test_devices_of_one_name_at_two_sites_are_neither_duplicates_nor_cover_for_each_other(names_edges):
+    both = {"north": [1, 2, 3], "south": [1, 2, 3, 4]}
+    verdict = at_sites(both, both, names_edges=names_edges).verdict()
+    assert (verdict.holds, verdict.read, verdict.guessed_devices) == (True, 7, 0 if names_edges else 2)
+    assert at_sites(both, both | {"north": [1, 3]}, names_edges=names_edges).verdict().lost == 1
+    assert at_sites(both, {"south": both["south"]}, names_edges=names_edges).verdict().lost == 3
+    verdict = at_sites({"north": both["north"]}, both, names_edges=names_edges).verdict()
+    assert (verdict.holds, verdict.read, verdict.not_in_ledger) == (True, 3, 4)
+
+
+def test_a_device_that_continues_in_another_ledger_and_at_another_edge_is_one_device():
+    verdict = at_sites({"a": [1, 2], "b": [3, 4]}, {"old": [1, 2, 3], "new": [3, 4]}).verdict()
+    assert (verdict.read, verdict.lost, verdict.duplicated) == (4, 0, 1)
+
+
+def test_missing_events_are_explained_only_by_the_counts_of_their_own_edge_and_device():
+    verification = at_sites({"north": range(1, 11)}, {"north": [1, 5]})
+    verification.set_filtered("south", 100)
+    verification.add_loss("south", 100)
+    verification.add_loss("north", 100, "another device")
+    verification.set_filtered("north", 5)
+    verification.add_loss("north", 2)
+    verdict = verification.verdict()
+    assert (verdict.filtered, verdict.lost, verdict.in_loss_records, verdict.is_accounted_for) == (5, 3, 2, False)
+    verification.add_loss("north", 1, "d")
+    assert (verification.verdict().is_accounted_for, verification.verdict().holds) == (True, False)
