@@ -227,6 +227,7 @@ class Gateway:
         once: bool = False,
         answer: bool = False,
         topic: str = "",
+        retain: bool = False,
         id: str | None = None,  # noqa: A002 # as the record calls it
     ) -> Sent:
         """Return when the core has the command.
@@ -239,6 +240,8 @@ class Gateway:
             once: In doubt give it up, rather than deliver it again.
             answer: It ends with the device's answer, not with its PUBACK.
             topic: Where the device listens, if not on its command topic; a rule of the edge has to allow it.
+            retain: The edge publishes it on `topic` as a retained message, so devices that subscribe later get it too.
+                `device` must be `"*"` or None. An empty payload removes the retained message.
             id: Sent again to an edge under the same id, it is the same command. By default a random one.
 
         Raises:
@@ -250,8 +253,11 @@ class Gateway:
         names = (edges,) if isinstance(edges, str) else tuple(dict.fromkeys(edges))
         if not names:
             raise ConfigError("edges: there is none to send to")
+        if retain and device == ALL:
+            device = None
         sent = Sent(self, secrets.token_hex(10) if id is None else id, names, device or "", may_be_old=id is not None)
         fields = partial(Command, id=sent.id, topic=topic, expires_s=expires_s, once=bool(once), answer=bool(answer))
+        fields = partial(fields, retain=bool(retain))
         try:
             data = payload_bytes(payload)
             commands = [fields(edge=edge, device=device or "", payload=data, sender=self._sender) for edge in names]

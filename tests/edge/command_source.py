@@ -72,7 +72,7 @@ class CommandSource:
 
 
 @asynccontextmanager
-async def commanded_edge(monkeypatch, source, data_dir):
+async def commanded_edge(monkeypatch, source, data_dir, **more_settings):
     """Run a whole edge. Its uplink leads to a port of the test that refuses connections, and counts as up."""
 
     class AttachedAgent(Agent):
@@ -86,7 +86,9 @@ async def commanded_edge(monkeypatch, source, data_dir):
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         uplink = f"mqtt://127.0.0.1:{refusing.getsockname()[1]}"
-        settings = EdgeSettings(id=EDGE, listen="127.0.0.1:0", uplink=uplink, data_dir=data_dir, disk_free_bytes_min=0)
+        settings = EdgeSettings(
+            id=EDGE, listen="127.0.0.1:0", uplink=uplink, data_dir=data_dir, disk_free_bytes_min=0, **more_settings
+        )
         starts, source.task = source.starts, asyncio.create_task(service.run(settings))
         try:
             await until(lambda: source.starts > starts or source.task.done(), "the edge has started")

@@ -1,15 +1,18 @@
 """Commands in a running edge: which subscriptions they reach, and which clock makes them expire."""
 
 import asyncio
+import shutil
 import time
 
 import pytest
 
 from tests.edge.command_source import command_source, commanded_edge
 from tests.support.device import Device
+from tidegate_edge.settings import CommandRule
 from tidegate_runtime import boot_clock
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
-from tidegate_wire.uplink.commands import Status
+from tidegate_wire.uplink.commands import Command, Status
+from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 YEAR_S = 365 * 86_400
 
@@ -77,3 +80,38 @@ async def test_after_a_reboot_a_command_waits_until_a_bridge_tells_the_time(tmp_
                     await asyncio.to_thread(device.receive, Publish, 0.3)
                 source.connect()
                 assert (await source.outcome(command)).status is Status.EXPIRED
+
+
+async def test_a_retained_command_is_on_disk_when_it_ends_and_reaches_later_subscribers(tmp_path, monkeypatch):
+    rules = (CommandRule(topics=("heating/#",)), CommandRule(devices=("lamp-*",), topics=("lights/#",)))
+    settings = {"commands": rules, "retained_messages_max": 2}
+    async with command_source() as source:
+        async with commanded_edge(monkeypatch, source, tmp_path / "data", **settings):
+            steps = [("heating/a", b"20"), ("heating/a", b"21"), ("heating/0", b"5"), ("heating/c", b"too many")]
+            steps += [("heating/0", b""), ("lights/a", b"only for lamps"), ("doors/a", b"no rule")]
+            commands = [source.send("", topic=topic, payload=payload, retain=True) for topic, payload in steps]
+            assert [(await source.outcome(one)).ok for one in commands] == [True, True, True, False, True, False, False]
+            assert source.agent.running.log.stats.events == 0
+            shutil.copytree(tmp_path / "data", tmp_path / "after a crash")
+        source.is_online = False
+        async with commanded_edge(monkeypatch, source, tmp_path / "after a crash", **settings):
+            assert source.agent.running.endpoint.stats.retained_now == 1
+            with Device(source.port, "valve") as device:
+                await asyncio.to_thread(subscribe, device, "#")
+                assert await asyncio.to_thread(take, device) == b"21"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"device": "valve"},
+        {"topic": ""},
+        {"topic": "$SYS/x"},
+        {"topic": "tidegate/x"},
+        {"once": True},
+        {"answer": True},
+    ],
+)
+def test_what_cannot_be_retained_is_refused_by_the_sender(fields):
+    with pytest.raises(UplinkMessageError, match="'retain'"):
+        Command(**{"edge": "e", "device": "", "id": "c", "topic": "a", "retain": True} | fields)

@@ -182,6 +182,22 @@ class MqttEndpoint:
         self._server.publish(ReceivedMessage("", topic, payload, qos, retain), now_s)
         self._server.flush()
 
+    async def publish_retained(self, message: ReceivedMessage) -> bool:
+        """Publish and retain a message as if its client id had sent it, without appending it.
+
+        Returns once it is on disk, or at once if the disk has no room. The result is False if a limit kept it from
+        being retained.
+        """
+        not_retained = self.stats.retained_dropped
+        self._server.publish(replace(message, retain=True), asyncio.get_running_loop().time())
+        is_retained = self.stats.retained_dropped == not_retained
+        self._server.flush()
+        self._start()
+        while self._host.can_keep and (pending := [task for task in self._keeping if not task.done()]):
+            if not (await asyncio.wait(pending, timeout=_TICK_S))[1]:
+                break
+        return is_retained
+
     @property
     def sessions(self) -> Mapping[str, Session]:
         """By client id, connected or not; a view, to be read only."""

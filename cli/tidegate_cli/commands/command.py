@@ -32,6 +32,7 @@ Examples:
   tidegate command send plant-7 valve-3 '{"open": true}' --core 127.0.0.1:9092
   tidegate command send plant-7,plant-8 '*' reboot --once --wait 0 --core 127.0.0.1:9092
   tidegate command send '*' - hello --topic ping --core 127.0.0.1:9092
+  tidegate command send plant-7 '*' 21.5 --topic heating/setpoint --retain --core 127.0.0.1:9092
 
 Send a command, and print how it ends. Exit codes: 0 delivered or answered, 3 still on its way, 4 expired or refused.
 """
@@ -70,6 +71,9 @@ def send(  # one for each option
     once: Annotated[bool, typer.Option("--once", help="In doubt give it up, not deliver it again.")] = False,
     answer: Annotated[bool, typer.Option("--answer", help="It ends with the device's answer.")] = False,
     topic: Annotated[str, typer.Option(help="Where the device listens, if not on its command topic.")] = "",
+    retain: Annotated[
+        bool, typer.Option("--retain", help="Retain it on --topic for devices that connect later; DEVICE is *.")
+    ] = False,
     name: Annotated[str | None, typer.Option("--id", help="With the same id it is the same command.")] = None,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for its end; 0 prints only its id.")] = 30.0,
     channel: Channel = "",
@@ -83,7 +87,9 @@ def send(  # one for each option
     async def run(gateway: Gateway, data: bytes) -> bool:
         async with gateway:
             to = edges.split(",") if "," in edges else edges, None if device == "-" else device
-            sent = await gateway.send(*to, data, expires_s=expires_s, once=once, answer=answer, topic=topic, id=name)
+            sent = await gateway.send(
+                *to, data, expires_s=expires_s, once=once, answer=answer, topic=topic, retain=retain, id=name
+            )
             if wait:
                 await _print_ends(gateway, sent, wait, as_json=as_json)
             else:

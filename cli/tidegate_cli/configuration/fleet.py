@@ -146,7 +146,7 @@ class Site:
 
     def take(self, command: Command, outcomes: Iterable[Outcome]) -> None:
         """The site's commands, in the order in which they were sent."""
-        if command.device or command.topic != SETTINGS_HANDLER:
+        if command.device or command.retain or command.topic != SETTINGS_HANDLER:
             return
         end = next((outcome for outcome in outcomes if outcome.final), None)
         with suppress(UplinkMessageError):  # somebody else's, and the edge has told them

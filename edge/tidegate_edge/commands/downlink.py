@@ -62,6 +62,12 @@ HANG_UPS_MAX: Final = 3
 """After so many connections in a row that ended over a poll, events get a while without: some brokers refuse so."""
 _SPACE_LOOK_S: Final = 0.05
 _CLOCK_KEY: Final = "bridge_clock"
+_RETAINING_CLIENT: Final = "$commands"
+"""Retained commands are charged to this client id."""
+_NOT_RETAINED: Final = (
+    "current subscribers got it, but it was not retained; see the edge's retain_available, retained_messages_max"
+    " and retained_bytes_max"
+)
 
 Handler = Callable[[Command], Awaitable[bytes]]
 """Carries out a command to the edge itself: returns the answer, or raises `RefusedError`. If the edge stops first, the
@@ -80,9 +86,10 @@ class _Site:
 
     def refusal(self, command: Command) -> str:
         if not any(_allows(rule, command) for rule in self._rules):
-            whom = f"{command.device or 'the edge itself'}{command.topic and f' on {command.topic}'}"
+            nobody = "all devices" if command.retain else "the edge itself"
+            whom = f"{command.device or nobody}{command.topic and f' on {command.topic}'}"
             return f"no rule of the edge's setting `commands` lets {commands_stream(command.channel)} command {whom}"
-        if not command.device and command.topic not in self._handlers:
+        if not (command.device or command.retain) and command.topic not in self._handlers:
             return f"the edge itself takes the topics {', '.join(sorted(self._handlers))}"
         session = None if command.device == ALL else self.sessions.get(command.device)
         if session is not None and self.grant(command) and not session.may_be_handed(command.device_topic):
@@ -136,10 +143,12 @@ def _asks_for(topic_filter: str, levels: list[str], *, has_own_topic: bool) -> b
 def _allows(rule: CommandRule, command: Command) -> bool:
     if rule.channel != command.channel:
         return False
-    if not command.device:
+    if not (command.device or command.retain):
         return rule.edge
     if command.topic and not any(filter_matches(one.split("/"), command.topic.split("/")) for one in rule.topics):
         return False
+    if command.retain:  # any device can subscribe to it
+        return ALL in rule.devices
     return command.device == ALL or any(fnmatchcase(command.device, pattern) for pattern in rule.devices)
 
 
@@ -324,7 +333,8 @@ class Downlink:
 
     def _hand(self, endpoint: MqttEndpoint, command: Command) -> None:
         if not command.device:
-            self._handling = asyncio.create_task(self._handle(command))
+            handling = self._retain(endpoint, command) if command.retain else self._handle(command)
+            self._handling = asyncio.create_task(handling)
             return
         self._set_clock()
         left_s = min(math.ceil((command.expires_ms - self.mailbox.now_ms) / 1000), EXPIRES_S_MAX)
@@ -362,6 +372,18 @@ class Downlink:
         else:
             self._handed(command, None)
             self.mailbox.answered(command.key, answer)
+
+    async def _retain(self, endpoint: MqttEndpoint, command: Command) -> None:
+        try:
+            message = ReceivedMessage(_RETAINING_CLIENT, command.topic, command.payload, qos=1)
+            is_retained = await endpoint.publish_retained(message)
+        except Exception as error:
+            self._failed(command, error)
+            return
+        if is_retained:
+            self._handed(command, Status.DELIVERED, "retained at the site" if command.payload else "no longer retained")
+        else:
+            self._handed(command, Status.REFUSED, _NOT_RETAINED)
 
     def _failed(self, command: Command, error: Exception) -> None:
         log.error("commands.handler_failed", id=command.id, topic=command.topic, exc_info=error)

@@ -46,7 +46,7 @@ NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 _UNFIT: Final = re.compile("[\0-\x1f\x7f-\x9f\ud800-\udfff]")
 _COMMAND_KEYS: Final = frozenset(
-    {"edge", "device", "id", "payload", "payload_base64", "topic", "expires_s", "once", "answer", "sender"}
+    {"edge", "device", "id", "payload", "payload_base64", "topic", "expires_s", "once", "answer", "retain", "sender"}
 )
 
 Key = tuple[str, str]
@@ -93,6 +93,8 @@ class Command:
     """In doubt it is given up, not repeated."""
     answer: bool = False
     """It does not end with its delivery."""
+    retain: bool = False
+    """The edge publishes it on `topic` as a retained message. `device` is empty, so an older edge refuses it."""
     sender: str = ""
     """By the sender's own word."""
     channel: str = ""
@@ -113,6 +115,16 @@ class Command:
             raise UplinkMessageError(f"'expires_s' is a number above 0, and at most {EXPIRES_S_MAX} (30 days)")
         if len(self.payload) > PAYLOAD_BYTES_MAX:
             raise UplinkMessageError(f"'payload' has {len(self.payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
+        if self.retain:
+            self._check_retained()
+
+    def _check_retained(self) -> None:
+        if self.device:
+            raise UplinkMessageError("'retain' reaches every subscriber of 'topic', so it can't name a device")
+        if not self.topic or self.topic.startswith("$") or self.topic.partition("/")[0] == "tidegate":
+            raise UplinkMessageError("'retain' needs a 'topic' that does not begin with $ or tidegate/")
+        if self.once or self.answer:
+            raise UplinkMessageError("'retain' can't be combined with 'once' or 'answer'")
 
     @property
     def key(self) -> Key:
@@ -179,6 +191,7 @@ class Command:
             expires_s=fields.get("expires_s", EXPIRES_S),
             once=get(fields, "once", bool, False),
             answer=get(fields, "answer", bool, False),
+            retain=get(fields, "retain", bool, False),
             time_ms=get(fields, "time_ms", int, 0),
         )
 
@@ -186,7 +199,7 @@ class Command:
         return (
             {"edge": self.edge, "device": self.device, "id": self.id, "expires_s": self.expires_s}
             | _bytes_field("payload", self.payload)
-            | _said(topic=self.topic, once=self.once, answer=self.answer, sender=self.sender)
+            | _said(topic=self.topic, once=self.once, answer=self.answer, retain=self.retain, sender=self.sender)
         )
 
 
