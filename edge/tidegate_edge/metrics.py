@@ -78,6 +78,10 @@ IN_FLIGHT_BATCHES: Final = gauge(
     "tidegate_edge_uplink_in_flight_batches", "Batches that were cut and have no final answer yet."
 )
 IN_FLIGHT_BYTES: Final = gauge("tidegate_edge_uplink_in_flight_bytes", "Bytes of those batches.")
+BACKLOG_DRAIN: Final = gauge(
+    "tidegate_edge_backlog_drain_seconds",
+    "Estimated time until the backlog has drained; +Inf if it does not shrink, absent before the first measurement.",
+)
 RTT: Final = gauge(
     "tidegate_edge_uplink_rtt_seconds",
     "From a batch's PUBACK to the core's acknowledgement, smoothed; absent before.",
@@ -130,6 +134,7 @@ METRICS: Final = (
     UPLINK_CONNECTS,
     IN_FLIGHT_BATCHES,
     IN_FLIGHT_BYTES,
+    BACKLOG_DRAIN,
     RTT,
     NO_BRIDGE,
     UPLINK_SENT,
@@ -227,7 +232,7 @@ def _of_endpoint(stats: EndpointStats) -> list[Reading]:
 
 def _of_uplink(uplink: Uplink) -> list[Reading]:
     batches, size_bytes = uplink.in_flight
-    rtt_ms = uplink.round_trip_ms
+    rtt_ms, drain_s = uplink.round_trip_ms, uplink.drain_s
     condition = uplink.condition
     sent, received = condition.bytes_per_day
     offset_ms = condition.clock_offset_ms
@@ -236,6 +241,7 @@ def _of_uplink(uplink: Uplink) -> list[Reading]:
         UPLINK_CONNECTS.of(condition.connects),
         IN_FLIGHT_BATCHES.of(batches),
         IN_FLIGHT_BYTES.of(size_bytes),
+        BACKLOG_DRAIN.each([] if drain_s is None else [((), drain_s)]),
         RTT.each([] if rtt_ms is None else [((), rtt_ms / 1000)]),
         NO_BRIDGE.of(uplink.hears_no_bridge),
         UPLINK_SENT.of(condition.sent.total_bytes),

@@ -19,6 +19,11 @@ class StreamPolicy(NamedTuple):
     backlog_bytes_max: int | None = None
     when_full: WhenFull | None = None
 
+    def linger_ms(self, default_ms: float) -> float:
+        """How long events wait to be sent together; never so long that they expire from it."""
+        linger_ms = default_ms if self.uplink_linger_ms is None else self.uplink_linger_ms
+        return linger_ms if self.age_ms_max is None else min(linger_ms, self.age_ms_max / 2)
+
 
 DEFAULT_POLICY: Final = StreamPolicy()
 """Of the default stream, of loss records, and of streams that only the log still knows."""

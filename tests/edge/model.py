@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tidegate_edge.event_log import CutBatch
+from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.outputs import (
     CutWanted,
     Output,
@@ -178,6 +179,8 @@ class World:
     """Said in welcomes."""
     broker_records_max: int = 100
     """Not said: the broker hangs up."""
+    policies: dict[str, StreamPolicy] | None = None
+    bytes_per_s_max: int | None = None
 
     def __post_init__(self) -> None:
         names = list(self.by_device)
@@ -206,6 +209,8 @@ class World:
             in_flight=list(self.log.batches.values()),
             last_producer_id=self.log.producer,
             linger_ms=20,
+            policies=self.policies,
+            bytes_per_s_max=self.bytes_per_s_max,
         )
         self._report_rows()
 

@@ -8,6 +8,7 @@ import pytest
 
 from tests.edge.model import World
 from tests.support.seeds import seeded
+from tidegate_edge.stream_policy import StreamPolicy
 
 STEPS = 150
 
@@ -60,6 +61,8 @@ def test_every_event_arrives_once_and_in_order(
         partitions=chance.choice((1, 3)),
         window_batches_max=chance.choice((1, 5, 16)),
         refuse_share=refuse_share,
+        policies={name: StreamPolicy(priority=chance.choice((0, 5, 9))) for name in by_device if round_number % 2},
+        bytes_per_s_max=chance.choice((None, None, 20_000)),
     )
     live(world, chance, crash_share=crash_share, forget_share=forget_share)
     if refuse_share == 0:

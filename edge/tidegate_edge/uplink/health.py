@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 import structlog
 
+from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.uplink.broker_client import BrokerClient, in_words
 from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_edge.uplink.link import FlowLimit, Meter
@@ -29,6 +30,8 @@ TIME_S_MIN: Final = 1_735_689_600
 """2025: a clock that shows less was never set."""
 TIME_SYNCHRONIZED: Final = Path("/run/systemd/timesync/synchronized")
 """systemd-timesyncd has the folder while it runs, and makes the file once it has set the clock."""
+DRAIN_S_MAX: Final = 3_650 * 86_400
+"""A longer estimate means that the backlog does not shrink."""
 REASONS_MAX: Final = 100
 """That are remembered as logged."""
 
@@ -181,7 +184,9 @@ class Reporter:
         options: UplinkOptions,
         condition: Condition,
         flow: FlowLimit,
+        *,
         has_batches: Callable[[], bool],
+        drain_s: Callable[[], float | None],
     ) -> None:
         self.schedule = ReportSchedule(options.presence_interval_s, metered=options.metered)
         self._status = status
@@ -189,6 +194,7 @@ class Reporter:
         self._condition = condition
         self._flow = flow
         self._has_batches = has_batches
+        self._drain_s = drain_s
         self._topic = topic(options.edge, UplinkKind.PRESENCE)
         self._report_now = asyncio.Event()
 
@@ -221,12 +227,15 @@ class Reporter:
         options, condition = self._options, self._condition
         watched = self.schedule.watched(time.monotonic())
         sent, received = condition.bytes_per_day
+        drain_s = self._drain_s()
+        lingers_ms = (policy.linger_ms(options.gather_ms) for policy in (DEFAULT_POLICY, *options.policies.values()))
         return replace(
             presence,
+            backlog_drain_ms=None if drain_s is None or drain_s > DRAIN_S_MAX else round(1000 * drain_s),
             connects=condition.connects,
             watched=watched,
             metered=options.metered,
-            linger_ms=options.gather_ms,
+            linger_ms=round(max(lingers_ms)),
             hears_bridge=condition.trouble != NO_BRIDGE,
             link_sent_bytes_day=sent,
             link_received_bytes_day=received,
@@ -245,6 +254,8 @@ class Reporter:
             PRESENCE_BYTES_MAX if broker_bytes_max is None else broker_bytes_max,
             PRESENCE_BYTES_MAX if slow_bytes_per_s is None else int(2 * slow_bytes_per_s),
             self._flow.ceiling_bytes(1000 * now_s),
+            # An alarm can't overtake a report.
+            self._flow.batch_bytes if self._flow.has_priorities and presence.backlog_events else PRESENCE_BYTES_MAX,
             PRESENCE_BYTES_MAX,
         )
         size_bytes = len(presence.encode(bytes_max))
@@ -252,5 +263,6 @@ class Reporter:
         self.schedule.sent(now_s, presence, size_bytes, self._condition.sent.total_bytes)
         answers: asyncio.Queue[ReasonCode] = asyncio.Queue()
         payload = replace(presence, interval_ms=interval_ms).encode(bytes_max)
+        self._flow.cap.spend(1000 * now_s, len(payload))
         client.publish(self._topic, payload, answers.put_nowait, retain=True)
         self._condition.published(self._topic, await answers.get())

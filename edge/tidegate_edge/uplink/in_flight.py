@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from tidegate_edge.event_log.batches import CutBatch
+from tidegate_edge.stream_policy import PRIORITY_DEFAULT
 from tidegate_edge.uplink.outputs import Settle
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 
@@ -165,6 +166,9 @@ class StreamWindow:
 
     name: str
     by_device: bool
+    priority: int = PRIORITY_DEFAULT
+    gather_ms: float = 0.0
+    """How long its events wait to be sent together."""
     partitions: int = 0
     """0 until a welcome grants the stream."""
     is_held: bool = False
@@ -179,6 +183,8 @@ class StreamWindow:
     """When the oldest of the others came; None before the rows were first counted."""
     event_bytes: float = 200.0
     """What an event takes in a batch, before compression, as of the last cut."""
+    link_event_bytes: float = 200.0
+    """The same, after compression."""
     compression: float = 1.0
     """How many times smaller a batch is than its records, as of the last cut."""
     target_bytes_max: int | None = None
@@ -195,6 +201,16 @@ class StreamWindow:
         oldest = next(iter(self.cuts.values()), None)
         return 0 if oldest is None else self.cuts_made - oldest.ordinal
 
+    @property
+    def has_unsent(self) -> bool:
+        """Whether a batch of it waits to be sent."""
+        return any(not one.is_sent and one.fate is None for cut in self.cuts.values() for one in cut.flights)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it has anything for the link."""
+        return not self.is_held and (self.uncut_rows > 0 or self.has_unsent)
+
     def count_rows(self, now_ms: float, count: int) -> None:
         """It has so many uncut rows now. Those that a start finds have waited for nobody knows how long."""
         if self.uncut_rows == 0:
@@ -206,15 +222,16 @@ class StreamWindow:
         self.due_rows = count if is_first else max(0, self.due_rows - gone)
         self.uncut_rows = count
 
-    def gathered_ms(self, gather_ms: float) -> float:
+    def gathered_ms(self) -> float:
         """When its oldest uncut row has waited for company long enough."""
         if self.due_rows or self.gathering_since_ms is None or self.uncut_rows * self.event_bytes >= GATHERED_BYTES:
             return 0.0
-        return self.gathering_since_ms + gather_ms
+        return self.gathering_since_ms + self.gather_ms
 
     def measured(self, records: int, encoded_bytes: int, size_bytes: int) -> None:
         """A cut of so many records was made, of so many bytes before and after compression."""
         self.event_bytes = max(1.0, encoded_bytes / records)
+        self.link_event_bytes = size_bytes / records
         self.compression = min(COMPRESSION_MAX, max(1.0, encoded_bytes / size_bytes))
 
     def target_bytes(self, link_bytes: int) -> int:

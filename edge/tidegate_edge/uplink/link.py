@@ -16,9 +16,15 @@ FLIGHT_BYTES_START: Final = 24 * 1024
 FLIGHT_BYTES_MIN: Final = 6 * 1024
 """Smaller batches than a third of it would be mostly headers."""
 FLIGHT_MS: Final = 6_000.0
-"""How much of the link's time is on the way: an alarm waits behind no more than that."""
+"""How much of the link's time is on the way: a new batch waits for no longer than that."""
 GROWTH_MAX: Final = 12
 """The limit is at most so many times what was seen to pass: shapers let a first burst through at any speed."""
+PRIORITY_FLIGHT_MS: Final = 1_000.0
+PRIORITY_GROWTH_MAX: Final = 2
+"""The same two where streams differ in priority. Nothing overtakes in a TCP connection, so its queue must be short."""
+CAPPED_BATCH_S: Final = 0.5
+CAPPED_BATCH_BYTES_MIN: Final = 1_024
+"""Under a rate cap, a batch takes so much of the link's time, but is not mostly headers."""
 CEILING_MS: Final = 3_600_000.0
 """How long batches stay below a size that seemed to end connections: it may have been a bad hour of the link."""
 
@@ -80,12 +86,35 @@ class RetransmissionTimeout:
         return float(min(MAX_MS, timeout_ms * 2 ** min(retries, 16)))
 
 
+class RateCap:
+    """Spaces messages out, so that the uplink keeps to an average rate."""
+
+    _MESSAGE_OVERHEAD_BYTES: Final = 250
+    _PACKET_OVERHEAD: Final = 1.05
+    """MQTT, TLS and TCP/IP around a message, and the acknowledgements that go up for it."""
+    _CREDIT_MS: Final = 100.0
+    """What a late timer may make up for."""
+
+    def __init__(self, bytes_per_s: int | None) -> None:
+        self.bytes_per_s = bytes_per_s
+        self.free_at_ms = -math.inf
+        """When the next batch may be sent."""
+
+    def spend(self, now_ms: float, size_bytes: int) -> None:
+        """A message was sent."""
+        if self.bytes_per_s is not None:
+            link_bytes = self._MESSAGE_OVERHEAD_BYTES + self._PACKET_OVERHEAD * size_bytes
+            self.free_at_ms = max(self.free_at_ms, now_ms - self._CREDIT_MS) + 1000 * link_bytes / self.bytes_per_s
+
+
 class FlowLimit:
     """How many bytes may be on the way, and how large a batch is, from how fast the broker confirms them (PUBACK)."""
 
-    def __init__(self) -> None:
-        self.bytes_max = FLIGHT_BYTES_START
-        self.slow_bytes_per_s: float | None = None
+    def __init__(self, *, has_priorities: bool = False, bytes_per_s_max: int | None = None) -> None:
+        self.has_priorities = has_priorities
+        self.cap = RateCap(bytes_per_s_max)
+        self.bytes_max = self._start_bytes = FLIGHT_BYTES_MIN if has_priorities else FLIGHT_BYTES_START
+        self.slow_bytes_per_s: float | None = bytes_per_s_max
         """The link's rate, while batches queue for it."""
         self.passed_bytes_max = 0
         """The largest batch that the broker has confirmed."""
@@ -96,7 +125,9 @@ class FlowLimit:
     @property
     def batch_bytes(self) -> int:
         """How large a batch to cut: several fit into the limit, so that the link does not idle between them."""
-        return self.bytes_max // 3
+        if self.cap.bytes_per_s is None:
+            return self.bytes_max // 3
+        return min(self.bytes_max // 3, max(CAPPED_BATCH_BYTES_MIN, int(CAPPED_BATCH_S * self.cap.bytes_per_s)))
 
     def ceiling_bytes(self, now_ms: float) -> int:
         """What a batch of several events should not exceed, though nobody has said so."""
@@ -108,17 +139,21 @@ class FlowLimit:
         """
         self.passed_bytes_max = max(self.passed_bytes_max, size_bytes)
         self._fastest_ms = min(self._fastest_ms, after_ms)
-        flight_ms = FLIGHT_MS + 2 * self._fastest_ms
+        flight_ms, slow_ms, growth = FLIGHT_MS + 2 * self._fastest_ms, FLIGHT_MS / 2, GROWTH_MAX
+        if self.has_priorities:
+            flight_ms, growth = PRIORITY_FLIGHT_MS + self._fastest_ms, PRIORITY_GROWTH_MAX
+            slow_ms = flight_ms - PRIORITY_FLIGHT_MS / 2
         bytes_per_ms = queued_bytes / max(after_ms, 1.0)
-        fitting = int(min(bytes_per_ms * flight_ms, GROWTH_MAX * max(queued_bytes, planned_bytes)))
+        fitting = int(min(bytes_per_ms * flight_ms, growth * max(queued_bytes, planned_bytes)))
         if after_ms < flight_ms:  # little was sent: that says nothing against more
             fitting = max(fitting, self.bytes_max)
         self.bytes_max = max(FLIGHT_BYTES_MIN, min(FLIGHT_BYTES_MAX, fitting))
-        self.slow_bytes_per_s = 1000 * bytes_per_ms if after_ms > FLIGHT_MS / 2 else None
+        rates = (1000 * bytes_per_ms if after_ms > slow_ms else None, self.cap.bytes_per_s)
+        self.slow_bytes_per_s = min(filter(None, rates), default=None)
 
     def disconnected(self) -> None:
         """The next connection may go over another link."""
-        self.bytes_max = min(self.bytes_max, FLIGHT_BYTES_START)
+        self.bytes_max = min(self.bytes_max, self._start_bytes)
         self._fastest_ms = math.inf
 
     def does_not_pass(self, now_ms: float, size_bytes: int) -> None:

@@ -22,7 +22,8 @@ cuts that are not stored whole are settled newest first, and no start finds a ba
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from tidegate_edge.uplink.in_flight import (
@@ -36,6 +37,7 @@ from tidegate_edge.uplink.in_flight import (
 )
 from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import Notice, Output, Reconnect, SendBatch
+from tidegate_edge.uplink.priorities import Priorities
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 from tidegate_wire.uplink.messages import Ack, AckError, Feature, Welcome
 
@@ -77,9 +79,10 @@ class SizeLimit(NamedTuple):
 class Sender:
     """The part of a window that has the chains. It appends to the window's `outputs`."""
 
-    def __init__(self, streams: Mapping[str, StreamWindow], outputs: list[Output]) -> None:
+    def __init__(self, streams: Mapping[str, StreamWindow], outputs: list[Output], flow: FlowLimit) -> None:
         self.timeout = RetransmissionTimeout()
-        self.flow = FlowLimit()
+        self.flow = flow
+        self.priorities = Priorities(streams, flow)
         self.welcome: Welcome | None = None
         """The last on this connection."""
         self.producer: tuple[ProducerId, ProducerEpoch] | None = None
@@ -91,7 +94,6 @@ class Sender:
         self._returning: set[str] = set()
         """Streams with returned or refused batches that wait until no other answer is open."""
         self._sent_count = 0
-        self._sent_bytes = 0
         self._last_ack_ms = 0.0
 
     # Inputs, as the window's -----------------------------------------------------------------------------------------
@@ -188,33 +190,39 @@ class Sender:
         self._return_unsent()
         self._settle_returned(cutting)
 
-    def send(self, now_ms: float, welcome: Welcome) -> None:
-        """Send what waits, a batch of each chain in turn, as far as window and flow allow."""
-        waiting = [
-            chain
-            for chain in self._chains.values()
-            if now_ms >= chain.not_before_ms and not self._streams[chain.key.stream].is_held
-        ]
-        while waiting:
-            for chain in list(waiting):
-                flight = chain.next_to_send()
-                if flight is None:
-                    waiting.remove(chain)
-                    continue
-                if not self.has_room(welcome, flight.link_bytes):
-                    return
-                self._chains.move_to_end(chain.key)
-                self._transmit(now_ms, flight)
+    def send(self, now_ms: float, welcome: Welcome, is_outranked: Callable[[int], bool]) -> None:
+        """Send what waits, by rank, and a batch of each chain in turn, as far as window, flow and rate cap allow.
 
-    def has_room(self, welcome: Welcome, size_bytes: int) -> bool:
-        """Whether one more batch may be on its way."""
+        `is_outranked(rank)` tells whether a batch of a higher rank is about to be built.
+        """
+        while now_ms >= self.flow.cap.free_at_ms:
+            ready = [
+                (self.priorities.rank(stream), chain, flight)
+                for chain in self._chains.values()
+                if now_ms >= chain.not_before_ms
+                and not (stream := self._streams[chain.key.stream]).is_held
+                and (flight := chain.next_to_send()) is not None
+            ]
+            if not ready:
+                return
+            rank, chain, flight = max(ready, key=itemgetter(0))
+            if not self.has_room(welcome, rank, flight.link_bytes) or is_outranked(rank):
+                return
+            self._chains.move_to_end(chain.key)
+            self._transmit(now_ms, flight)
+
+    def has_room(self, welcome: Welcome, rank: int, size_bytes: int) -> bool:
+        """Whether one more batch may be in flight. Lower priorities leave a place free, and their bytes don't count."""
         if self._sent_count == 0:
             return True
-        return self._sent_count < welcome.window_batches_max and self._sent_bytes + size_bytes <= self.flow.bytes_max
+        if self._sent_count + (rank < self.priorities.highest) >= welcome.window_batches_max:
+            return False
+        ahead_bytes = self.priorities.bytes_ahead(rank)
+        return ahead_bytes == 0 or ahead_bytes + size_bytes <= self.flow.bytes_max
 
     def deadlines_ms(self, now_ms: float) -> list[float]:
         """When an answer is overdue, or a pause ends."""
-        times = []
+        times = [self.flow.cap.free_at_ms] if self.flow.cap.free_at_ms > now_ms else []
         for chain in self._chains.values():
             first = chain.first_sent()
             if first is not None and first.confirmed_ms is not None:  # until then it is the connection's affair
@@ -240,7 +248,8 @@ class Sender:
         if flight.first_sent_ms is None:
             flight.first_sent_ms = now_ms
         self._sent_count += 1
-        self._sent_bytes += flight.link_bytes
+        self.priorities.sent(self._streams[flight.batch.stream], flight.link_bytes)
+        self.flow.cap.spend(now_ms, flight.link_bytes)
         flight.queued_bytes = sum(other.link_bytes for other in self._unconfirmed())
         self._outputs.append(SendBatch(number=flight.batch.number, is_probe=flight.is_probing))
 
@@ -465,7 +474,7 @@ class Sender:
             flight.is_sent = False
             flight.confirmed_ms = None
             self._sent_count -= 1
-            self._sent_bytes -= flight.link_bytes
+            self.priorities.landed(self._streams[flight.batch.stream], flight.link_bytes)
 
     def _unconfirmed(self) -> list[InFlightBatch]:
         return [flight for flight in self._by_number.values() if flight.is_sent and flight.confirmed_ms is None]

@@ -25,6 +25,7 @@ from tidegate_edge.uplink.broker_client import (
     BrokerUnreachable,
 )
 from tidegate_edge.uplink.connector import Connector, UplinkOptions
+from tidegate_edge.uplink.drain import DrainEstimate, backlog_bytes
 from tidegate_edge.uplink.health import NO_BRIDGE, STALLED, Condition, Reporter, StatusSource
 from tidegate_edge.uplink.link import MIN_MS, Attention
 from tidegate_edge.uplink.outputs import (
@@ -110,9 +111,17 @@ class Uplink:
             cluster="" if producer is None else producer.cluster,
             linger_ms=options.linger_ms,
             gather_ms=options.gather_ms,
+            policies=options.policies,
+            bytes_per_s_max=options.bytes_per_s_max,
         )
+        self._drain = DrainEstimate()
         self._reporter = Reporter(
-            status, options, self.condition, self._window.flow, lambda: bool(self._backlog.batches)
+            status,
+            options,
+            self.condition,
+            self._window.flow,
+            has_batches=lambda: bool(self._backlog.batches),
+            drain_s=lambda: self.drain_s,
         )
         self._uncut: dict[str, int] = {}
         self._inbox: deque[Callable[[float], None]] = deque()
@@ -178,6 +187,17 @@ class Uplink:
     def round_trip_ms(self) -> float | None:
         """From a batch's PUBACK to the core's acknowledgement, smoothed; None before the first."""
         return self._window.timeout.smoothed_ms
+
+    @property
+    def drain_s(self) -> float | None:
+        """How long the backlog will take to drain while the uplink is up. Infinite if it grows; None if unknown."""
+        size_bytes = backlog_bytes(self._backlog_events(), self._window.link_event_bytes)
+        if not size_bytes or (self.is_up and size_bytes <= self._window.flow.batch_bytes):
+            return 0.0
+        return self._drain.seconds(size_bytes)
+
+    def _backlog_events(self) -> dict[str, int]:
+        return {name: stream.events for name, stream in self._log.stats.streams.items()}
 
     # Connecting ------------------------------------------------------------------------------------------------------
 
@@ -381,6 +401,9 @@ class Uplink:
     def _looked(self, sent_bytes: int, received_bytes: int) -> None:
         self.condition.carried(sent_bytes, received_bytes)
         self._judge()
+        events, event_bytes = self._backlog_events(), self._window.link_event_bytes
+        is_behind = bool(self._backlog.batches) and backlog_bytes(events, event_bytes) > self._window.flow.batch_bytes
+        self._drain.sample(time.monotonic(), events, event_bytes, is_busy=self.is_up and is_behind)
 
     def _judge(self) -> None:
         if self._client is None or self._connection_lost is not None:
@@ -456,6 +479,7 @@ class Uplink:
             self.condition.published(self._topics[UplinkKind.POLL], code)
             confirmed()
 
+        self._window.flow.cap.spend(_now_ms(), len(poll))
         client.publish(self._topics[UplinkKind.POLL], poll, answered)
 
     def _roll_call_answered(self, _code: ReasonCode) -> None:

@@ -10,15 +10,18 @@ between are settled, and however large the bridge's window is, which all streams
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from tidegate_edge.event_log.batches import CutBatch
+from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy
 from tidegate_edge.uplink.in_flight import (
     TRIES_UNKNOWN,
     InFlightBatch,
     StreamWindow,
 )
+from tidegate_edge.uplink.link import FlowLimit
 from tidegate_edge.uplink.outputs import CutWanted, Output, Reconnect, SendBatch, SendHello, TakeProducer
 from tidegate_edge.uplink.sender import RETRY_MS, STREAM_NOT_ALLOWED, Sender, SizeLimit
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
@@ -105,6 +108,8 @@ class Window:
         cluster: str = "",
         linger_ms: float,
         gather_ms: float = 0.0,
+        policies: Mapping[str, StreamPolicy] | None = None,
+        bytes_per_s_max: int | None = None,
     ) -> None:
         """`streams` are names, each with whether it is partitioned by device; `in_flight` is what the log had, cut for
         producer ids of `cluster`. Rows wait `gather_ms` for company, and `linger_ms` while a batch is on its way.
@@ -112,10 +117,12 @@ class Window:
         self.limit: SizeLimit | None = None
         """The least of the bridge's and the broker's, as of the last welcome."""
         self._broker_limit: SizeLimit | None = None
-        self._gather_ms = gather_ms
         self._streams = {name: StreamWindow(name, by_device) for name, by_device in streams}
         for batch in in_flight:  # perhaps of an earlier configuration
             self._streams.setdefault(batch.stream, StreamWindow(batch.stream, batch.device_partitions > 0))
+        for name, stream in self._streams.items():
+            policy = (policies or {}).get(name, DEFAULT_POLICY)
+            stream.priority, stream.gather_ms = policy.priority, policy.linger_ms(gather_ms)
         self._turns = deque(self._streams)
         self._linger_ms = linger_ms
         self._cutting: str | None = None
@@ -128,8 +135,10 @@ class Window:
         self._unanswered_since_ms: float | None = None
         self._now_ms = 0.0
         self._outputs: list[Output] = []
-        self._sender = Sender(self._streams, self._outputs)
-        self.timeout, self.flow = self._sender.timeout, self._sender.flow
+        has_priorities = len({stream.priority for stream in self._streams.values()}) > 1
+        self.flow = FlowLimit(has_priorities=has_priorities, bytes_per_s_max=bytes_per_s_max)
+        self._sender = Sender(self._streams, self._outputs, self.flow)
+        self.timeout = self._sender.timeout
         if last_producer_id is not None:
             self._used.append(last_producer_id)
         for batch in in_flight:
@@ -259,8 +268,8 @@ class Window:
         if self._greeting is not None:
             self._say_hello(self._now_ms, self._greeting)
         if (welcome := self._sender.welcome) is not None:
-            self._sender.send(self._now_ms, welcome)
-            self._ask_for_cut(self._now_ms, welcome)
+            self._sender.send(self._now_ms, welcome, partial(self._is_outranked, welcome))
+            self._ask_for_cut(welcome)
         outputs = self._outputs.copy()
         self._outputs.clear()
         return outputs
@@ -274,7 +283,7 @@ class Window:
             times += self._sender.deadlines_ms(self._now_ms)
             lingering = [stream for stream in self._streams.values() if stream.uncut_rows > 0]
             ends = [stream.uncut_since_ms + self._linger_ms for stream in lingering if stream.cuts]
-            ends += [stream.gathered_ms(self._gather_ms) for stream in lingering]
+            ends += [stream.gathered_ms() for stream in lingering]
             times += [end for end in ends if end > self._now_ms]  # one that has passed waits for room, not for time
         return min(times, default=None)
 
@@ -286,6 +295,11 @@ class Window:
     def is_welcomed(self) -> bool:
         """Whether a bridge answered on this connection."""
         return self._sender.welcome is not None
+
+    @property
+    def link_event_bytes(self) -> dict[str, float]:
+        """What an event of each stream takes on the link, as of the stream's last batch."""
+        return {name: stream.link_event_bytes for name, stream in self._streams.items()}
 
     # Hellos and producer ids -----------------------------------------------------------------------------------------
 
@@ -339,49 +353,65 @@ class Window:
 
     # Cuts ------------------------------------------------------------------------------------------------------------
 
-    def _ask_for_cut(self, now_ms: float, welcome: Welcome) -> None:
-        producer = self._sender.producer
-        if self._cutting is not None or producer is None or not self._sender.has_room(welcome, 0):
+    def _ask_for_cut(self, welcome: Welcome) -> None:
+        producer, rank = self._sender.producer, self._sender.priorities.rank
+        if self._cutting is not None or producer is None:
             return
         assert self.limit is not None
-        for name in list(self._turns):
-            stream = self._streams[name]
-            if stream.uncut_rows == 0 or now_ms < stream.gathered_ms(self._gather_ms):
-                continue
-            if not self._may_cut(stream, producer[0], welcome):
-                continue
-            target_bytes = min(
-                self.limit.size_bytes, self.flow.ceiling_bytes(now_ms), stream.target_bytes(self.flow.batch_bytes)
-            )
-            # Nagle: at once if nothing of the stream is on its way, otherwise a full batch or none for `linger_ms`.
-            is_full = stream.uncut_rows * stream.event_bytes >= target_bytes
-            is_on_its_way = not all(cut.is_stored() for cut in stream.cuts.values())
-            if is_on_its_way and not is_full and now_ms < stream.uncut_since_ms + self._linger_ms:
-                continue
-            self._turns.remove(name)
-            self._turns.append(name)
-            self._cutting = name
-            stream.due_rows = stream.uncut_rows
-            self._outputs.append(
-                CutWanted(
-                    stream=name,
-                    partitions=stream.partitions,
-                    by_device=stream.by_device,
-                    producer_id=producer[0],
-                    producer_epoch=producer[1],
-                    base_sequences={partition: base for (of, partition), base in self._next_base.items() if of == name},
-                    target_bytes=target_bytes,
-                    rows_max=ROWS_MIN + int(ROWS_MARGIN * target_bytes / stream.event_bytes),
-                    batch_bytes_max=self.limit.size_bytes,
-                )
-            )
+        due = [self._streams[name] for name in self._turns if self._is_due(self._streams[name], welcome)]
+        stream = max((one for one in due if self._sender.has_room(welcome, rank(one), 0)), key=rank, default=None)
+        if stream is None:
             return
+        name, target_bytes = stream.name, self._target_bytes(stream)
+        self._turns.remove(name)
+        self._turns.append(name)
+        self._cutting = name
+        stream.due_rows = stream.uncut_rows
+        self._outputs.append(
+            CutWanted(
+                stream=name,
+                partitions=stream.partitions,
+                by_device=stream.by_device,
+                producer_id=producer[0],
+                producer_epoch=producer[1],
+                base_sequences={partition: base for (of, partition), base in self._next_base.items() if of == name},
+                target_bytes=target_bytes,
+                rows_max=ROWS_MIN + int(ROWS_MARGIN * target_bytes / stream.event_bytes),
+                batch_bytes_max=self.limit.size_bytes,
+            )
+        )
+
+    def _is_outranked(self, welcome: Welcome, rank: int) -> bool:
+        """Whether a stream of a higher rank is about to have a batch."""
+        return self.flow.has_priorities and any(
+            self._sender.priorities.rank(stream) > rank and (name == self._cutting or self._is_due(stream, welcome))
+            for name, stream in self._streams.items()
+        )
+
+    def _is_due(self, stream: StreamWindow, welcome: Welcome) -> bool:
+        """Whether the stream's next batch is to be built as soon as the link has room."""
+        now_ms, producer = self._now_ms, self._sender.producer
+        if stream.uncut_rows == 0 or producer is None or now_ms < stream.gathered_ms():
+            return False
+        if not self._may_cut(stream, producer[0], welcome):
+            return False
+        # Nagle: at once if nothing of the stream is in flight, otherwise a full batch or none for `linger_ms`.
+        return (
+            all(cut.is_stored() for cut in stream.cuts.values())
+            or now_ms >= stream.uncut_since_ms + self._linger_ms
+            or stream.uncut_rows * stream.event_bytes >= self._target_bytes(stream)
+        )
+
+    def _target_bytes(self, stream: StreamWindow) -> int:
+        assert self.limit is not None
+        ceiling_bytes = self.flow.ceiling_bytes(self._now_ms)
+        return min(self.limit.size_bytes, ceiling_bytes, stream.target_bytes(self.flow.batch_bytes))
 
     def _may_cut(self, stream: StreamWindow, producer_id: ProducerId, welcome: Welcome) -> bool:
         """Whether a further cut of the stream fits: none of another producer is open, and others keep room."""
         if stream.is_held or any(cut.producer_id != producer_id for cut in stream.cuts.values()):
             return False
-        if any(not flight.is_sent for cut in stream.cuts.values() for flight in cut.flights if flight.fate is None):
+        if stream.has_unsent:
             return False
         if stream.span >= min(SPAN_BATCHES_MAX, welcome.partition_batches_max, welcome.window_batches_max):
             return False

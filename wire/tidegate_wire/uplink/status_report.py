@@ -61,6 +61,8 @@ class StatusReport:
     backlog_events: int = 0
     backlog_bytes: int = 0
     """Of the event log's file that are in use."""
+    backlog_drain_ms: int | None = None
+    """How long the backlog will take to drain, by estimate; None if that is unknown, or if it does not shrink."""
     oldest_event_time_ms: int | None = None
     lost_events: int = 0
     """Events that loss records of this edge account for, since its event log was made."""
@@ -147,6 +149,7 @@ class StatusReport:
             time_ms=get(fields, "time_ms", int, 0),
             backlog_events=get(fields, "backlog_events", int, 0),
             backlog_bytes=get(fields, "backlog_bytes", int, 0),
+            backlog_drain_ms=get_optional(fields, "backlog_drain_ms", int),
             oldest_event_time_ms=get_optional(fields, "oldest_event_time_ms", int),
             lost_events=get(fields, "lost_events", int, 0),
             started_ms=get_optional(fields, "started_ms", int),
