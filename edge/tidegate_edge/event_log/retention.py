@@ -33,6 +33,7 @@ STEPS_MAX: Final = 64
 """For one group. After a limit was lowered, the log shrinks over several commits and does not stall devices."""
 
 _MARGIN_PART: Final = 64
+_STREAM_MARGIN_PART_MAX: Final = 8
 _MARGIN_BYTES_MIN: Final = 8 * 1024
 _MARGIN_BYTES_MAX: Final = 1024 * 1024
 _MARGIN_BYTES_PER_LOSS: Final = 1024
@@ -241,7 +242,8 @@ class Retention:
 
     def _stream_limit(self, name: str, size_bytes: int) -> _Limit:
         used, unsent = partial(self._stream_bytes, name), partial(self._stream_unsent_bytes, name)
-        return _Limit(size_bytes, True, self._margin_bytes(size_bytes), used, unsent, _STREAM_FULL)
+        margin = min(self._margin_bytes(size_bytes), size_bytes // _STREAM_MARGIN_PART_MAX)
+        return _Limit(size_bytes, True, margin, used, unsent, _STREAM_FULL)
 
     def _margin_bytes(self, limit_bytes: int) -> int:
         usual = min(max(limit_bytes // _MARGIN_PART, _MARGIN_BYTES_MIN), _MARGIN_BYTES_MAX)

@@ -1,0 +1,108 @@
+"""All stream policies in one edge, through kill -9 and power cuts: each event is delivered or in a loss record."""
+
+import math
+import os
+import time
+
+import pytest
+
+from tests.faults.test_edge_power import cut_power, site  # noqa: F401 # a fixture
+from tests.observability.scrape import scrape, value_of
+from tests.support.device import Device
+from tests.support.processes import wait_until
+from tests.support.relay import Relay
+from tidegate_wire.mqtt.packets import Puback
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("mkfs.xfs"), pytest.mark.timeout(600)]
+
+CAP_BYTES_PER_S = 20_000
+CONFIG = """
+when_full = "drop_oldest"
+backlog_bytes_max = 2097152
+reconnect_delay_s_max = 0.2
+streams = [
+  { name = "alarms", topics = ["alarms"], priority = 9 },
+  { name = "pictures", topics = ["pictures"], priority = 7, backlog_bytes_max = 300000 },
+  { name = "fresh", topics = ["fresh"], priority = 7, age_s_max = 1 },
+  { name = "bills", topics = ["bills"], backlog_bytes_max = 20000, when_full = "refuse" },
+  { name = "totals", topics = ["totals"], uplink_linger_ms = 3600000 },
+  { name = "plc", topics = ["spBv1.0/#"], priority = 1 },
+]
+"""
+BIRTH, DATA = "spBv1.0/plant/NBIRTH/plc", "spBv1.0/plant/NDATA/plc"
+
+
+def test_each_policy_holds_and_every_acknowledged_event_is_accounted_for(site):  # noqa: F811, PLR0915
+    gateway, disks = site
+    acknowledged = {name: [] for name in ("alarms", "pictures", "fresh", "bills", "totals", "plc")}
+
+    def publish(topic, count, size_bytes):
+        payloads = [os.urandom(size_bytes) for _ in range(count)]
+        with Device(gateway.ports["edge"], "device") as device:
+            device.connect()
+            device.publish_acknowledged(payloads, topic=topic)
+        acknowledged["plc" if topic in (BIRTH, DATA) else topic] += payloads
+
+    def waiting():
+        return dict(gateway.query_edge("SELECT name, events FROM streams"))
+
+    (gateway.directory / "edge.toml").write_text(CONFIG)
+    options = gateway.wiring.options["edge"]
+    options += ["--config", str(gateway.directory / "edge.toml"), "--metrics-listen", "127.0.0.1:0"]
+    with Relay(gateway.ports["bridge"]) as relay:
+        gateway.wiring.uplink_port = relay.port
+        relay.cut()
+        gateway.start("core", "bridge", "edge")
+        publish(BIRTH, 1, 100)
+        publish("bills", 1, 25_000)
+        for fault in (lambda: gateway.kill("edge"), lambda: cut_power(gateway, disks)):
+            with Device(gateway.ports["edge"], "till") as till:
+                till.connect()
+                till.publish(b"refused", 1, topic="bills")
+                publish("alarms", 20, 20)
+                publish("fresh", 20, 20)
+                for _ in range(15):
+                    publish("pictures", 1, 30_000)
+                    publish(DATA, 50, 2_000)
+                wait_until(lambda: waiting()["fresh"] == 0, 60, "the fresh events expire")
+                with pytest.raises(TimeoutError):
+                    till.receive(Puback, 0.01)
+                fault()
+                till.drop()
+            gateway.start("edge")
+        assert 8 <= waiting()["pictures"] <= 11
+
+        gateway.kill("edge")
+        options += ["--uplink-bytes-per-s-max", str(CAP_BYTES_PER_S)]
+        metrics_at = gateway.launch("edge").wait_ready()["metrics"]
+        started_s = time.monotonic()
+        relay.mend()
+        publish("totals", 1, 20)
+        publish("alarms", 1, 20)
+        wait_until(lambda: waiting()["alarms"] == 0, 60, "the alarms are delivered")
+        assert waiting()["plc"] > 100, "the alarms have passed the backlog"
+
+        def has_estimate():
+            name, text = "tidegate_edge_backlog_drain_seconds", scrape(metrics_at)
+            return f"\n{name} " in text and 0 < value_of(text, name) < math.inf
+
+        wait_until(has_estimate, 60, "the edge estimates its drain time")
+        assert relay.bytes_up < CAP_BYTES_PER_S * (time.monotonic() - started_s) + 40_000
+        assert waiting()["totals"] == 1
+        cut_power(gateway, disks)
+        del options[-2:]
+        gateway.start("edge")
+        wait_until(lambda: not any(waiting().values()), 120, "the backlog has drained")
+        publish("bills", 1, 20)
+        wait_until(lambda: not any(waiting().values()), 120, "the stream that refused takes events again")
+
+    losses, events = gateway.losses(), gateway.read(*acknowledged)
+    for name, payloads in acknowledged.items():
+        read = [event for event in events if event.stream == name]
+        lost = [n for one in losses if one.stream == name for n in range(one.first_sequence, one.last_sequence + 1)]
+        assert lost + [event.sequence for event in read] == list(range(1, len(payloads) + 1)), name
+        expected = [payloads[0], *payloads[len(lost) + 1 :]] if name == "plc" else payloads[len(lost) :]
+        assert [event.payload for event in read] == expected, name
+    assert all(one.count == one.last_sequence - one.first_sequence + 1 for one in losses)
+    reasons = {(one.stream, one.reason.partition(":")[0]) for one in losses}
+    assert reasons == {("plc", "backlog full"), ("pictures", "backlog full"), ("fresh", "expired")}
