@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import shutil
+import statistics
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,7 @@ from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tests.support.relay import Relay
 
+from bench.generator import Load, generate_elsewhere
 from bench.parts import EAGER, BenchGateway, StreamEnd, bench_gateway
 from bench.report import Measurement
 from tidegate_cli.local import topology
@@ -29,13 +31,16 @@ SEGMENT_BYTES = 52
 SETTLE_S = 8
 """Until an edge has sent the reports of its start."""
 SLOW_BYTES_PER_S = 1_000
+ALARM_LINK_BYTES_PER_S = 5_000
+BACKLOG_EVENTS = 1_000_000
+ALARMS = 20
 
 
 def run(directory: Path) -> list[Measurement]:
-    with bench_gateway(directory) as gateway, ThreadPoolExecutor(4) as threads:
+    with bench_gateway(directory) as gateway, ThreadPoolExecutor(5) as threads:
         gateway.start("core")
         gateway.start("bridge")
-        scenes = [threads.submit(scene, gateway) for scene in (_usual, _mosquitto, _gathered, _slow)]
+        scenes = [threads.submit(scene, gateway) for scene in (_usual, _mosquitto, _gathered, _slow, _alarms)]
         return [row for scene in scenes for row in scene.result()]
 
 
@@ -140,3 +145,32 @@ def _slow(gateway: BenchGateway) -> list[Measurement]:
             note="of the link's rate is payload that does not compress; connecting included",
         )
     ]
+
+
+def _alarms(gateway: BenchGateway) -> list[Measurement]:
+    config = gateway.directory / "alarms.toml"
+    config.write_text('streams = [{ name = "alarms", topics = ["alarm"], priority = 9 }]')
+    with (
+        _edge(gateway, "behind", *EAGER, "--config", str(config)) as (port, relay),
+        closing(StreamEnd(gateway.core, "alarms")) as end,
+        Device(port, "plc") as plc,
+    ):
+        relay.cut()
+        server = f"127.0.0.1:{port}"
+        generate_elsewhere(
+            Load(server=server, clients=10, window=100, payload_bytes=100, is_varied=True, packets=BACKLOG_EVENTS)
+        )
+        plc.connect()
+        relay.up_bytes_per_s, connections = ALARM_LINK_BYTES_PER_S, relay.connections
+        relay.mend()
+        wait_until(lambda: relay.connections > connections, 30, "the edge is back")
+        waits_s, since_s, before = [], time.perf_counter(), relay.bytes_up
+        for number in range(1, ALARMS + 1):
+            time.sleep(random.uniform(0, 2))
+            start_s = time.perf_counter()
+            plc.publish_acknowledged([b"overheated"], topic="alarm")
+            waits_s.append(end.wait_for(number, 60) - start_s)
+        used = (relay.bytes_up - before) / (time.perf_counter() - since_s) / ALARM_LINK_BYTES_PER_S
+    note = f"the slowest of {ALARMS}; median {statistics.median(waits_s):.1f} s; the link was {used:.0%} busy"
+    subject = "Tidegate: an alarm past a million events over 5 kB/s"
+    return [Measurement(subject=subject, value=max(waits_s), unit="s", note=note)]
