@@ -152,4 +152,4 @@ async def test_format_2_opens_whole_and_its_batch_in_flight_is_the_same(format_2
         assert query(directory, "SELECT * FROM all_events") == events
         await log.append([burst(range(1_001, 1_101))])
         assert (await drained(log, core)).sequences() == list(range(1, 1_101))
-    assert query(directory, "PRAGMA user_version") == [(3,)]
+    assert query(directory, "PRAGMA user_version") == [(4,)]

@@ -201,7 +201,7 @@ async def test_format_1_keeps_its_batches_in_flight_and_leaves_nothing_behind_on
     async with open_log(tmp_path) as log:
         assert log.stats.streams["events"].next_sequence == 202
     assert query(tmp_path, "SELECT name FROM sqlite_master WHERE sql LIKE '%format1%'") == []
-    assert query(tmp_path, "SELECT * FROM pragma_page_size, pragma_user_version") == [(2048, 3)]
+    assert query(tmp_path, "SELECT * FROM pragma_page_size, pragma_user_version") == [(2048, 4)]
 
 
 async def test_format_1_opens_and_drains_on_a_disk_with_no_room_but_its_reserve(tmp_path):

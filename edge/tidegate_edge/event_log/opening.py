@@ -234,7 +234,7 @@ def _prepare(connection: sqlite3.Connection, edge: str, streams: Sequence[str]) 
             schema.create(connection, edge)
         elif version == 1:
             format1.migrate(connection, edge)
-        elif version == 2:  # its runs are all of records, and stay as they are
+        elif version < SCHEMA_VERSION:  # later formats only add to formats 2 and 3
             connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         queues = dict(connection.execute("SELECT stream, id FROM queues"))
         for queue in queues.values():

@@ -16,7 +16,7 @@ from tidegate_edge.event_log.packing import BURST_HEADER, KIND_AT, RUN_HEADER
 APPLICATION_ID: Final = 0x54474C31
 """`TGL1` in the file's header: how an event log is told from any other SQLite file."""
 
-SCHEMA_VERSION: Final = 3
+SCHEMA_VERSION: Final = 4
 
 PAGE_BYTES: Final = 2048
 """With its header in the write-ahead log, a page of this size touches 1.5 blocks of the disk; one of 4096 touches 2."""

@@ -1,0 +1,77 @@
+"""Today's edge and bridge with the last version before stream policies, and that version's event log (format 3)."""
+
+import pytest
+
+from tests.support.commits import parts_of, unpack
+from tests.support.device import Device
+from tests.support.gateway import Gateway, Wiring
+from tests.support.processes import wait_until
+from tests.support.relay import Relay
+from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+LAST_OF_FORMAT_3 = "75df0a4"
+STREAMS = """
+[[streams]]
+name = "alarms"
+topics = ["alarm"]
+"""
+POLICIES = """priority = 9
+uplink_linger_ms = 0
+age_s_max = 3600
+backlog_bytes_max = 1000000
+"""
+
+
+@pytest.mark.parametrize("old_bridge", [True, False], ids=["new edge, old bridge", "old edge, new bridge"])
+def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_bridge):
+    try:
+        old = unpack(LAST_OF_FORMAT_3, tmp_path)
+    except LookupError as error:
+        pytest.skip(str(error))
+    config, payloads = tmp_path / "edge.toml", [b"event %d" % number for number in range(600)]
+    config.write_text(STREAMS)
+    (tmp_path / "run").mkdir()
+    options = ["--reconnect-delay-max-s", "0.2", "--config", str(config)]
+    gateway = Gateway(tmp_path / "run", Wiring(options={"edge": options}))
+
+    def publish(some):
+        with Device(gateway.ports["edge"], "pump") as device:
+            device.connect()
+            for topic in ("alarm", "reading"):
+                device.publish_acknowledged(some, topic=topic)
+
+    with gateway, Relay(gateway.ports["bridge"]) as relay, Device(gateway.ports["edge"], "display") as display:
+        gateway.wiring.uplink_port = relay.port
+        with parts_of(old):
+            gateway.start("edge", *["bridge"] * old_bridge)
+        gateway.start("core", *["bridge"] * (not old_bridge))
+        publish(payloads[:200])
+        gateway.wait_drained(90)
+        display.connect()
+        display.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter="alarm", qos=1),)))
+        display.receive(Suback)
+        display.drop()
+        relay.drop_publishes(b"/ack")
+        publish(payloads[200:400])
+        wait_until(lambda: relay.packets_dropped > 0, 60, "a batch is in flight")
+        gateway.kill("edge")
+        assert gateway.query_edge("PRAGMA user_version") == [(3,)]
+
+        relay.mend()
+        config.write_text("uplink_bytes_per_s_max = 100000\n" + STREAMS + POLICIES)
+        gateway.start("edge")
+        assert display.connect().session_present
+        assert display.receive(Publish).payload == payloads[200]
+        publish(payloads[400:])
+        gateway.wait_drained(90)
+        for stream in ("alarms", "events"):
+            assert [event.payload for event in gateway.read(stream)] == payloads
+
+        gateway.stop("edge")
+        config.write_text(STREAMS)
+        with parts_of(old):
+            refusing = gateway.launch("edge")
+        assert refusing.wait(60) != 0
+        assert "has schema 4" in refusing.output()
