@@ -165,8 +165,7 @@ class Intake:
     def resume_refused(self, refuses: Callable[[str], bool], now_s: float) -> None:
         """Resume the publishers whose topics the host takes again."""
         for publisher, topic in list(self._refused.items()):
-            if publisher in self._refused and not refuses(topic):
-                del self._refused[publisher]
+            if not refuses(topic) and self._refused.pop(publisher, None):
                 publisher.resume(now_s)
 
     def forget(self, publisher: Sender) -> None:
