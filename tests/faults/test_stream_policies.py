@@ -32,7 +32,7 @@ streams = [
 BIRTH, DATA = "spBv1.0/plant/NBIRTH/plc", "spBv1.0/plant/NDATA/plc"
 
 
-def test_each_policy_holds_and_every_acknowledged_event_is_accounted_for(site):  # noqa: F811, PLR0915
+def test_each_policy_holds_and_every_acknowledged_event_is_accounted_for(site):  # noqa: F811
     gateway, disks = site
     acknowledged = {name: [] for name in ("alarms", "pictures", "fresh", "bills", "totals", "plc")}
 
