@@ -30,9 +30,9 @@ from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement, print_table
 from tidegate.event import Event
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.garbage import SEARCH_MS_MAX
-from tidegate_tui.model import Picture, TailFrom
-from tidegate_tui.signs import UNICODE
+from tidegate_tui.gc_schedule import SEARCH_MS_MAX
+from tidegate_tui.model import Snapshot, TailFrom
+from tidegate_tui.symbols import UNICODE
 
 SECONDS = 30.0
 WARM_UP_S = 10.0 + SEARCH_MS_MAX / 1_000
@@ -192,7 +192,7 @@ class _BusyFeed(ScriptedFeed):
             number += due
 
 
-def _picture(turn: int) -> Picture:
+def _picture(turn: int) -> Snapshot:
     well = healthy_picture()
     edges = tuple(
         edge(f"edge-{number:03}", backlog=turn * number % 50, rate=10 + (turn + number) % 5) for number in range(EDGES)

@@ -1,1 +1,1 @@
-"""Simulated devices: real traces, synthetic signals, flash, power loss, and a ledger of what was acknowledged."""
+"""Simulates MQTT devices with flash storage and power losses, and records what they published in a ledger."""

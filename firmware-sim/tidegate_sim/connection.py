@@ -1,7 +1,7 @@
-"""A device's MQTT connection: a thin asyncio client that stays connected while the device has power.
+"""Keeps a simulated device's MQTT connection open while the device has power.
 
-It keeps nothing: which event goes out when is the device's matter. What was written to a connection that died is sent
-again by the device on the next one. The session is persistent (clean start off, the client id is the device's name).
+The connection stores no events. After a reconnect, the device sends its unacknowledged events again. The session is
+persistent, and the client id is the device's name.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ PACKET_BYTES_MAX: Final = 65_536
 
 
 class Listener(Protocol):
-    """Who is told what arrives, by the device's number in its fleet."""
+    """Receives the events of all connections, each with the index of its device."""
 
     def on_connected(self, index: int, receive_maximum: int) -> None:
         """CONNACK came."""
@@ -73,15 +73,15 @@ class Listener(Protocol):
 
 
 class Network:
-    """What the links of one fleet share.
+    """Holds what the connections of one fleet share.
 
     Args:
-        listener: told of everything that arrives.
-        version: of MQTT.
-        qos: of every PUBLISH.
-        keep_alive_s: of every connection, unless the broker wants another.
-        reconnect_s_max: the longest pause between two attempts to connect.
-        tls: for targets with TLS.
+        listener: Receives connects, disconnects and acknowledgements.
+        version: The MQTT version.
+        qos: The QoS of every PUBLISH.
+        keep_alive_s: The keep-alive, unless the broker sets another.
+        reconnect_s_max: The longest delay between two attempts to connect.
+        tls: The context for targets with TLS.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class Network:
 
 
 class DeviceLink:
-    """One device's radio; see `tidegate_sim.fleet.Link`."""
+    """Connects and reconnects one device. It implements `tidegate_sim.fleet.Link`."""
 
     def __init__(self, network: Network, *, index: int, name: str, topic: str, target: MqttUrl, rng: Random) -> None:
         self.network = network
@@ -230,7 +230,7 @@ class DeviceLink:
 
 
 class _Connection(asyncio.Protocol):
-    """One TCP connection, from CONNECT to its end."""
+    """Handles one TCP connection, from CONNECT until it closes."""
 
     def __init__(self, link: DeviceLink) -> None:
         self.accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -1,13 +1,12 @@
-"""One device, without I/O: samples into flash, sends a window of it, sends again what was not acknowledged.
+"""Models one device without I/O. It stores samples in flash, sends them, and retransmits unacknowledged ones.
 
-Every event gets the next sequence, from 1, and the MQTT packet id that follows from it, so an event keeps its packet id
-through every reconnect and power loss. `ready()` hands out what has to happen now, in the order in which it has to
-happen: acknowledgements into the ledger, records into the flash, and only then packets to the network. A device that
-loses power is thrown away; the next one starts from what the flash held.
+Each event gets the next sequence number, from 1. Its MQTT packet id is derived from that number, so it stays the same
+through reconnects and power losses. `ready()` returns the pending work in its required order: ledger entries, then
+flash records, then packets. After a power loss, a new `Device` starts from the contents of the flash.
 
-After a reconnect everything un-acknowledged is sent again before anything new, in order, with DUP where it may have
-been sent before, whether or not the broker still has the session: the event log behind an edge knows it by packet id
-and payload. MQTT 3.1.1, 4.3 and 4.4; MQTT 5, 4.3, 4.4 and 4.9 (Receive Maximum).
+After a reconnect, all unacknowledged events are sent again in order before any new one, with DUP if they may have been
+sent before. That happens even if the broker has lost the session, because an edge recognises retransmissions by packet
+id and payload. See MQTT 3.1.1, 4.3 and 4.4, and MQTT 5, 4.3, 4.4 and 4.9.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ FLASH_EVENTS_LIMIT: Final = 65_535
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceProfile:
-    """What does not change in a device's life."""
+    """Holds the fixed properties of a device."""
 
     name: str
     """Also its MQTT client id."""
@@ -47,7 +46,7 @@ class DeviceProfile:
 
 @dataclass(slots=True)
 class Transmission:
-    """A packet to send: a PUBLISH, or (QoS 2, payload None) a PUBREL."""
+    """Holds a packet to send: a PUBLISH, or a PUBREL if the payload is None."""
 
     sequence: int
     packet_id: PacketId
@@ -57,7 +56,7 @@ class Transmission:
 
 @dataclass(slots=True)
 class Ready:
-    """What the shell has to do now, in the order of the fields."""
+    """Lists the work that the caller must do now, in the order of the fields."""
 
     acknowledged: list[int] = field(default_factory=list)
     """Sequences to enter into the ledger, before the flash forgets them."""
@@ -72,12 +71,7 @@ def packet_id_of(sequence: int) -> PacketId:
 
 
 class Device:
-    """A device from one power-on to the next.
-
-    Args:
-        profile: what it is.
-        image: what its flash holds; read once, now.
-    """
+    """Models a device from one power-on to the next power loss. `image` is its flash at power-on."""
 
     def __init__(self, profile: DeviceProfile, image: FlashImage) -> None:
         self.profile = profile

@@ -1,16 +1,4 @@
-"""What can go wrong with a simulated fleet.
-
-TidegateError
-+-- ConfigError
-|   +-- TraceError                a trace is missing, or is not a CSV of numbers
-|   +-- FleetFilesError           ledger or flash are in use, or belong to another fleet
-+-- UnreachableError
-|   +-- NoTargetAnsweredError     no device ever got a connection
-+-- IntegrityError
-    +-- FlashDamagedError         a flash file holds something that this program did not write
-ValueError
-+-- UnexpectedAcknowledgementError    a broker acknowledged what was not sent (its connection is closed)
-"""
+"""Defines the errors of the simulator."""
 
 from __future__ import annotations
 

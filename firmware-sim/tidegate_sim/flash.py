@@ -1,4 +1,4 @@
-"""The fleet's flash: what its devices remember without power, in one append-only file.
+"""Stores what the simulated devices remember without power, in one append-only file.
 
 A device's flash holds its boot counter, its next sequence, its un-acknowledged events, and which of them a QoS 2
 receiver has taken (PUBREC). A record is written before what it allows is sent; `commit` writes the records of the whole
@@ -7,8 +7,8 @@ fleet with one system call. The file survives the death of this process, not tha
     file    magic (8) | fleet name: length (2), UTF-8 | record ...
     record  CRC-32 of the rest (4) | device (4) | sequence (8) | kind (1) | length (2) | payload
 
-A file that has grown to twice what it holds is written anew (and renamed), so its size stays bounded. A record that
-ends behind the end of the file was cut by a crash and is left out; any other damage is an error.
+A file that has grown to twice what it holds is rewritten, so its size stays bounded. A record that
+extends past the end of the file was truncated by a crash and is left out; any other damage is an error.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _RECORD_SIZE: Final = _CRC.size + _BODY.size
 
 
 class FlashKind(IntEnum):
-    """What a flash record says."""
+    """Names the kinds of flash record."""
 
     BOOT = 1
     """`sequence` is the boot counter."""
@@ -55,7 +55,7 @@ class FlashKind(IntEnum):
 
 
 class FlashRecord(NamedTuple):
-    """One entry that a device writes to its flash."""
+    """Holds one entry that a device writes to its flash."""
 
     kind: FlashKind
     sequence: int
@@ -69,7 +69,7 @@ def erased(first: int, count: int) -> FlashRecord:
 
 @dataclass(slots=True)
 class FlashImage:
-    """What one device's flash holds now."""
+    """Holds the current contents of one device's flash."""
 
     boot: int = 0
     next_sequence: int = 1
@@ -112,7 +112,7 @@ def encode_record(device: int, record: FlashRecord) -> bytes:
 
 
 class Flash:
-    """The flash of a whole fleet, device by device, in memory and (where a path is given) in a file.
+    """Holds the flash of all devices in memory, and in a file if a path is given.
 
     Args:
         path: the file; made where it is missing, taken up where it exists. None keeps the flash in memory only.

@@ -1,11 +1,11 @@
-"""The fleet: what happens to which device when, and what of it goes to ledger, flash and network, in that order.
+"""Schedules the samples and faults of all devices, and writes their ledger entries, flash records and packets.
 
-Synchronous: the service calls `advance` with the time and then `commit`, some hundred times a second; links call the
-`on_...` methods between them. So one commit serves the whole fleet: one write to the ledger, one to the flash, one to
-each connection that has something to send.
+The code is synchronous. The service calls `advance` and then `commit` about 200 times a second, and the connections
+call the `on_...` methods in between. One commit serves the whole fleet with one write to the ledger, one to the flash,
+and one to each busy connection.
 
-Power fails between two commits, at one of three instants that differ in what survives: before the flash is written,
-after it, or while a packet is half sent.
+Power fails at one of three instants, which differ in what survives: before the flash is written, after that, or while
+a packet is half sent.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ from typing import NamedTuple, Protocol
 from tidegate_sim.device import Device, DeviceProfile, Transmission
 from tidegate_sim.flash import Flash
 from tidegate_sim.ledger_file import LedgerAccount, LedgerFile
+from tidegate_sim.plant import equipment_at
 from tidegate_sim.settings import SimSettings
 from tidegate_sim.signals import QUANTITIES, UNITS, DriftingClock, SignalKind, Trace, synthesize
 
 
 @dataclass(slots=True, kw_only=True)
 class FleetStatus:
-    """The counts of one run of a fleet."""
+    """Holds the counters of one run."""
 
     devices: int
     connected: int = 0
@@ -67,7 +68,7 @@ def write_status(path: Path, status: FleetStatus) -> None:
 
 
 class Link(Protocol):
-    """A device's radio: connects by itself while it has power, and tells the fleet."""
+    """A device's network connection. It connects by itself while the device has power."""
 
     def power_on(self) -> None:
         """Begin to connect."""
@@ -83,7 +84,7 @@ class Link(Protocol):
 
 
 class DeviceSetup(NamedTuple):
-    """One device of a fleet before it is switched on."""
+    """Holds what is needed to switch one device on."""
 
     profile: DeviceProfile
     signal: Iterator[float]
@@ -100,7 +101,10 @@ def _set_up_device(settings: SimSettings, traces: Sequence[Trace], unix_ms: floa
     name = f"{settings.name}-{number + 1:04d}"
     rng = Random(f"{settings.seed}/{name}")
     clock = DriftingClock.seeded(rng, unix_ms)
-    if traces:
+    if settings.plant:
+        name, equipment = equipment_at(number // len(settings.target))
+        quantity, unit, signal = equipment.quantity, equipment.unit, equipment.signal(Random(rng.random()))
+    elif traces:
         trace = traces[number % len(traces)]
         quantity, unit = trace.quantity, ""
         signal = trace.replay(rng.randrange(len(trace.values)))
@@ -134,13 +138,13 @@ class _PowerFails(Enum):
 
 
 class Fleet:
-    """Devices, their flash and their ledger.
+    """Runs all devices.
 
     Args:
-        settings: rates, faults, and for how long.
-        setups: the devices.
-        flash: theirs, device by device.
-        ledger: where the account's lines go; None writes none.
+        settings: The rates, faults and duration.
+        setups: The devices.
+        flash: The flash of all devices.
+        ledger: The ledger file, or None to keep no ledger.
     """
 
     def __init__(

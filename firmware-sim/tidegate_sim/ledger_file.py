@@ -1,7 +1,7 @@
-"""Writing the fleet's ledger, and its account of what is published and not acknowledged.
+"""Writes the ledger, which records each event that was published and each that was acknowledged.
 
-A "published" line is on its way to the file before the event is sent, and an "acknowledged" line before the device's
-flash forgets the event; so whatever a consumer reads stands in the ledger, also after this process is killed.
+The "published" line is written before the event is sent, and the "acknowledged" line before the device erases the
+event. So the ledger lists every event that a consumer can read, even if this process is killed.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class LedgerAccount:
 
 
 class LedgerFile:
-    """The file; one fleet at a time may have it.
+    """Appends to the ledger file, and locks it against other fleets.
 
     Args:
         path: the file, made where it is missing; a last line that a crash cut is removed.

@@ -1,4 +1,4 @@
-"""Running a fleet: files, links, the clock that drives it, and its end."""
+"""Runs a fleet of simulated devices: opens its files and connections, drives its clock, and stops it."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def _open_files(settings: SimSettings, files: contextlib.ExitStack) -> tuple[Led
             and ledger_path.stat().st_size
         ):
             raise FleetFilesError(
-                f"the ledger {ledger_path} is of an earlier fleet, whose flash is not at {flash_path}",
+                f"the ledger {ledger_path} belongs to an earlier fleet, whose flash file is missing from {flash_path}",
                 hint="a new fleet numbers its events from 1 again: give it a new --ledger",
             )
         ledger = None

@@ -1,4 +1,4 @@
-"""The settings of a simulated fleet."""
+"""Defines the settings of `tidegate sim`."""
 
 from __future__ import annotations
 
@@ -28,37 +28,37 @@ Target = Annotated[str, AfterValidator(_mqtt_url)]
 
 
 class SimSettings(BaseModel):
-    """What to simulate, and against whom."""
+    """Describes the devices to simulate, and where they connect."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     target: tuple[Target, ...] = Field(
         min_length=1,
         description="Where the devices connect: mqtt://HOST:PORT, mqtts:// with TLS, USER:PASSWORD@HOST:PORT to log in;"
-        " or several: device number i takes the i-th, in turn.",
+        " with several targets, the devices are spread over them in turn.",
     )
     tls_certificate: Path | None = Field(
         default=None, description="The certificate (PEM) that the devices share, for targets with TLS."
     )
     tls_key: Path | None = Field(default=None, description="The key of tls_certificate (PEM, no passphrase).")
     tls_authorities: Path | None = Field(
-        default=None, description="The authorities (PEM) whose certificates the fleet believes."
+        default=None, description="The certificate authorities (CA, PEM) that the devices trust."
     )
     devices: int = Field(10, ge=1, le=DEVICES_MAX, description="How many devices there are.")
-    rate: float = Field(1.0, gt=0, le=RATE_HZ_MAX, description="Samples a second of each device (Hz).")
-    seconds: float = Field(10.0, ge=0, description="For how long the devices sample; 0: until they are stopped.")
+    rate: float = Field(1.0, gt=0, le=RATE_HZ_MAX, description="Samples per second from each device.")
+    seconds: float = Field(10.0, ge=0, description="For how many seconds the devices sample; 0 means until stopped.")
     drain_s: float = Field(
         30.0,
         ge=0,
         validation_alias=AliasChoices("drain_s", "drain_seconds"),
-        description="How long to wait after that for what is not acknowledged yet, reconnecting if need be.",
+        description="How long to wait afterwards for outstanding acknowledgements, reconnecting if needed.",
     )
     ledger: Path | None = Field(
-        None, description="Where to write what was published and what was acknowledged; none is written by default."
+        None, description="A file that records each published and acknowledged event, for `tidegate verify`."
     )
     flash_dir: Path | None = Field(
         None,
-        description="Where the devices' flash is kept, so that a fleet goes on where it was killed; by default"
+        description="Where the devices' flash is kept, so that they resume after a restart; by default"
         " beside the ledger, as LEDGER.flash, and in memory only where there is no ledger.",
     )
     trace: Path | None = Field(
@@ -68,6 +68,11 @@ class SimSettings(BaseModel):
     )
     signal: SignalKind | Literal["mixed"] = Field(
         "mixed", description="The synthetic signal; mixed gives the devices all of them in turn."
+    )
+    plant: bool = Field(
+        False,
+        description="Simulate the equipment of a plant at each target: boiler-1, pump-1, freezer-1 and so on, with"
+        " typical values and units. The names repeat at every target, as they do at real sites.",
     )
     topic: str = Field(
         "sensors/{device}/{quantity}",
@@ -79,7 +84,7 @@ class SimSettings(BaseModel):
     name: str = Field(
         "d",
         pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
-        description="What the devices' names begin with: d gives d-0001, d-0002, ...; fleets need different ones.",
+        description="The prefix of the device names: d gives d-0001, d-0002, ... Give each fleet its own.",
     )
     sparkplug_group: str | None = Field(
         None,
@@ -89,15 +94,13 @@ class SimSettings(BaseModel):
     )
     qos: int = Field(1, ge=1, le=2, description="The QoS of each PUBLISH.")
     mqtt_version: Literal["3.1.1", "5"] = Field("3.1.1", description="The version of MQTT to speak.")
-    window: int = Field(
-        100, ge=1, le=FLASH_EVENTS_LIMIT, description="Events on the way and not acknowledged, at most, of each device."
-    )
+    window: int = Field(100, ge=1, le=FLASH_EVENTS_LIMIT, description="The most events that each device has in flight.")
     flash_events_max: int = Field(
         16_384,
         ge=1,
         le=FLASH_EVENTS_LIMIT,
         validation_alias=AliasChoices("flash_events_max", "flash_events"),
-        description="Un-acknowledged events that a device's flash holds; when it is full the device skips samples.",
+        description="The most unacknowledged events that a device stores. A full device skips samples.",
     )
     keepalive_s: int = Field(
         30,
@@ -130,10 +133,10 @@ class SimSettings(BaseModel):
         validation_alias=AliasChoices("disconnect_interval_s", "disconnect_every"),
         description="Let each device's radio drop its connection, once in so many seconds on average.",
     )
-    seed: int = Field(0, description="Decides every random choice: signals, clocks, and when power and radio fail.")
+    seed: int = Field(0, description="The random seed for signals, clocks, power losses and disconnects.")
     status_file: Path | None = Field(None, description="Where to write the counts, twice a second, as a JSON object.")
     as_json: bool = Field(False, description="Print the counts at the end as one JSON object on stdout.")
-    ready_file: Path | None = Field(None, description="Written once the fleet runs.")
+    ready_file: Path | None = Field(None, description="A file that is written once the devices are running.")
 
     # Former names.
     drain_seconds = property(lambda self: self.drain_s)
@@ -159,6 +162,18 @@ class SimSettings(BaseModel):
     def _sparkplug_has_no_acknowledgements(self) -> Self:
         if self.sparkplug_group is not None and (self.ledger is not None or self.qos != 1):
             raise ValueError("Sparkplug nodes publish with QoS 0, which has no acknowledgements: remove ledger and qos")
+        return self
+
+    @model_validator(mode="after")
+    def _plant_fits_the_other_settings(self) -> Self:
+        if self.plant and (self.trace is not None or self.signal != "mixed"):
+            raise ValueError("plant has signals of its own: leave out trace and signal")
+        if self.plant and self.ledger is not None and len(self.target) > 1:
+            raise ValueError(
+                "a ledger needs distinct device names, and plant repeats them: use one target, or no ledger"
+            )
+        if self.plant and len(set(self.target)) < len(self.target):
+            raise ValueError("plant would connect two devices of the same name to one target: name each target once")
         return self
 
     @property

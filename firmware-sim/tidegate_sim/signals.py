@@ -1,8 +1,8 @@
-"""What a device measures and when it thinks it is: endless signals, recorded traces, drifting clocks.
+"""Generates what simulated devices measure: synthetic signals, recorded traces, and drifting clocks.
 
-The bundled traces are from the Numenta Anomaly Benchmark (NAB, `realKnownCause`), MIT licence beside them: real
-temperatures of a machine and of an office building, each up to a failure of the system. They are replayed a row a
-sample, so the time between rows shrinks to whatever the fleet's rate is; at the end a trace begins again.
+The bundled traces are real temperatures of a machine and of an office building, from the Numenta Anomaly Benchmark
+(NAB, `realKnownCause`; its MIT licence is beside them). A trace is replayed at one row for each sample, and starts
+again at its end.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _VALUE_DIGITS: Final = 4
 
 
 class SignalKind(StrEnum):
-    """The synthetic signals."""
+    """Names the synthetic signals."""
 
     SINE = "sine"
     WALK = "walk"
@@ -79,7 +79,7 @@ def _on_off(rng: Random) -> Iterator[float]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriftingClock:
-    """A device's wall clock: set once, then running a little fast or slow."""
+    """Models a device's wall clock, which is set once and then runs slightly fast or slow."""
 
     unix_ms_at_start: float
     """What the clock shows at fleet time 0."""
@@ -109,7 +109,7 @@ _HEAD_ROWS: Final = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """The values of one CSV file, in its order."""
+    """Holds the values of one CSV file, in their order."""
 
     quantity: str
     """What was measured: the file's name without its suffix."""

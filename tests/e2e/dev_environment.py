@@ -36,10 +36,11 @@ class Dev:
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         }
         if chooses_ports:
-            ports = [free_port() for _ in range(5)]
+            ports = [free_port() for _ in range(6)]
             self.environment["TIDEGATE_DEV_KAFKA_PORTS"] = ",".join(map(str, ports[:3]))
             self.environment["TIDEGATE_DEV_MQTT_PORT"] = str(ports[3])
             self.environment["TIDEGATE_DEV_UPLINK_PORT"] = str(ports[4])
+            self.environment["TIDEGATE_DEV_SECOND_MQTT_PORT"] = str(ports[5])
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self, *arguments: str) -> None:

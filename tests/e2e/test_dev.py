@@ -16,6 +16,7 @@ from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
 from tidegate_cli.dev.data_dir import EdgeLog
+from tidegate_sim.plant import equipment_at
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +68,7 @@ def test_the_printed_lines_work_as_they_are_pasted(dev: Dev, tmp_path: Path) -> 
         Process(python, tmp_path / "python.log", env=dev.environment) as consumer,
     ):
         # Of all partitions: kcat asks each for its last event, and would begin behind one that comes before its answer.
-        devices = [f"sensor-{number:04}" for number in range(1, 21)]
+        devices = [equipment_at(position)[0] for position in range(10)]
         wait_until(lambda: all(device in kcat.output() for device in devices), 30, "kcat reads all devices")
         wait_until(lambda: all(device in consumer.output() for device in devices), 30, "Python reads all devices")
         subprocess.run([*shell, printed(dev, "mosquitto_pub")], check=True, timeout=30, env=dev.environment)
@@ -82,7 +83,7 @@ def test_the_python_lines_work_at_the_prompt_of_an_interactive_python(dev: Dev, 
     lines.write_text(printed(dev, "python") + "\n", encoding="utf-8")
     prompt = f"exec {sys.executable} -i -u < {lines}"
     with Process(["/bin/sh", "-c", prompt], tmp_path / "prompt.log", env=dev.environment) as python:
-        wait_until(lambda: "sensor-" in python.output(), 30, "devices are read")
+        wait_until(lambda: "dev-edge-2/boiler-1" in python.output(), 30, "devices are read")
         assert "SyntaxError" not in python.output()
 
 
@@ -97,7 +98,7 @@ def test_a_second_one_on_the_same_data_is_refused_and_says_where_the_first_is(de
 def test_status_names_every_process(dev: Dev) -> None:
     result = dev.command("status")
     assert result.returncode == 0
-    for name in ("core-1", "core-2", "core-3", "bridge", "dev-edge", "devices"):
+    for name in ("core-1", "core-2", "core-3", "bridge", "dev-edge", "dev-edge-2", "devices"):
         assert re.search(rf"^{name} +up ", result.stdout, re.MULTILINE), result.stdout
 
 
@@ -108,8 +109,10 @@ def test_kill_leader_shows_who_takes_over_and_proves_that_nothing_is_lost(dev: D
     killed = re.findall(r"(core-\d) is killed with kill -9", result.stdout)
     assert len(killed) == 1
     assert re.search(r"\d+\.\d\d s later core-\d leads partition", result.stdout)
-    assert f"{killed[0]} has everything again" in result.stdout
-    assert re.search(r"✓ .*All [\d,]+ events acknowledged meanwhile were read once and in order", result.stdout)
+    assert f"{killed[0]} is in sync again" in result.stdout
+    assert re.search(
+        r"✓ .*All [\d,]+ events that dev-edge acknowledged meanwhile were read once and in order", result.stdout
+    )
     after = {part["name"]: part["pid"] for part in dev.status()["parts"]}
     assert {name for name in before if before[name] != after[name]} == {killed[0]}
 
@@ -125,9 +128,11 @@ def test_cut_uplink_fills_the_edge_drains_it_and_proves_that_nothing_is_lost(dev
     result = dev.command("cut-uplink", "4")
     assert result.returncode == 0, result.stdout + result.stderr
     waiting = [int(count.replace(",", "")) for count in re.findall(r"edge's disk +([\d,]+)", result.stdout)]
-    assert max(waiting) > 40, "a second of events, at least"
+    assert max(waiting) > 20, "a second of events, at least"
     assert re.search(r"the uplink is back: [\d,]+ events wait", result.stdout)
-    assert re.search(r"✓ .*All [\d,]+ events acknowledged meanwhile were read once and in order", result.stdout)
+    assert re.search(
+        r"✓ .*All [\d,]+ events that dev-edge acknowledged meanwhile were read once and in order", result.stdout
+    )
     assert not dev.status()["uplink_cut"]
 
 
@@ -148,5 +153,5 @@ def test_a_part_that_dies_is_started_again_and_that_is_said(dev: Dev) -> None:
     (bridge,) = (part for part in dev.status()["parts"] if part["name"] == "bridge")
     os.kill(bridge["pid"], signal.SIGKILL)
     wait_until(lambda: "bridge is up again" in dev.output(), 60, "the bridge is started again")
-    assert "bridge ended by itself (signal 9" in dev.output()
+    assert "bridge exited (signal 9" in dev.output()
     wait_until(lambda: EdgeLog(Path(dev.status()["edge_log"])).read().buffered < 40, 30, "events flow again")

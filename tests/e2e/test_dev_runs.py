@@ -37,6 +37,7 @@ def test_json_prints_the_endpoints_alone_and_everything_else_on_stderr(tmp_path:
                     "core-3",
                     "bridge",
                     "dev-edge",
+                    "dev-edge-2",
                 ]
                 result = dev.command("cut-uplink", "1")
                 assert result.returncode == 0
@@ -87,7 +88,7 @@ def assert_all_can_be_read(core: str, through: int) -> None:
         "import asyncio\nfrom tidegate import Consumer\n"
         "async def main():\n"
         f"    async with Consumer('events', core={core!r}, until_end=True) as consumer:\n"
-        "        numbers = [event.sequence async for event in consumer]\n"
+        "        numbers = [event.sequence async for event in consumer if event.edge == 'dev-edge']\n"
         f"    missing = set(range(1, {through} + 1)) - set(numbers)\n"
         "    assert not missing, f'missing: {sorted(missing)}'\n"
         "    assert len(set(numbers)) == len(numbers), 'doubles'\n"
@@ -173,7 +174,7 @@ def test_processes_that_an_earlier_run_left_behind_are_ended_first(tmp_path: Pat
             directory.save(DevState(ports=USUAL, parts={"core-1": identity}))
             directory.release()
             dev.start_and_wait("--no-devices")
-            assert f"ended what the last run left behind (processes {left.pid})" in dev.output()
+            assert f"that the last run left behind ({left.pid})" in dev.output()
             assert left.wait(10) < 0
             assert dev.interrupt() == 0
         finally:

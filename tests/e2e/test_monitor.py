@@ -33,10 +33,15 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
             terminal.wait_for("All is well")
 
             with _acting(dev, "cut-uplink", "12") as cutting:
-                terminal.wait_for_match(r"dev-edge has been away since", "the edge is said to be offline")
+                terminal.wait_for_match(r"dev-edge has been offline since", "the edge is said to be offline")
                 terminal.wait_for_match(r"holds about [\d,]+ events?", "what it buffers is estimated, and said to be")
                 assert cutting.wait(90) == 0
             terminal.wait_for("All is well", 90)
+
+            terminal.press("0")
+            terminal.wait_for_match(r"dev-edge-2 +boiler-1 .*temperature +\d+(\.\d)? Cel", "both sites have a boiler")
+            terminal.press("p")
+            terminal.wait_for_match(r"1 dev-edge boiler-1 temperature +last \d", "its history is read and plotted")
 
             terminal.press("7")
             terminal.wait_for_match(r"dev-edge +events", "the edge's events are audited")
@@ -44,7 +49,7 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
 
             terminal.press("8")
             # A busy machine may have had elections of its own.
-            screen = terminal.wait_for_match(f"None since the monitor looks|{ELECTION}", "elections are shown")
+            screen = terminal.wait_for_match(f"No leader has changed|{ELECTION}", "elections are shown")
             before = re.findall(ELECTION, screen)
             with _acting(dev, "kill-leader") as killing:
                 terminal.wait_for_match(r"(?i)down|unreachable", "a node is seen to be down")
@@ -67,8 +72,8 @@ def test_a_core_that_is_gone_is_said_to_be_and_its_last_values_stay_until_it_is_
         with Terminal(command, tmp_path, dev.environment, columns=140) as terminal:
             terminal.wait_for_match(r"20 connected", "the devices are counted")
             assert dev.interrupt() == 0
-            terminal.wait_for_match(r"The core is lost", "the core is said to be gone")
-            terminal.wait_for_match("20 unheard", "the last values stay: the edge was stopped before the core")
+            terminal.wait_for_match(r"The core has been unreachable", "the core is said to be gone")
+            terminal.wait_for_match("20 unknown", "the last values stay: the edge was stopped before the core")
             dev.start_and_wait()
             terminal.wait_for_match(r"● connected|\* connected", "it is back by itself", 90)
             terminal.wait_for_match(r"[3-5]\d/s", "events are seen to flow again", 90)

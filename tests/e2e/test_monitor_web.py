@@ -32,9 +32,9 @@ CHROMIUM_OPTIONS = [
 SCREENS = {
     "2": "Drains in",
     "3": "Partitions",
-    "5": "sensor-",
+    "5": "boiler-1",
     "7": "(?i)accounted for",
-    "8": "Answers in",
+    "8": "Latency",
 }
 """Keys, and words that no other screen shows."""
 

@@ -21,7 +21,7 @@ from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tests.tui.feed.looking import see, watching
 from tidegate_cli.doctor.core import measure_core
-from tidegate_tui.model import Picture
+from tidegate_tui.model import Snapshot
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
 
@@ -91,7 +91,7 @@ def test_an_event_of_a_device_whose_clock_is_ahead_is_taken(gateway: Gateway) ->
 
 
 async def test_the_monitor_shows_it(kafka: ApacheKafka, gateway: Gateway) -> None:
-    def is_whole(picture: Picture) -> bool:
+    def is_whole(picture: Snapshot) -> bool:
         streams = {stream.name: stream for stream in picture.streams}
         return (
             [edge.name for edge in picture.edges if edge.online] == ["edge-1"]

@@ -7,13 +7,13 @@ from typing import Any
 from tests.tui import pictures
 from tests.tui.fake_feed import FakeFeed
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.model import Picture
+from tidegate_tui.model import Snapshot
 
 ROOMY = (120, 34)
 SMALL = (80, 24)
 
 
-def monitor(picture: Picture, **options: Any) -> MonitorApp:
+def monitor(picture: Snapshot, **options: Any) -> MonitorApp:
     """The monitor of a picture, with the pictures' clock."""
     return MonitorApp(FakeFeed(picture), core=pictures.CORE, now_ms=pictures.now_ms, **options)
 

@@ -6,34 +6,40 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 
 from tidegate.event import Event
-from tidegate_tui.model import Picture, TailFrom, Trace
+from tidegate_tui.model import Snapshot, TailFrom, Trace
 from tidegate_wire.errors import TidegateError
 
 
 class FakeFeed:
     """Implements `tidegate_tui.model.Feed`."""
 
-    def __init__(self, picture: Picture, *, events: Sequence[Sequence[Event]] = (), trace: Trace | None = None) -> None:
+    def __init__(
+        self, picture: Snapshot, *, events: Sequence[Sequence[Event]] = (), trace: Trace | None = None
+    ) -> None:
         self._picture = picture
-        self._listeners: list[Callable[[Picture], None]] = []
+        self._listeners: list[Callable[[Snapshot], None]] = []
         self._events = events
         self._trace = trace
         self.changes: list[tuple[str, ...]] = []
         """What was asked for: `("reset", group, stream, to)`, `("move", stream, partition, node)`."""
+        self.stored: list[Event] = []
+        """The events that `history` yields."""
+        self.histories: list[tuple[str, int | None]] = []
+        self.watched: list[str] = []
         self.refusal = ""
         """If set, every change is refused with these words."""
 
     @property
-    def picture(self) -> Picture:
+    def snapshot(self) -> Snapshot:
         return self._picture
 
-    def show(self, picture: Picture) -> None:
+    def show(self, picture: Snapshot) -> None:
         """A new picture comes."""
         self._picture = picture
         for changed in list(self._listeners):
             changed(picture)
 
-    def subscribe(self, changed: Callable[[Picture], None]) -> Callable[[], None]:
+    def subscribe(self, changed: Callable[[Snapshot], None]) -> Callable[[], None]:
         self._listeners.append(changed)
         return lambda: self._listeners.remove(changed)
 
@@ -44,6 +50,14 @@ class FakeFeed:
         for events in self._events:
             yield events
         await asyncio.get_running_loop().create_future()
+
+    async def history(self, stream, since_ms):
+        self.histories.append((stream, since_ms))
+        yield [event for event in self.stored if event.stream == stream and event.event_time_ms >= (since_ms or 0)]
+        await asyncio.get_running_loop().create_future()
+
+    def watch_edges(self, edges):
+        self.watched = list(edges)
 
     async def trace(self, event: Event) -> Trace:
         if self._trace is None:

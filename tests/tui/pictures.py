@@ -26,7 +26,7 @@ from tidegate_tui.model import (
     MemberView,
     NodeView,
     PartitionView,
-    Picture,
+    Snapshot,
     Source,
     StreamView,
 )
@@ -121,7 +121,7 @@ def stream(name: str, partitions: int, *, rate: float, end: int = 1_800_000, int
     return StreamView(
         name=name,
         partitions=made,
-        internal=internal,
+        internal=internal or name.startswith("tidegate."),
         events=sum(one.high_watermark for one in made),
         size_bytes=sum(one.size_bytes or 0 for one in made),
         rate_per_s=rate,
@@ -254,10 +254,10 @@ def hops(edges: Sequence[EdgeView], rate: float, lag: int) -> tuple[Hop, ...]:
     )
 
 
-def healthy_picture() -> Picture:
+def healthy_picture() -> Snapshot:
     """All is well: eight edges, 1,200 events a second."""
     edges = tuple(edge(name) for name in SITES)
-    return Picture(
+    return Snapshot(
         now_ms=NOW_MS,
         link=Link(core=CORE, state=LinkState.CONNECTED, since_ms=NOW_MS - 60 * MINUTE_MS, cluster_id="kQ3vZ1T0Sx2r"),
         freshness={
@@ -265,6 +265,7 @@ def healthy_picture() -> Picture:
         },
         hops=hops(edges, 1_200.0, 1_560),
         edges=edges,
+        complete_up_to_ms={one.name: one.oldest_event_time_ms or one.reported_at_ms for one in edges},
         bridges=(
             BridgeView(
                 name="bridge-a", reported_at_ms=NOW_MS - 900, edges_online=5, rate_per_s=744.0, events=9_412_000,
@@ -297,7 +298,7 @@ def healthy_picture() -> Picture:
     )  # fmt: skip
 
 
-def outage_picture() -> Picture:
+def outage_picture() -> Snapshot:
     """Edge oslo-3 has been offline for four minutes, and one node is down."""
     well = healthy_picture()
     edges = tuple(
@@ -312,17 +313,18 @@ def outage_picture() -> Picture:
         well,
         hops=hops(edges, 1_200.0, 1_560),
         edges=edges,
+        complete_up_to_ms={one.name: one.oldest_event_time_ms or one.reported_at_ms for one in edges},
         integrity=tuple(integrity(one) for one in edges),
         alerts=(
             Alert(
                 health=Health.DOWN,
-                text="edge oslo-3 offline 4 min, 12,410 events buffered, oldest 09:14",
+                text="Edge oslo-3 has been offline since 09:14 UTC. It holds about 12,000 events.",
                 subject="edge:oslo-3",
                 since_ms=NOW_MS - 4 * MINUTE_MS,
             ),
             Alert(
                 health=Health.WARNING,
-                text="edge hamar-1 drains 2,310 events, about 2.6 s left",
+                text="Edge hamar-1: its backlog of 2,310 events is not draining.",
                 subject="edge:hamar-1",
                 since_ms=NOW_MS - 20_000,
             ),
@@ -330,7 +332,7 @@ def outage_picture() -> Picture:
     )
 
 
-def leader_died_picture() -> Picture:
+def leader_died_picture() -> Snapshot:
     """Node 3 is gone: its partitions are led by others, and one has no leader yet."""
     well = healthy_picture()
     streams = tuple(
@@ -371,7 +373,7 @@ def leader_died_picture() -> Picture:
     )
 
 
-def lost_core_picture() -> Picture:
+def lost_core_picture() -> Snapshot:
     """The core has not answered for 42 s; what is shown are the last values."""
     well = outage_picture()
     return replace(
@@ -391,7 +393,7 @@ def lost_core_picture() -> Picture:
     )
 
 
-def another_kafka_picture() -> Picture:
+def another_kafka_picture() -> Snapshot:
     """A Kafka cluster that Tidegate never wrote to."""
     well = healthy_picture()
     return replace(
@@ -414,7 +416,7 @@ def another_kafka_picture() -> Picture:
     )  # fmt: skip
 
 
-def hostile_picture() -> Picture:
+def hostile_picture() -> Snapshot:
     """Names that try to paint, to mark up, to ring, to reverse and to fill the screen."""
     well = healthy_picture()
     names = (
@@ -453,7 +455,7 @@ def hostile_picture() -> Picture:
     )
 
 
-def large_picture(edges: int = 500, partitions: int = 200, *, moment: int = 0) -> Picture:
+def large_picture(edges: int = 500, partitions: int = 200, *, moment: int = 0) -> Snapshot:
     """Many edges and partitions; `moment` moves a tenth of the rates on."""
     well = healthy_picture()
     many = tuple(edge(f"edge-{number:04}", rate=100.0 + (moment if number % 10 == 0 else 0)) for number in range(edges))

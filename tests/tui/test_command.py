@@ -51,7 +51,7 @@ def test_a_picture_of_a_core_that_does_not_answer_is_refused_with_exit_code_3(tm
     file = tmp_path / "monitor.svg"
     ended = tidegate_tui("--core", f"127.0.0.1:{free_port()}", "--screenshot", str(file), "--seconds", "1")
     assert ended.returncode == 3
-    assert "was not reached in 1 s" in ended.stderr
+    assert "did not answer within 1 s" in ended.stderr
     assert not file.exists()
 
 
@@ -109,7 +109,7 @@ async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() ->
 
 
 def test_the_documentation_names_each_option_screen_and_key() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "how-to" / "monitor.md").read_text(encoding="utf-8")
+    text = "".join(page.read_text(encoding="utf-8") for page in Path(__file__).parents[2].glob("docs/*/monitor.md"))
     assert set(re.findall(r"--[a-z-]+", tidegate_tui("--help").stdout)) - {"--help"} <= set(
         re.findall(r"--[a-z-]+", text)
     )

@@ -11,7 +11,7 @@ from tests.support.gateway import Gateway
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.feed.commands import SHOWN_MAX, CommandBook
+from tidegate_tui.feed.commands import SHOWN_MAX, CommandTracker
 from tidegate_tui.feed.kafka_feed import KafkaFeed
 from tidegate_tui.model import Source
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
@@ -21,7 +21,7 @@ OPEN = Command(edge="oslo-3", device="valve-3", id="1", payload=b'{"open":true}'
 
 
 def book_of(records):
-    book = CommandBook()
+    book = CommandTracker()
     for one in records:
         book.take(
             COMMANDS_STREAM if isinstance(one, Command) else OUTCOMES_STREAM, 0, one.time_ms, one.edge, one.encode()
@@ -76,7 +76,7 @@ async def test_broken_json_is_not_sent():
         await pilot.press("2", "enter", "m")
         await shows(app, "Expires in s")
         await pilot.press("{", "enter")
-        await shows(app, "begins as JSON")
+        await shows(app, "starts like JSON")
         assert [field.value for field in app.screen.query("Input")] == ["bergen-1", "bergen-1/boiler-4", "{", "3600"]
     assert feed_of(app).changes == []
 
@@ -85,7 +85,7 @@ async def test_without_write_nothing_is_asked():
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY, notifications=True) as pilot:
         await pilot.press("9", "m")
-        await shows(app, "This monitor only looks")
+        await shows(app, "This monitor is read-only")
         assert "Send a command" not in screen_text(app)
 
 
@@ -99,7 +99,7 @@ async def test_a_command_is_sent_only_after_asking_and_is_followed_to_its_end(tm
         feed = KafkaFeed(gateway.address("core"))
         app = MonitorApp(feed, core=gateway.address("core"), write=True, first="commands")
         async with app.run_test(size=ROOMY) as pilot:
-            await until(lambda: feed.picture.edges and feed.picture.freshness[Source.COMMANDS].read_at_ms)
+            await until(lambda: feed.snapshot.edges and feed.snapshot.freshness[Source.COMMANDS].read_at_ms)
             for payload, answer in (("0", ["escape"]), ("1", ["v", "enter"])):
                 await pilot.press("m")
                 await shows(app, "Expires in s")
@@ -114,5 +114,5 @@ async def test_a_command_is_sent_only_after_asking_and_is_followed_to_its_end(tm
             valve.send(Puback(packet_id=message.packet_id))
             await shows(app, "delivered")
             await until(
-                lambda: feed.picture.freshness[Source.COMMANDS].read_at_ms > feed.picture.commands[0].since_ms + 1_500
+                lambda: feed.snapshot.freshness[Source.COMMANDS].read_at_ms > feed.snapshot.commands[0].since_ms + 1_500
             )

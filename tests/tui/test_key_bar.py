@@ -53,7 +53,7 @@ async def test_the_pointer_on_a_key_says_more_of_it() -> None:
         await pilot.pause()
         at = _bar(app).text.index("Quit")
         await pilot.hover(KeyBar, offset=(at, 0))
-        assert _bar(app).tooltip == "Leave the monitor; nothing else stops"
+        assert _bar(app).tooltip == "Quit the monitor"
         await pilot.hover(KeyBar, offset=(len(_bar(app).text) + 1, 0))
         assert _bar(app).tooltip is None
 

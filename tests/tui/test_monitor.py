@@ -28,7 +28,7 @@ async def type_text(pilot: Pilot[None], text: str) -> None:
     await pilot.press(*("minus" if char == "-" else "slash" if char == "/" else char for char in text))
 
 
-async def test_each_key_from_1_to_8_opens_its_screen_and_marks_its_tab() -> None:
+async def test_each_digit_opens_its_screen_and_marks_its_tab() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
         for place in SCREENS:
@@ -245,7 +245,7 @@ async def test_an_export_never_overwrites_a_file_and_says_so(tmp_path: Path, mon
         await pilot.pause()
         app.screen.query_one(Input).value = file.name
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "exists already")
+        await shown_within_a_moment(pilot, app, "already exists")
     assert file.read_text() == "mine"
 
 
@@ -269,12 +269,12 @@ async def test_a_lost_core_is_said_with_its_reason_and_recovers_by_itself() -> N
         feed_of(app).show(pictures.lost_core_picture())
         await pilot.pause()
         text = screen_text(app)
-        assert "The core is lost for 42 s: 127.0.0.1:9092: connection refused. These are the last values" in text
-        assert "edges 42 s old, stale" in text
+        assert "The core has been unreachable for 42 s: 127.0.0.1:9092: connection refused. These are the last" in text
+        assert "edges 42 s ago, stale" in text
         assert "oslo-3" in text
         feed_of(app).show(pictures.healthy_picture())
         await pilot.pause()
-        assert "lost for" not in screen_text(app)
+        assert "unreachable" not in screen_text(app)
 
 
 async def test_ages_grow_while_no_picture_comes() -> None:
@@ -284,7 +284,7 @@ async def test_ages_grow_while_no_picture_comes() -> None:
         await pilot.pause()
         assert "stale" not in screen_text(app)
         clock[0] += 60_000
-        await shown_within_a_moment(pilot, app, "cluster 1 min old, stale")
+        await shown_within_a_moment(pilot, app, "cluster 1 min ago, stale")
 
 
 async def test_each_screen_shows_the_age_of_what_it_draws() -> None:
@@ -294,7 +294,7 @@ async def test_each_screen_shows_the_age_of_what_it_draws() -> None:
         for key in "12348":
             await pilot.press(key)
             await pilot.pause()
-            assert "1 min old, stale" in screen_text(app)
+            assert "1 min ago, stale" in screen_text(app)
 
 
 async def test_while_it_connects_the_monitor_says_so() -> None:
@@ -314,7 +314,7 @@ async def test_screens_that_need_tidegates_streams_say_what_is_missing_and_the_o
         await pilot.press("2")
         await pilot.pause()
         assert "Edges: this cluster has no stream tidegate.edges." in screen_text(app)
-        for key, there in (("3", "3 streams"), ("4", "3 groups"), ("8", "3 nodes")):
+        for key, there in (("3", "2 streams"), ("4", "3 groups"), ("8", "3 nodes")):
             await pilot.press(key)
             await pilot.pause()
             assert there in screen_text(app)
@@ -334,12 +334,12 @@ async def test_a_leader_moves_only_after_its_name_is_typed() -> None:
     app = monitor(pictures.healthy_picture(), write=True)
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("3", "enter", "down", "m")
-        await shown_within_a_moment(pilot, app, "Who shall lead events-1?")
+        await shown_within_a_moment(pilot, app, "New leader of events-1")
         await pilot.press("enter")
         await shown_within_a_moment(pilot, app, "Type events-1 and press Enter")
         await type_text(pilot, "events")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "That is another name")
+        await shown_within_a_moment(pilot, app, "The name does not match")
         assert feed_of(app).changes == []
         await type_text(pilot, "-1")
         await pilot.press("enter")
@@ -374,7 +374,7 @@ async def test_what_the_cluster_refuses_is_shown_with_its_reason() -> None:
     feed_of(app).refusal = "node 2 is not in step"
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("3", "enter", "m")
-        await shown_within_a_moment(pilot, app, "Who shall lead")
+        await shown_within_a_moment(pilot, app, "New leader of")
         await pilot.press("enter")
         await shown_within_a_moment(pilot, app, "Type events-0")
         await type_text(pilot, "events-0")
@@ -397,7 +397,7 @@ async def test_hostile_names_reach_the_terminal_as_plain_text(keys: str) -> None
                     assert not any("click" in key for key in segment.style.meta), segment
 
 
-@pytest.mark.parametrize("keys", [*"123456789", "2 enter", "3 enter", "4 enter", "2 slash", "question_mark", "ctrl+p"])
+@pytest.mark.parametrize("keys", [*"1234567890", "2 enter", "3 enter", "4 enter", "2 slash", "question_mark", "ctrl+p"])
 async def test_with_ascii_nothing_else_reaches_the_terminal(keys: str) -> None:
     app = monitor(pictures.hostile_picture(), ascii_only=True)
     async with app.run_test(size=SMALL) as pilot:
@@ -413,7 +413,7 @@ async def test_a_terminal_that_grows_is_used_at_once() -> None:
         assert "80x24 is needed" in screen_text(app)
         await pilot.resize_terminal(*ROOMY)
         await pilot.pause()
-        assert "Where events wait" in screen_text(app)
+        assert "Backlog and lag" in screen_text(app)
 
 
 async def test_help_lists_every_key_of_the_screen() -> None:
@@ -422,7 +422,7 @@ async def test_help_lists_every_key_of_the_screen() -> None:
         await pilot.press("3", "enter", "question_mark")
         await pilot.pause()
         text = screen_text(app)
-    for meaning in ("Have another node lead this partition", "Show only rows", "Copy a command", "Cluster: Nodes"):
+    for meaning in ("Move this partition's leader", "Show only rows", "Copy a command", "Cluster: Nodes"):
         assert meaning in text
 
 
@@ -432,4 +432,4 @@ async def test_what_is_gone_says_so_instead_of_showing_old_values() -> None:
         await pilot.press("2", "enter")
         feed_of(app).show(replace(pictures.healthy_picture(), edges=()))
         await pilot.pause()
-        assert "is not known (any more)" in screen_text(app)
+        assert "is no longer known" in screen_text(app)

@@ -11,7 +11,7 @@ from rich.cells import cell_len
 
 from tidegate_tui import units
 from tidegate_tui.export import quoted
-from tidegate_tui.signs import ASCII, UNICODE, Signs
+from tidegate_tui.symbols import ASCII, UNICODE, Symbols
 from tidegate_tui.text import fitted, safe_text
 from tidegate_tui.themes import to_ascii
 from tidegate_tui.widgets.rows import GAP, Cell, Column, Row, RowFilter, place_columns, sorted_rows
@@ -96,13 +96,13 @@ def test_a_clock_beyond_all_years_is_still_shown() -> None:
     assert units.clock(2**62) == f"{2**62} ms"
 
 
-@pytest.mark.parametrize("signs", [UNICODE, ASCII], ids=["unicode", "ascii"])
+@pytest.mark.parametrize("symbols", [UNICODE, ASCII], ids=["unicode", "ascii"])
 @given(values=st.lists(st.floats(min_value=0, max_value=1e9), max_size=200), width=st.integers(0, 80))
-def test_bars_are_as_wide_as_they_shall_be(signs: Signs, values: list[float], width: int) -> None:
-    assert len(signs.sparkline(values, width)) == width
-    assert all(len(line) == width for line in signs.area(values, width, 3))
+def test_bars_are_as_wide_as_they_shall_be(symbols: Symbols, values: list[float], width: int) -> None:
+    assert len(symbols.sparkline(values, width)) == width
+    assert all(len(line) == width for line in symbols.area(values, width, 3))
     for part in (0.0, 0.001, 0.5, 1.0):
-        bar = signs.bar(part, width)
+        bar = symbols.bar(part, width)
         assert len(bar) == width
         assert bool(bar.strip()) == (part > 0 and width > 0)
 

@@ -49,9 +49,9 @@ async def test_an_alert_that_does_not_fit_its_line_is_shown_whole_below() -> Non
 @pytest.mark.parametrize(
     ("keys", "titles"),
     [
-        ("2", ("Edge", "State", "Backlog", "Oldest", "Drains in", "Disk")),
-        ("7", ("Edge", "Stream", "Acked", "Read", "Gaps", "Twice", "Lost")),
-        ("8", ("Node", "State", "Address", "Leads", "Behind", "Disk free")),
+        ("2", ("Edge", "State", "Backlog", "Complete up to", "Drains in")),
+        ("7", ("Edge", "Stream", "Acked", "Read", "Gaps", "Dups", "Lost")),
+        ("8", ("Node", "State", "Address", "Leads", "Lagging", "Disk free")),
     ],
 )
 async def test_the_columns_that_matter_are_there(keys: str, titles: tuple[str, ...]) -> None:

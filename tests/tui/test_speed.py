@@ -1,11 +1,8 @@
-"""Many edges and partitions: a key press is redrawn within 100 ms, and what nobody sees is not made for it."""
+"""Tests that the monitor does no work for what is not visible. `bench/monitor.py` measures the timings."""
 
 from __future__ import annotations
 
-import asyncio
-import statistics
-import time
-from typing import Any, Final
+from typing import Any
 
 import pytest
 from textual import events
@@ -15,36 +12,6 @@ from textual.dom import DOMNode
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, feed_of, monitor
 from tidegate_tui import units
-
-REDRAW_MS_MAX: Final = 100.0
-"""What a person takes for immediate; in time on the CPU, which others on the machine do not stretch."""
-PRESSES: Final = 12
-TRIES: Final = 8
-"""The machine may be busy with something else: one undisturbed try is enough to prove it."""
-
-
-@pytest.mark.parametrize("keys", ["1", "2", "3 enter", "8"])
-async def test_a_key_press_is_redrawn_in_100_ms_with_500_edges_and_200_partitions(keys: str) -> None:
-    moments = [pictures.large_picture(moment=number) for number in range(4)]
-    app = monitor(moments[0])
-    best_ms = float("inf")
-    async with app.run_test(size=ROOMY) as pilot:
-        await pilot.press(*keys.split())
-        await pilot.pause()
-        for _ in range(TRIES):
-            took_ms: list[float] = []
-            for number in range(PRESSES):
-                begin = time.thread_time()
-                feed_of(app).show(moments[number % len(moments)])  # the worst case: a picture comes with the key
-                drawn = asyncio.Event()
-                app.post_message(events.Key("down", None))
-                app.screen.call_after_refresh(drawn.set)
-                await drawn.wait()
-                took_ms.append((time.thread_time() - begin) * 1000)
-            best_ms = min(best_ms, statistics.median(took_ms))
-            if best_ms <= REDRAW_MS_MAX:
-                break
-    assert best_ms <= REDRAW_MS_MAX
 
 
 async def test_of_500_edges_only_those_that_are_seen_are_written_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,5 @@
-"""The Textual monitor: the way of an event on one screen, and proof that none was lost.
+"""Implements the monitor, a terminal UI for sensors, sites, the cluster and the integrity of events.
 
-`feed/` reads a cluster through the Kafka protocol and the `tidegate.*` streams and makes a `Picture` of it
-(`model.py`);
-`screens/` and `widgets/` draw pictures. Screens never talk to a cluster, the feed knows nothing of a terminal.
+`feed/` reads a cluster through the Kafka protocol and builds a `Snapshot` of it (`model.py`). `screens/` and `widgets/`
+draw snapshots. Screens never talk to a cluster, and the feed knows nothing about terminals.
 """

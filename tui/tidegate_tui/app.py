@@ -1,4 +1,4 @@
-"""The monitor: it hands the feed's pictures to the screen that is looked at, and owns what all screens share."""
+"""Runs the Textual app, which passes the feed's snapshots to the screen that is open."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from textual.pilot import Pilot
 from textual.screen import ModalScreen, Screen
 from textual.widget import AwaitMount
 
-from tidegate_tui import garbage, signs
+from tidegate_tui import gc_schedule, symbols
 from tidegate_tui.context import MonitorContext
-from tidegate_tui.model import Feed, LinkState, Picture
+from tidegate_tui.model import Feed, LinkState, Snapshot
 from tidegate_tui.navigation import SCREENS, ScreenEntry, open_screen
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.themes import DEFAULT_THEME, THEMES, AsciiFilter
@@ -36,24 +36,24 @@ def palette_commands(app: MonitorApp) -> Iterator[SystemCommand]:
         yield SystemCommand(f"Go to {place.title}", f"{place.about} (key {place.key})", partial(app.go_to, place.name))
     screen = app.monitor_screen
     if screen is not None:
-        yield SystemCommand("Copy", "What is selected, to the clipboard (key c)", screen.action_copy)
+        yield SystemCommand("Copy", "Copy the selection to the clipboard (key c)", screen.action_copy)
         yield SystemCommand(
-            "Copy as command", "A command that shows what is selected (key C)", screen.action_copy_command
+            "Copy as command", "Copy a shell command that shows the selection (key C)", screen.action_copy_command
         )
-        yield SystemCommand("Export", "The table to a JSONL or CSV file (key e)", screen.action_export)
-        frozen = "Go on with what is new" if screen.frozen else "Keep what is shown"
+        yield SystemCommand("Export", "Write the table to a JSONL or CSV file (key e)", screen.action_export)
+        frozen = "Resume live updates" if screen.frozen else "Pause live updates"
         yield SystemCommand("Unfreeze" if screen.frozen else "Freeze", f"{frozen} (key Space)", screen.action_freeze)
-        yield SystemCommand("Help", "What this screen shows, and all its keys (key ?)", screen.action_help)
+        yield SystemCommand("Help", "Explain this screen and list its keys (key ?)", screen.action_help)
     for theme in THEMES:
         yield SystemCommand(f"Theme: {theme.name}", "Change the colours", partial(setattr, app, "theme", theme.name))
-    yield SystemCommand("More themes", "All themes that Textual knows", app.action_change_theme)
-    yield SystemCommand("Quit", "Leave the monitor; nothing else stops (key q)", app.action_quit)
+    yield SystemCommand("More themes", "List all of Textual's themes", app.action_change_theme)
+    yield SystemCommand("Quit", "Quit the monitor (key q)", app.action_quit)
 
 
 # The monitor.
 
 AGE_TICK_S = 1.0
-"""How often ages are drawn anew when no picture comes: they are shown in seconds."""
+"""How often ages are drawn anew when no snapshot comes: they are shown in seconds."""
 
 
 def _make_screen(entry: ScreenEntry, context: MonitorContext) -> MonitorScreen:
@@ -70,21 +70,23 @@ def _monotonic_ms() -> int:
 
 
 class MonitorApp(App[None]):
-    """Args:
-    feed: where pictures come from; it is run while the app runs.
-    core: the core's addresses as a person typed them.
-    write: whether keys that change something in the cluster may do so.
-    ascii_only: draw with ASCII alone.
-    theme: one of `themes.THEMES` or of Textual's own.
-    first: the screen to begin with (`SCREENS`' name).
-    now_ms: the monitor's clock.
+    """Runs the feed and switches between the screens.
+
+    Args:
+        feed: The source of all data. It runs while the app runs.
+        core: The core's addresses as the user typed them.
+        write: Whether keys may change the cluster.
+        ascii_only: Whether to draw with ASCII only.
+        theme: One of `themes.THEMES`, or one of Textual's themes.
+        first: The name of the screen to open first.
+        now_ms: The monitor's clock.
     """
 
     TITLE = "Tidegate"
     CSS_PATH = "monitor.tcss"
     BINDINGS: ClassVar[list[BindingType]] = [
         *[Binding(place.key, f"open('{place.name}')", place.title, show=False) for place in SCREENS],
-        Binding("q", "quit", "Quit", tooltip="Leave the monitor; nothing else stops"),
+        Binding("q", "quit", "Quit", tooltip="Quit the monitor"),
         Binding("ctrl+q", "quit", "Quit", show=False),
     ]
 
@@ -101,15 +103,15 @@ class MonitorApp(App[None]):
     ) -> None:
         self._ascii_filter = AsciiFilter(enabled=ascii_only)
         super().__init__()
-        self._collector = garbage.QuietCollector(_monotonic_ms)
+        self._collector = gc_schedule.IdleGarbageCollector(_monotonic_ms)
         self.feed = feed
         self.context = MonitorContext(
-            feed=feed, core=core, write=write, signs=signs.ASCII if ascii_only else signs.UNICODE, now_ms=now_ms
+            feed=feed, core=core, write=write, symbols=symbols.ASCII if ascii_only else symbols.UNICODE, now_ms=now_ms
         )
         self._first = first
         self._left_in_theme: dict[str, str] = {}
         self._is_styled = False
-        self._end_of_pictures: Callable[[], None] = lambda: None
+        self._end_of_snapshots: Callable[[], None] = lambda: None
         for own in THEMES:
             self.register_theme(own)
         self.theme = theme
@@ -138,15 +140,15 @@ class MonitorApp(App[None]):
     async def on_mount(self) -> None:
         """Begin to read the cluster and to draw."""
         self.switch_mode(self._first)
-        self._end_of_pictures = self.feed.subscribe(self._picture_changed)
+        self._end_of_snapshots = self.feed.subscribe(self._snapshot_changed)
         self.run_worker(self.feed.run(), name="feed", exit_on_error=True)
         self.set_interval(AGE_TICK_S, self._age_tick)
         self.call_after_refresh(self._collector.start)
-        self.set_interval(garbage.TICK_S, self._collector.tick)
+        self.set_interval(gc_schedule.TICK_S, self._collector.tick)
 
     def on_unmount(self) -> None:
-        """No picture is drawn any more."""
-        self._end_of_pictures()
+        """No snapshot is drawn any more."""
+        self._end_of_snapshots()
         self._collector.stop()
 
     async def on_event(self, event: Event) -> None:
@@ -166,15 +168,16 @@ class MonitorApp(App[None]):
         """The screen below any dialog."""
         return next((screen for screen in reversed(self.screen_stack) if isinstance(screen, MonitorScreen)), None)
 
-    def _picture_changed(self, picture: Picture) -> None:
+    def _snapshot_changed(self, snapshot: Snapshot) -> None:
         screen = self.monitor_screen
         if screen is not None and self.is_running:
-            screen.receive(picture)
+            screen.receive(snapshot)
+            self.feed.watch_edges(screen.edges_on_screen())
 
     def _age_tick(self) -> None:
         screen = self.monitor_screen
         if screen is not None and self.is_running:
-            screen.draw_frame(self.feed.picture)
+            screen.draw_frame(self.feed.snapshot)
 
     async def action_open(self, name: str) -> None:
         """Switch to a screen; its own key again leads back from a closer look."""
@@ -204,21 +207,21 @@ async def write_screenshot(app: MonitorApp, file: Path, *, seconds: float, size:
         UnreachableError: the core was not heard by then.
         OSError: the file can't be written.
     """
-    pictures: list[str] = []
+    snapshots: list[str] = []
 
     async def watch(pilot: Pilot[object]) -> None:
         await asyncio.sleep(seconds)
         await pilot.pause()
-        # Fonts from elsewhere would be fetched by whoever looks at the picture; each has a monospaced one.
-        pictures.append(_FONT_FACES.sub("", app.export_screenshot()))
+        # Fonts from elsewhere would be fetched by whoever looks at the snapshot; each has a monospaced one.
+        snapshots.append(_FONT_FACES.sub("", app.export_screenshot()))
         app.exit()
 
     await app.run_async(headless=True, size=size, auto_pilot=watch)
-    link = app.feed.picture.link
+    link = app.feed.snapshot.link
     if link.state is not LinkState.CONNECTED:
         raise UnreachableError(
-            f"{link.core} was not reached in {seconds:g} s{f': {link.reason}' if link.reason else ''}",
-            hint="is the core running, and is --core one of its addresses?",
+            f"The core at {link.core} did not answer within {seconds:g} s{f': {link.reason}' if link.reason else ''}",
+            hint="Check that the core is running, and that --core is one of its addresses.",
         )
-    assert pictures
-    await asyncio.to_thread(file.write_text, pictures[0], encoding="utf-8")
+    assert snapshots
+    await asyncio.to_thread(file.write_text, snapshots[0], encoding="utf-8")

@@ -6,18 +6,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tidegate_tui.model import Feed
-from tidegate_tui.signs import Signs
+from tidegate_tui.symbols import Symbols
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MonitorContext:
-    """Given to each screen when it is made."""
+    """Holds what the app gives to every screen."""
 
     feed: Feed
     core: str
     """The addresses of the core as a person typed them, for commands to copy."""
     write: bool
     """Whether it may change anything in the cluster."""
-    signs: Signs
+    symbols: Symbols
     now_ms: Callable[[], int]
     """The monitor's clock, ms since the Unix epoch; ages on the screen are measured against it."""

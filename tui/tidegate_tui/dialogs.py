@@ -1,4 +1,4 @@
-"""What is laid over a screen: help, a choice, where an export goes, and the questions before a change."""
+"""Defines the dialogs that open over a screen: help, a choice, an export, a command and a confirmation."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tidegate_wire.uplink.commands import EXPIRES_S, Command
 # A short list to choose from, over the screen.
 
 
-class ChoiceScreen(ModalScreen[int | None]):
-    """Returns the place of what was chosen; None when it was left."""
+class ChoiceDialog(ModalScreen[int | None]):
+    """Offers a list. Its result is the index of the selected option, or None if the user cancels."""
 
     DEFAULT_CSS = """
-    ChoiceScreen {
+    ChoiceDialog {
         align: center middle;
         & > Vertical {
             width: 64;
@@ -54,7 +54,10 @@ class ChoiceScreen(ModalScreen[int | None]):
         & .choice--hint { color: $foreground 60%; height: auto; }
     }
     """
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,q", "leave", "Leave", show=False)]
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("escape,q", "leave", "Cancel", show=False),
+        Binding("question_mark", "help", "Help", show=False),
+    ]
 
     def __init__(self, title: str, options: Sequence[Content], hint: str, *, first: int = 0) -> None:
         super().__init__()
@@ -67,6 +70,7 @@ class ChoiceScreen(ModalScreen[int | None]):
         """The options, and what the keys do."""
         with Vertical() as box:
             box.border_title = Content(self._title_text)
+            box.border_subtitle = Content("Enter selects, Esc cancels")
             options = OptionList(*[Option(text) for text in self._options], markup=False)
             options.highlighted = self._first
             yield options
@@ -77,6 +81,11 @@ class ChoiceScreen(ModalScreen[int | None]):
         event.stop()
         self.dismiss(event.option_index)
 
+    def action_help(self) -> None:
+        """Show the keys of the list."""
+        keys = [("↑ ↓", "Move through the list"), ("Enter", "Select the highlighted line"), ("Esc", "Cancel")]
+        self.app.push_screen(HelpDialog(f"{self._title_text}: keys", self._hint, keys))
+
     def action_leave(self) -> None:
         """Leave everything as it is."""
         self.dismiss(None)
@@ -86,7 +95,7 @@ class ChoiceScreen(ModalScreen[int | None]):
 
 
 class HelpDialog(ModalScreen[None]):
-    """What a screen is, and all its keys."""
+    """Shows a help text and a list of keys."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape,question_mark,q,enter", "close", "Close", key_display="Esc"),
@@ -114,9 +123,9 @@ class HelpDialog(ModalScreen[None]):
 
 
 class ConfirmDialog(ModalScreen[bool]):
-    """A change is made only after its name was typed in."""
+    """Asks the user to confirm a change by typing the name of what is changed."""
 
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Leave", key_display="Esc")]
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Cancel", key_display="Esc")]
 
     def __init__(self, title: str, what: str, name: str) -> None:
         super().__init__()
@@ -128,7 +137,7 @@ class ConfirmDialog(ModalScreen[bool]):
         """What will happen, and what is to be typed."""
         with Vertical(classes="dialog", id="confirm") as box:
             box.border_title = Content(self._confirm_title)
-            box.border_subtitle = Content("Esc leaves everything as it is")
+            box.border_subtitle = Content("Esc cancels")
             yield Static(Content(self._what), classes="dialog-line")
             yield Static(Content.assemble("Type ", (self._typed_name, "bold $warning"), " and press Enter:"))
             yield Input(compact=True)
@@ -141,7 +150,7 @@ class ConfirmDialog(ModalScreen[bool]):
             self.dismiss(True)
         else:
             self.query_one("#confirm-answer", Static).update(
-                Content.styled("That is another name; nothing was changed.", "bold $error")
+                Content.styled("The name does not match. Nothing was changed.", "bold $error")
             )
 
     def action_leave(self) -> None:
@@ -150,9 +159,9 @@ class ConfirmDialog(ModalScreen[bool]):
 
 
 class ExportDialog(ModalScreen[str | None]):
-    """Where a table is written; returns what was written, in words."""
+    """Asks for a file name and writes a table there. Its result is a message for the user."""
 
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Leave", key_display="Esc")]
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Cancel", key_display="Esc")]
 
     def __init__(self, export: Export, proposed: str) -> None:
         super().__init__()
@@ -163,8 +172,8 @@ class ExportDialog(ModalScreen[str | None]):
         """The path, and what its ending means."""
         with Vertical(classes="dialog", id="export") as box:
             box.border_title = Content(f"Export {safe_text(self._export.name, 40)}")
-            box.border_subtitle = Content("Enter writes, Esc leaves")
-            yield Static(Content("Write to (.jsonl: an object a line; .csv: a table):"), classes="dialog-line")
+            box.border_subtitle = Content("Enter writes, Esc cancels")
+            yield Static(Content("File name, ending in .jsonl or .csv:"), classes="dialog-line")
             yield Input(self._proposed, compact=True)
             yield Static(id="export-answer")
 
@@ -192,9 +201,9 @@ class ExportDialog(ModalScreen[str | None]):
 
 
 class CommandDialog(ModalScreen[Command | None]):
-    """To whom a command goes, and what it says; nothing is sent from here."""
+    """Asks for the recipient and the text of a command. It does not send the command."""
 
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "dismiss", "Leave", key_display="Esc")]
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "dismiss", "Cancel", key_display="Esc")]
 
     def __init__(self, edges: Set[str], edge: str, device: str) -> None:
         super().__init__()
@@ -210,7 +219,7 @@ class CommandDialog(ModalScreen[Command | None]):
         """A line for each field."""
         with Vertical(classes="dialog") as box:
             box.border_title = Content("Send a command")
-            box.border_subtitle = Content("Tab: next field, Enter goes on, Esc leaves")
+            box.border_subtitle = Content("Tab: next field, Enter: continue, Esc: cancel")
             for label, value in self._fields.items():
                 yield Horizontal(Static(label), Input(value, compact=True))
             yield Static("Device: its client id, or * for all. Command: JSON, or any text.", id="command-answer")
@@ -238,12 +247,12 @@ class CommandDialog(ModalScreen[Command | None]):
     def _command(self) -> Command:
         edge, device, payload, expires = (field.value.strip() for field in self.query(Input))
         if edge not in self._edges:
-            raise ValueError(f"No edge {edge} has reported.")
+            raise ValueError(f"No edge named {edge} has sent a status report. Check the name.")
         if not expires.isdecimal():
-            raise ValueError("Expires in s: a whole number of seconds.")
+            raise ValueError("The expiry must be a whole number of seconds.")
         if payload.startswith("{"):
             try:
                 json.loads(payload)
             except (ValueError, RecursionError) as error:
-                raise ValueError(f"The command begins as JSON, and is none: {error}") from error
+                raise ValueError(f"The command starts like JSON, but is not valid JSON: {error}") from error
         return Command(edge=edge, device=device, id="draft", payload=payload.encode(), expires_s=int(expires))

@@ -1,4 +1,4 @@
-"""What is taken out of the monitor: tables as JSONL or CSV files, and commands that show what is selected."""
+"""Exports tables as JSONL or CSV files, and builds shell commands that show a selection."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Scalar: TypeAlias = str | int | float | bool | None
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Export:
-    """A table as it goes to a file: every row that the filter lets through, every column, unrounded."""
+    """Holds a table for export: all columns of the rows that match the filter, with unrounded values."""
 
     name: str
     """What the file is about, for its proposed name: `edges`, `tail-events`."""
@@ -53,7 +53,7 @@ def export_text(export: Export, name: str) -> tuple[str, int]:
         case ".jsonl":
             return "".join(json.dumps(dict(zip(export.columns, row, strict=True))) + "\n" for row in rows), len(rows)
         case _:
-            raise ConfigError(f"{PurePath(name).name or 'a file'} ends neither in .jsonl nor in .csv")
+            raise ConfigError(f"The file name {PurePath(name).name!r} must end in .jsonl or .csv.")
 
 
 def write_export(export: Export, name: str) -> str:
@@ -68,7 +68,7 @@ def write_export(export: Export, name: str) -> str:
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
     except FileExistsError as error:
-        raise ConfigError(f"{path} exists already; choose another name") from error
+        raise ConfigError(f"{path} already exists. Choose another name.") from error
     with open(descriptor, "w", encoding="utf-8", newline="") as file:  # noqa: PTH123 # of a descriptor
         file.write(text)
     return f"{rows_in_words(count)} written to {path}"
@@ -114,9 +114,11 @@ def edge_list_command(core: str) -> str:
     return _line("kcat", "-b", core, "-C", "-t", EDGES_STREAM, "-o", "beginning", "-e", "-q", "-f", r"%k\t%s\n")
 
 
-def device_command(core: str, stream: str, device: str) -> str:
+def device_command(core: str, stream: str, edge: str, device: str) -> str:
     """A device's events as they come."""
-    return f"{_line('tidegate', 'tail', stream, '--core', core, '--json')} | grep -F -- {quoted(device)}"
+    read = _line("tidegate", "tail", stream, "--core", core, "--json")
+    wanted = ("--arg", "edge", edge, "--arg", "device", device, "select(.edge == $edge and .device == $device)")
+    return f"{read} | {_line('jq', '-c', *wanted)}"
 
 
 def stream_command(core: str, stream: str) -> str:

@@ -1,14 +1,16 @@
-"""What the monitor shows, as plain values: the feed makes a `Picture`, the screens draw it.
+"""Defines the immutable values that the monitor shows. The feed builds a `Snapshot`, and the screens draw it.
 
-Times are ms since the Unix epoch by the monitor's clock unless a field says whose clock it is. None means that it is
-not known (not that it is zero).
+Times are in ms since the Unix epoch, by the monitor's clock unless a field names another clock. None means unknown,
+not zero.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+import heapq
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
 from tidegate.damage import Damage
@@ -17,7 +19,7 @@ from tidegate_wire.uplink.commands import Status
 
 
 class Health(StrEnum):
-    """How something is; drawn as word and sign, never by colour alone."""
+    """Rates the state of a component. It is always drawn as a symbol and a word, never by colour alone."""
 
     OK = "ok"
     WARNING = "warning"
@@ -27,18 +29,25 @@ class Health(StrEnum):
 
 SEVERITY: Final = {Health.OK: 0, Health.UNKNOWN: 1, Health.WARNING: 2, Health.DOWN: 3}
 
+WORST_EDGES: Final = 10
+"""How many edges the overview lists."""
+BACKLOG_EVENTS_MIN: Final = 1_000
+"""A smaller backlog comes and goes with every batch."""
+WEAR_KNOWN_AFTER_MS: Final = 3_600_000
+"""What an edge writes to its disk in its first minutes says little about a whole day."""
+
 
 class LinkState(StrEnum):
-    """The monitor's own connection to the core."""
+    """Names the states of the monitor's connection to the core."""
 
     CONNECTING = "connecting"
     CONNECTED = "connected"
-    LOST = "lost"
+    LOST = "unreachable"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
-    """How the monitor reaches the core."""
+    """Describes the monitor's connection to the core."""
 
     core: str
     """The bootstrap addresses as given."""
@@ -54,7 +63,7 @@ class Link:
 
 
 class Source(StrEnum):
-    """One of the things the feed reads on its own, with its own freshness."""
+    """Names the kinds of data that the feed reads separately. Each has its own age."""
 
     CLUSTER = "cluster"
     STREAMS = "streams"
@@ -69,7 +78,7 @@ class Source(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Freshness:
-    """When a source was read last, and why it was not read since."""
+    """Records when a source was last read, and the error since then, if any."""
 
     read_at_ms: int | None = None
     error: str = ""
@@ -82,7 +91,7 @@ class Freshness:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceView:
-    """A device, as its edge reported it."""
+    """Describes a device as its edge reported it."""
 
     name: str
     edge: str
@@ -96,7 +105,7 @@ class DeviceView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EdgeStreamView:
-    """One stream at one edge."""
+    """Holds an edge's counters for one stream."""
 
     stream: str
     stored: int
@@ -110,8 +119,8 @@ class EdgeStreamView:
         return max(0, self.stored - self.freed)
 
 
-class Trouble(NamedTuple):
-    """Something in an edge's report that needs a person."""
+class EdgeProblem(NamedTuple):
+    """Describes a problem in an edge's status report that needs an operator."""
 
     kind: str
     """A word or two, for a table."""
@@ -121,7 +130,7 @@ class Trouble(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EdgeView:
-    """An edge, from its last report."""
+    """Describes an edge as of its last status report."""
 
     name: str
     online: bool
@@ -130,7 +139,7 @@ class EdgeView:
     """Its report is overdue, and it is not known to be offline: so a cut uplink shows first."""
     quiet: bool = False
     """It does not know that somebody looks, and reports only what is news."""
-    troubles: tuple[Trouble, ...] = ()
+    troubles: tuple[EdgeProblem, ...] = ()
     """The worst first."""
     offline_since_ms: int | None = None
     started_at_ms: int | None = None
@@ -182,9 +191,24 @@ class EdgeView:
         return "offline" if not self.online else "silent" if self.silent else "online"
 
     @property
+    def status_word(self) -> str:
+        """The state, or the worst problem of an edge that is online."""
+        return self.troubles[0].kind if self.troubles and self.state == "online" else self.state
+
+    def has_trouble(self, *kinds: str) -> bool:
+        """Return whether the edge has a problem of one of these kinds."""
+        return any(trouble.kind in kinds for trouble in self.troubles)
+
+    @property
     def held_events(self) -> int:
         """The backlog, estimated where it can't be known."""
         return self.backlog_events if self.estimated_backlog_events is None else self.estimated_backlog_events
+
+    @property
+    def urgency(self) -> int:
+        """Orders edges by health, and then by backlog. A few events that are merely in flight don't count."""
+        held = self.held_events
+        return (SEVERITY[self.health] << 64) + (held if held >= BACKLOG_EVENTS_MIN else 0)
 
     @property
     def held_since_ms(self) -> int | None:
@@ -194,9 +218,14 @@ class EdgeView:
         )
 
 
+def worst_edges(edges: Iterable[EdgeView], count: int = WORST_EDGES) -> list[EdgeView]:
+    """Return the edges that need attention most, the worst first. Equal edges keep their order."""
+    return heapq.nlargest(count, edges, key=attrgetter("urgency"))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BridgeView:
-    """A bridge, from its last report."""
+    """Describes a bridge as of its last status report."""
 
     name: str
     reported_at_ms: int
@@ -213,7 +242,7 @@ class BridgeView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionView:
-    """A partition of a stream."""
+    """Describes a partition of a stream."""
 
     stream: str
     partition: int
@@ -229,7 +258,7 @@ class PartitionView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamView:
-    """A stream (a Kafka topic)."""
+    """Describes a stream, which is a Kafka topic."""
 
     name: str
     partitions: tuple[PartitionView, ...]
@@ -244,7 +273,7 @@ class StreamView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupPartitionView:
-    """How far a group is in one partition."""
+    """Holds a consumer group's position in one partition."""
 
     stream: str
     partition: int
@@ -260,7 +289,7 @@ class GroupPartitionView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberView:
-    """A member of a group."""
+    """Describes a member of a consumer group."""
 
     name: str
     client_id: str
@@ -270,7 +299,7 @@ class MemberView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupView:
-    """A consumer group."""
+    """Describes a consumer group."""
 
     name: str
     state: str
@@ -288,7 +317,7 @@ class GroupView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeView:
-    """A node of the cluster."""
+    """Describes a node of the core."""
 
     node_id: int
     address: str
@@ -310,7 +339,7 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Election:
-    """A partition got another leader while the monitor looked."""
+    """Records a change of a partition's leader that happened while the monitor was running."""
 
     at_ms: int
     stream: str
@@ -322,7 +351,7 @@ class Election:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hop:
-    """One station of an event's way: `devices`, `edges`, `bridges`, `core`, `groups`."""
+    """Sums up one stage of the pipeline: `devices`, `edges`, `bridges`, `core` or `groups`."""
 
     name: str
     health: Health
@@ -339,7 +368,7 @@ class Hop:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
-    """Something that a person should know, in words."""
+    """Holds a message about a problem, and names the component that has it."""
 
     health: Health
     text: str
@@ -352,7 +381,7 @@ class Alert:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IntegrityRow:
-    """One edge's events in one stream: acknowledged, committed, read, and what is missing."""
+    """Compares what one edge acknowledged in one stream with what the monitor read back."""
 
     edge: str
     stream: str
@@ -362,7 +391,7 @@ class IntegrityRow:
     """The last sequence up to which everything is with the core, or written down as lost."""
     buffered: int
     read: int
-    """Different events that the monitor itself read back from the core, since `read_from`."""
+    """The distinct events that the monitor read back, from `read_from` up to what the edge's last report covers."""
     read_from: int | None
     """The first sequence that the monitor read; None: none yet."""
     read_to: int | None
@@ -375,6 +404,8 @@ class IntegrityRow:
     health: Health
     compared: bool = True
     """False while something is open: the edge has not reported, reading is behind, or a gap may yet be filled."""
+    read_after_report: int = 0
+    """Newer events that were read back too. They are kept apart so that the other counts describe one moment."""
     restored: bool = False
     """The edge numbered new events from an earlier sequence: an older copy of its log was put back."""
     resent: int = 0
@@ -383,7 +414,7 @@ class IntegrityRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossView:
-    """A loss record."""
+    """Describes a loss record: a range of events that an edge dropped."""
 
     edge: str
     stream: str
@@ -396,7 +427,7 @@ class LossView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandView:
-    """A command, as far as it or its outcomes were read."""
+    """Describes a command, as far as its record and its outcomes have been read."""
 
     edge: str
     id: str
@@ -420,8 +451,8 @@ class CommandView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Picture:
-    """Everything at one moment; immutable, so that a screen may keep one (freeze) or compare two."""
+class Snapshot:
+    """Holds everything that the monitor knows at one moment. It is immutable, so a frozen screen can keep it."""
 
     now_ms: int
     link: Link
@@ -429,6 +460,8 @@ class Picture:
     hops: tuple[Hop, ...] = ()
     alerts: tuple[Alert, ...] = ()
     edges: tuple[EdgeView, ...] = ()
+    complete_up_to_ms: Mapping[str, int | None] = field(default_factory=dict)
+    """For each edge, the time before which every event that it received is in the core or reported as lost."""
     bridges: tuple[BridgeView, ...] = ()
     streams: tuple[StreamView, ...] = ()
     groups: tuple[GroupView, ...] = ()
@@ -439,11 +472,13 @@ class Picture:
     losses: tuple[LossView, ...] = ()
     commands: tuple[CommandView, ...] = ()
     commands_on_their_way: int = 0
+    skipped_records: Mapping[str, int] = field(default_factory=dict)
+    """For each internal stream, how many unreadable records the monitor has skipped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TraceStep:
-    """One station of one event's way."""
+    """Describes one step of an event from its device to a consumer group."""
 
     hop: str
     """`device`, `edge`, `uplink`, `bridge`, `core`, `group <name>`."""
@@ -458,40 +493,49 @@ class TraceStep:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """An event's way through every hop."""
+    """Holds the steps of one event through every hop."""
 
     event: Event
     steps: tuple[TraceStep, ...]
 
 
 class TailFrom(StrEnum):
-    """Where a tail begins."""
+    """Names the end of a stream at which reading starts."""
 
     EARLIEST = "earliest"
     LATEST = "latest"
 
 
 class Feed(Protocol):
-    """Where the monitor gets everything from. One event loop owns it; `run` works until it is cancelled."""
+    """Supplies all of the monitor's data. It belongs to one event loop, and `run` works until it is cancelled."""
 
     @property
-    def picture(self) -> Picture:
-        """The newest picture; there is one from the start on (`LinkState.CONNECTING`)."""
+    def snapshot(self) -> Snapshot:
+        """The newest snapshot; there is one from the start on (`LinkState.CONNECTING`)."""
 
-    def subscribe(self, changed: Callable[[Picture], None]) -> Callable[[], None]:
-        """Have each new picture given to `changed`, on the event loop; the result ends that. A few a second."""
+    def subscribe(self, changed: Callable[[Snapshot], None]) -> Callable[[], None]:
+        """Have each new snapshot given to `changed`, on the event loop; the result ends that. A few a second."""
 
     async def run(self) -> None:
-        """Read the cluster until cancelled; errors are states of the picture, never raised."""
+        """Read the cluster until cancelled; errors are states of the snapshot, never raised."""
 
     def tail(self, stream: str, start: TailFrom) -> AsyncIterator[Sequence[Event]]:
         """Events of a stream as they come, in lists; reconnects by itself. Bounded: it waits for whoever reads it."""
+
+    def history(self, stream: str, since_ms: int | None) -> AsyncIterator[Sequence[Event]]:
+        """Yield a stream's events from a time on, and then follow the stream.
+
+        Without `since_ms`, begin with the most recent events, and skip ahead whenever the reader falls far behind.
+        """
+
+    def watch_edges(self, edges: Collection[str]) -> None:
+        """Ask for frequent status reports from these edges only. Until the first call, the worst ten are asked."""
 
     async def trace(self, event: Event) -> Trace:
         """What is known of an event's way, read anew."""
 
     def follow_commands(self) -> None:
-        """Have commands in the pictures from now on; that reads all that the core has of them."""
+        """Have commands in the snapshots from now on; that reads all that the core has of them."""
 
     async def send_command(self, edge: str, device: str, payload: str, expires_s: float) -> str:
         """Give a command to the core; returns what was done, in words.

@@ -19,19 +19,16 @@ class ScreenEntry(NamedTuple):
 
 
 SCREENS: Final = (
-    ScreenEntry("1", "overview", "Overview", "OverviewScreen", "The way of an event, hop by hop, and what is wrong"),
-    ScreenEntry("2", "edges", "Edges", "EdgesScreen", "Each edge: online, backlog, oldest event, disk, rates"),
-    ScreenEntry(
-        "3", "streams", "Streams", "StreamsScreen", "Each stream and its partitions: leader, replicas, size, rate"
-    ),
-    ScreenEntry("4", "groups", "Groups", "GroupsScreen", "Each consumer group: members, lag in events and seconds"),
-    ScreenEntry("5", "tail", "Tail", "TailScreen", "Events as they come, filtered, compared, plotted"),
-    ScreenEntry("6", "trace", "Trace", "TraceScreen", "One event through every hop with its times"),
-    ScreenEntry(
-        "7", "integrity", "Integrity", "IntegrityScreen", "Acknowledged, committed, read; gaps, doubles, losses"
-    ),
+    ScreenEntry("1", "overview", "Overview", "OverviewScreen", "The whole pipeline, the worst edges and all alerts"),
+    ScreenEntry("2", "edges", "Edges", "EdgesScreen", "Each edge's state, backlog, disk and rates"),
+    ScreenEntry("3", "streams", "Streams", "StreamsScreen", "Each stream's partitions, leaders, size and rate"),
+    ScreenEntry("4", "groups", "Groups", "GroupsScreen", "Each consumer group's members and lag"),
+    ScreenEntry("5", "tail", "Tail", "TailScreen", "Live events, with a filter"),
+    ScreenEntry("6", "trace", "Trace", "TraceScreen", "When one event passed each hop"),
+    ScreenEntry("7", "integrity", "Integrity", "IntegrityScreen", "Missing, duplicate and lost events"),
     ScreenEntry("8", "cluster", "Cluster", "ClusterScreen", "Nodes, controller, elections, disk"),
-    ScreenEntry("9", "commands", "Commands", "CommandsScreen", "What is on its way down, and how it ended"),
+    ScreenEntry("9", "commands", "Commands", "CommandsScreen", "Pending commands and recent outcomes"),
+    ScreenEntry("0", "sensors", "Sensors", "SensorsScreen", "The last value of each sensor, with search and plots"),
 )
 
 

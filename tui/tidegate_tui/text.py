@@ -1,7 +1,7 @@
-"""Text as a screen may show it: what comes from outside made safe, and lines in inks, whose colours screens know.
+"""Makes untrusted text safe to draw, fits text into columns, and defines lines of styled text.
 
-Nothing that comes in is ever interpreted: not as escape sequences by the terminal, not as markup by Textual. So text is
-made safe here and then drawn as `textual.content.Content` or `rich.text.Text`, never as a markup string.
+Text from devices must never be interpreted, neither as terminal escape sequences nor as Textual markup. So it is
+escaped here, and then drawn as `textual.content.Content`, never as a markup string.
 """
 
 from __future__ import annotations
@@ -52,19 +52,30 @@ def _escaped(char: str) -> str:
     return char.encode("unicode_escape").decode("ascii")
 
 
-def fitted(text: str, width: int, *, right: bool = False, ellipsis: str = "…") -> str:
+def fitted(text: str, width: int, *, right: bool = False, keep_end: bool = False, ellipsis: str = "…") -> str:
     """The text in exactly `width` cells: padded, or cut with an ellipsis."""
     length = cell_len(text)
+    if length > width > 0 and keep_end:
+        return set_cell_size(ellipsis + _end_of(text, width - 1), width)
     if length > width:
         return set_cell_size(text, max(0, width - 1)) + (ellipsis if width > 0 else "")
     return " " * (width - length) + text if right else text + " " * (width - length)
 
 
+def _end_of(text: str, width: int) -> str:
+    """The last characters that fit into `width` cells."""
+    start = len(text)
+    left = width
+    while start > 0 and (left := left - cell_len(text[start - 1])) >= 0:
+        start -= 1
+    return text[start:]
+
+
 # Lines of text in inks: what the sans-IO parts hand to the screens, which know the colours.
 
 
-class Ink(StrEnum):
-    """What a piece of text is; the screen's theme gives it a colour, the sense is always in the text too."""
+class TextRole(StrEnum):
+    """Names the role of a piece of text. The theme gives each role a colour."""
 
     PLAIN = "plain"
     STRONG = "strong"
@@ -82,10 +93,10 @@ class Ink(StrEnum):
 
 
 class Piece(NamedTuple):
-    """Some text in one ink; the text is safe to draw."""
+    """Holds text that has one role and is safe to draw."""
 
     text: str
-    ink: Ink = Ink.PLAIN
+    ink: TextRole = TextRole.PLAIN
 
 
 Line: TypeAlias = tuple[Piece, ...]

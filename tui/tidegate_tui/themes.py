@@ -1,7 +1,4 @@
-"""How the monitor looks: its themes, and plain ASCII for terminals that know no more.
-
-Health always has a sign and a word, so that a theme is taste or eyesight, never meaning.
-"""
+"""Defines the monitor's colour themes, and the filter for terminals that support only ASCII."""
 
 from __future__ import annotations
 
@@ -105,7 +102,7 @@ def to_ascii(text: str) -> str:
 
 
 class AsciiFilter(LineFilter):
-    """Whatever draws, ours or Textual's own (scroll bars, the palette), ends here."""
+    """Replaces every non-ASCII character on its way to the terminal, also in Textual's own widgets."""
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:  # noqa: ARG002 # the seam's
         """The same segments in ASCII."""

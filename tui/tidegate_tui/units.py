@@ -1,4 +1,4 @@
-"""Numbers, sizes and times as people read them: short, with their unit, the same width where it can be."""
+"""Formats numbers, sizes and times briefly and with their units."""
 
 from __future__ import annotations
 

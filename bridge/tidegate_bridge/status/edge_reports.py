@@ -132,19 +132,21 @@ class EdgeReports:
                 self._call(edge, Call(watched_for_ms=WATCH_MS))
 
     async def _read_watches(self) -> None:
-        is_asked = False
+        watches: list[Watch] = []
         async for records in self._watches.read_on():
             for record in records:
                 # What was there at the start is as old as its writer's clock says.
                 age_s = 0.0 if self._has_read_watches else max(0.0, time.time() - record.timestamp_ms / 1000)
                 try:
-                    self.roster.watch(Watch.decode(record.value or b""), time.monotonic() - age_s)
-                    is_asked = True
+                    watches.append(Watch.decode(record.value or b""))
+                    self.roster.watch(watches[-1], time.monotonic() - age_s)
                 except UplinkMessageError as error:
                     self._watches.skips.record(record, str(error), "watch_unreadable")
         self._has_read_watches = True
-        if is_asked:
-            self._call_if_watched(edge for edge, state in self.roster.edges.items() if state.can_be_called)
+        if watches:  # Only the edges that are named are called, so that one monitor does not renew all others' watches.
+            edges = self.roster.edges
+            named = {edge for watch in watches for edge in watch.edges or edges}
+            self._call_if_watched(edge for edge in named if edge in edges and edges[edge].can_be_called)
 
     async def _read_edges(self) -> None:
         async for records in self._edges.read_on():

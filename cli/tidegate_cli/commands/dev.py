@@ -1,4 +1,4 @@
-"""`tidegate dev` and `demo`: a whole Tidegate on this machine, and what can be done to it from another terminal."""
+"""Defines `tidegate dev` with its subcommands, and `tidegate demo`."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ Examples:
   tidegate dev status --json
   tidegate dev stop
 
-Run a whole Tidegate on this machine: three core nodes, a bridge, an edge and simulated devices. It prints where
-everything is and what to type; Ctrl+C ends it, and the next start goes on with the same data on the same ports. The
-other commands act on the one that runs, from another terminal.
+Run a complete Tidegate on this machine: three core nodes, a bridge, two sites with an edge each, and simulated
+devices. It prints the addresses and some commands to try. Ctrl+C stops it, and the next start continues with the same
+data and ports. Run the subcommands from another terminal.
 
 \b
 Default data directory: $XDG_STATE_HOME/tidegate/dev, usually ~/.local/state/tidegate/dev.
@@ -35,9 +35,9 @@ Examples:
   tidegate dev kill-leader
   tidegate dev kill-leader events
 
-Kill (kill -9) the core node that leads most partitions of a stream, and watch: who leads instead and how soon, what
-devices get acknowledged and a consumer reads meanwhile, when the node is back and in step. Exit code 5 if an
-acknowledged event is lost, doubled or out of order, or nobody takes over.
+Kill (kill -9) the core node that leads most partitions of a stream, and show the failover and the node's recovery.
+The exit code is 5 if no other node takes over, or if an event that dev-edge acknowledged is lost, duplicated or out of
+order.
 """
 
 CUT_UPLINK_HELP = """\b
@@ -45,8 +45,9 @@ Examples:
   tidegate dev cut-uplink
   tidegate dev cut-uplink 30
 
-Cut the cable between edge and bridge, and watch: the edge goes on acknowledging, its disk fills, and drains once the
-cable is mended. Exit code 5 if an acknowledged event is lost, doubled or out of order.
+Simulate an outage of dev-edge's uplink. The edge keeps acknowledging events and stores them on its disk. When the
+uplink is restored, it forwards the backlog. The exit code is 5 if an acknowledged event is lost, duplicated or out of
+order.
 """
 
 STATUS_HELP = """\b
@@ -54,20 +55,24 @@ Examples:
   tidegate dev status
   tidegate dev status --json | jq -r .kafka
 
-Say where everything is, and how each process does. Exit code 3 if nothing runs.
+Show the addresses and the state of each process. The exit code is 3 if `tidegate dev` is not running.
 """
 
 STOP_HELP = """\b
 Examples:
   tidegate dev stop
 
-End the `tidegate dev` that runs, and keep its data. All is well if none runs.
+Stop the running `tidegate dev` and keep its data. It is not an error if none is running.
 """
 
 DataDirOption = Annotated[
     Path | None,
     typer.Option(
-        "--data-dir", help="Where the data is.", envvar="TIDEGATE_DEV_DATA_DIR", show_default=False, show_envvar=True
+        "--data-dir",
+        help="The directory for data and logs.",
+        envvar="TIDEGATE_DEV_DATA_DIR",
+        show_default=False,
+        show_envvar=True,
     ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
@@ -78,10 +83,14 @@ def make_app() -> typer.Typer:
     """`tidegate dev` and what belongs to it."""
     app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
     app.callback(invoke_without_command=True, help=HELP)(dev)
-    app.command("kill-leader", help=KILL_LEADER_HELP, short_help="Kill the node that leads, and watch.")(kill_leader)
-    app.command("cut-uplink", help=CUT_UPLINK_HELP, short_help="Cut the edge off, and watch.")(cut_uplink)
-    app.command("status", help=STATUS_HELP, short_help="Where everything is, and how it does.")(status)
-    app.command("stop", help=STOP_HELP, short_help="End it, and keep its data.")(stop)
+    app.command("kill-leader", help=KILL_LEADER_HELP, short_help="Kill the leading node and show the failover.")(
+        kill_leader
+    )
+    app.command("cut-uplink", help=CUT_UPLINK_HELP, short_help="Simulate an uplink outage and show the recovery.")(
+        cut_uplink
+    )
+    app.command("status", help=STATUS_HELP, short_help="Show the addresses and the state of each process.")(status)
+    app.command("stop", help=STOP_HELP, short_help="Stop all processes and keep the data.")(stop)
     return app
 
 
@@ -89,10 +98,12 @@ def dev(
     *,
     context: typer.Context,
     data_dir: DataDirOption = None,
-    devices: Annotated[int, typer.Option(min=1, max=20_000, help="How many devices are simulated.")] = 20,
-    rate: Annotated[float, typer.Option(min=0.01, max=1000, help="Events a second of each device.")] = 2.0,
-    no_devices: Annotated[bool, typer.Option("--no-devices", help="Simulate none: publish yourself.")] = False,
-    monitor: Annotated[bool, typer.Option("--tui", help="Open the monitor; all ends when you leave it.")] = False,
+    devices: Annotated[
+        int, typer.Option(min=1, max=20_000, help="How many devices to simulate, across both sites.")
+    ] = 20,
+    rate: Annotated[float, typer.Option(min=0.01, max=1000, help="Events per second from each device.")] = 2.0,
+    no_devices: Annotated[bool, typer.Option("--no-devices", help="Simulate no devices.")] = False,
+    monitor: Annotated[bool, typer.Option("--tui", help="Open the monitor. Quitting it stops everything.")] = False,
     kafka_ports: Annotated[
         str | None,
         typer.Option(
@@ -108,8 +119,19 @@ def dev(
         typer.Option(
             min=1,
             max=65_535,
-            help="Port of the edge, for devices.  [default: 11883]",
+            help="The MQTT port of the first site's edge.  [default: 11883]",
             envvar="TIDEGATE_DEV_MQTT_PORT",
+            show_default=False,
+            show_envvar=True,
+        ),
+    ] = None,
+    second_mqtt_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_535,
+            help="The MQTT port of the second site's edge.  [default: 11885]",
+            envvar="TIDEGATE_DEV_SECOND_MQTT_PORT",
             show_default=False,
             show_envvar=True,
         ),
@@ -119,15 +141,17 @@ def dev(
         typer.Option(
             min=1,
             max=65_535,
-            help="Port of the bridge, for edges.  [default: 11884]",
+            help="The port on which the bridge accepts edges.  [default: 11884]",
             envvar="TIDEGATE_DEV_UPLINK_PORT",
             show_default=False,
             show_envvar=True,
         ),
     ] = None,
-    reset: Annotated[bool, typer.Option("--reset", help="Delete the data first; asks, but for --yes.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print where everything is as one JSON object.")] = False,
+    reset: Annotated[
+        bool, typer.Option("--reset", help="Delete the data before starting, after confirmation.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Don't ask for confirmation.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
     debug: DebugOption = False,
 ) -> None:
     """Run a whole Tidegate on this machine."""
@@ -143,7 +167,9 @@ def dev(
             data_dir=_data_dir(context, data_dir),
             devices=0 if no_devices else devices,
             rate_hz=rate,
-            ports=PortWishes(kafka=_kafka_ports(kafka_ports), mqtt=mqtt_port, uplink=uplink_port),
+            ports=PortWishes(
+                kafka=_kafka_ports(kafka_ports), mqtt=mqtt_port, uplink=uplink_port, second_mqtt=second_mqtt_port
+            ),
             reset=reset,
             json_output=as_json,
             monitor=monitor,
@@ -156,11 +182,11 @@ def dev(
 def kill_leader(
     *,
     context: typer.Context,
-    stream: Annotated[str, typer.Argument(help="Whose leader.")] = "events",
+    stream: Annotated[str, typer.Argument(help="The stream whose leader is killed.")] = "events",
     data_dir: DataDirOption = None,
     debug: DebugOption = False,
 ) -> None:
-    """Kill the node that leads, and watch."""
+    """Kill the leading node and show the failover."""
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("dev", "all"):
             from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
@@ -170,11 +196,11 @@ def kill_leader(
 def cut_uplink(
     *,
     context: typer.Context,
-    seconds: Annotated[float, typer.Argument(min=1, max=3600, help="For how long.")] = 10.0,
+    seconds: Annotated[float, typer.Argument(min=1, max=3600, help="The length of the outage in seconds.")] = 10.0,
     data_dir: DataDirOption = None,
     debug: DebugOption = False,
 ) -> None:
-    """Cut the edge off, and watch."""
+    """Simulate an uplink outage and show the recovery."""
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("dev", "all"):
             from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
@@ -184,7 +210,7 @@ def cut_uplink(
 def status(
     *, context: typer.Context, data_dir: DataDirOption = None, as_json: JsonOption = False, debug: DebugOption = False
 ) -> None:
-    """Where everything is, and how it does."""
+    """Show the addresses and the state of each process."""
     with failures_reported(debug=debug, prints_data=True):
         from tidegate_cli.dev import remote  # noqa: PLC0415 # as above
 
@@ -193,13 +219,13 @@ def status(
 
 
 def stop(*, context: typer.Context, data_dir: DataDirOption = None, debug: DebugOption = False) -> None:
-    """End it, and keep its data."""
+    """Stop all processes and keep the data."""
     with failures_reported(debug=debug, prints_data=True):
         from tidegate_cli.dev import remote  # noqa: PLC0415 # as above
 
         path = _data_dir(context, data_dir)
         stopped = asyncio.run(remote.stop(path))
-        say(f"stopped; the data stays in {path}" if stopped else f"no tidegate dev runs on {path}")
+        say(f"stopped; the data stays in {path}" if stopped else f"tidegate dev is not running on {path}")
 
 
 def _data_dir(context: typer.Context, given: Path | None) -> Path:
@@ -223,7 +249,9 @@ def _confirm_reset(data_dir: Path) -> None:
     if not data_dir.exists():
         return
     if not sys.stdin.isatty():
-        raise ConfigError(f"--reset deletes {data_dir}, and nobody is there to be asked", hint="say so with --yes")
+        raise ConfigError(
+            f"--reset deletes {data_dir}, which needs confirmation", hint="run it in a terminal, or add --yes"
+        )
     if not typer.confirm(f"Delete all data in {data_dir}?", err=True):
         raise ConfigError("nothing was deleted, and nothing started")
 
@@ -238,16 +266,16 @@ Examples:
   tidegate demo --seconds 60 --devices 500 --outage 20
   tidegate demo --json
 
-Run devices, an edge, a bridge and a core on this machine, cut the uplink for a while, and prove that every
-acknowledged event is read exactly once and in order. Exit code 5 if it is not so.
+Run devices, two edges, a bridge and a three-node core on this machine. Kill a leader and an edge, interrupt the
+uplink, and then verify that every acknowledged event is read exactly once and in order. If not, the exit code is 5.
 """
 
 
 def demo(
     *,
-    seconds: Annotated[int, typer.Option(min=1, help="How long the devices publish.")] = 20,
+    seconds: Annotated[int, typer.Option(min=1, help="For how many seconds the devices publish.")] = 20,
     devices: Annotated[int, typer.Option(min=1, help="How many devices publish.")] = 50,
-    outage: Annotated[int, typer.Option(min=0, help="For how many seconds the uplink is cut; 0 leaves it.")] = 6,
+    outage: Annotated[int, typer.Option(min=0, help="The length of the uplink outage in seconds; 0 for none.")] = 6,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:

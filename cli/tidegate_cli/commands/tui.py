@@ -1,4 +1,4 @@
-"""`tidegate tui`: the monitor, in this terminal, in a browser, or as a picture."""
+"""Defines `tidegate tui`, which runs the monitor in a terminal or a browser, or writes a screenshot."""
 
 from __future__ import annotations
 
@@ -29,16 +29,17 @@ Examples:
   tidegate tui --core 127.0.0.1:9092 --web 8000
   tidegate tui --core 127.0.0.1:9092 --screenshot monitor.svg
 
-Watch events on their way: devices, edges, bridges, core, groups; where they wait, and that none is lost. Works with
-any Kafka cluster. Press ? for the keys of a screen. It only looks, unless --write is given.
+Open the monitor. It shows sensors and their values, each site's backlog, the cluster's health, consumer lag, and
+whether any event was lost. It works with any Kafka cluster. Press ? for help on a screen. The monitor changes
+nothing unless you pass --write.
 """
 _CHECK_TIMEOUT_S: Final = 3.0
 _LOOPBACK: Final = "127.0.0.1"
-_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster, commands"
+_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster, commands, sensors"
 
 
 class AuditFrom(StrEnum):
-    """Where the audit of integrity begins."""
+    """Names where the integrity check starts to read."""
 
     EARLIEST = "earliest"
     LATEST = "latest"
@@ -49,33 +50,33 @@ def tui(
     *,
     core: Annotated[str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT")],
     write: Annotated[
-        bool, typer.Option("--write", help="Allow changes (offsets, leaders, commands), each after its name is typed.")
+        bool, typer.Option("--write", help="Allow resetting offsets, moving leaders and sending commands.")
     ] = False,
-    ascii_only: Annotated[bool, typer.Option("--ascii", help="Draw with ASCII alone.")] = False,
+    ascii_only: Annotated[bool, typer.Option("--ascii", help="Draw with ASCII characters only.")] = False,
     theme: Annotated[
         str, typer.Option(help="tide, ebb (light), colour-blind, high-contrast, or one of Textual's.", metavar="NAME")
     ] = "tide",
-    screen: Annotated[str, typer.Option(help=f"The screen to begin with: {_SCREENS}.", metavar="NAME")] = "overview",
+    screen: Annotated[str, typer.Option(help=f"The screen to open first: {_SCREENS}.", metavar="NAME")] = "overview",
     audit_from: Annotated[
         AuditFrom,
-        typer.Option(help="Where the audit of integrity begins: with all that is there, or with what comes now."),
+        typer.Option(help="Whether the Integrity screen checks all stored events, or only recent and new ones."),
     ] = AuditFrom.LATEST,
     web: Annotated[
         str | None,
-        typer.Option(help="Serve it to browsers instead; without HOST on 127.0.0.1.", metavar="[HOST:]PORT"),
+        typer.Option(help="Serve the monitor to browsers. HOST defaults to 127.0.0.1.", metavar="[HOST:]PORT"),
     ] = None,
     screenshot: Annotated[
-        Path | None, typer.Option(help="Write a picture of it instead, after --seconds.", metavar="FILE.svg")
+        Path | None, typer.Option(help="Write a screenshot after --seconds, and exit.", metavar="FILE.svg")
     ] = None,
-    seconds: Annotated[float, typer.Option(min=0.5, help="How long to watch before --screenshot.")] = 15.0,
+    seconds: Annotated[float, typer.Option(min=0.5, help="How long to run before --screenshot.")] = 15.0,
     login: LoginOptions,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
-    """Watch events on their way."""
+    """Open the monitor."""
     with failures_reported(debug=debug):
         _check_core(core)
         if web is not None and screenshot is not None:
-            raise ConfigError("--web and --screenshot exclude each other", hint="leave one of them out")
+            raise ConfigError("--web and --screenshot can't be used together", hint="leave one of them out")
         with extra_required("tui", "tui"):
             import tidegate_tui.app  # noqa: F401, PLC0415 # what is missing is said here, in one line
         wanted = _Wanted(
@@ -103,7 +104,7 @@ def tui(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Wanted:
-    """The monitor that the options ask for."""
+    """Holds the options that describe the monitor."""
 
     core: str
     write: bool
@@ -144,13 +145,13 @@ def _make_app(wanted: _Wanted) -> MonitorApp:
     _silence_logs()
     names = [place.name for place in SCREENS]
     if wanted.screen not in names:
-        raise ConfigError(f"--screen: there is no {wanted.screen!r}", hint=f"the screens are {', '.join(names)}")
+        raise ConfigError(f"--screen: there is no screen {wanted.screen!r}", hint=f"the screens are {', '.join(names)}")
     feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), login=wanted.login.resolve())
     app = MonitorApp(feed, core=wanted.core, write=wanted.write, ascii_only=wanted.ascii_only, first=wanted.screen)
     if wanted.theme not in app.available_themes:
         own = "tide, ebb, colour-blind, high-contrast"
         others = ", ".join(sorted(set(app.available_themes) - set(own.split(", "))))
-        raise ConfigError(f"--theme: there is no {wanted.theme!r}", hint=f"there are {own}, and {others}")
+        raise ConfigError(f"--theme: there is no theme {wanted.theme!r}", hint=f"there are {own}, and {others}")
     app.theme = wanted.theme
     return app
 
@@ -166,7 +167,7 @@ def _check_screen() -> None:
     """The monitor needs a terminal, or textual-serve, which names its driver in the environment."""
     if "TEXTUAL_DRIVER" not in os.environ and not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise ConfigError(
-            "the monitor draws on a terminal, and this is none",
+            "the monitor needs a terminal, but its input or output is redirected",
             hint="serve it to a browser with --web 8000, or write a picture with --screenshot monitor.svg",
         )
 
@@ -228,6 +229,6 @@ async def _serve(listen: Address, command: str) -> None:
     def ready(url: str) -> None:
         say(f"the monitor is at {url} (Ctrl-C ends it)")
         if listen.host not in (_LOOPBACK, "localhost", "::1"):
-            say("warning: whoever reaches this address sees the cluster; there is no password")
+            say("warning: there is no password, so anyone who can reach this address can see the cluster")
 
     await serve(WebSettings(listen=listen, command=command, title="Tidegate"), ready)

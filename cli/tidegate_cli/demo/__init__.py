@@ -1,6 +1,6 @@
-"""`tidegate demo`: the whole path on this machine, with an outage and a kill -9 in the middle, and a proof at the end.
+"""Implements `tidegate demo`, which runs the whole pipeline through crashes and an outage, and verifies the events.
 
-`story` tells it on the stage of `tidegate_cli.local`; `counts`, `proof` and `display` show it.
+`scenario` starts the processes and injects the failures. `counts` collects and shows the figures.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from tidegate_cli.demo.counts import INTEGRITY_EXIT_CODE, Display
-from tidegate_cli.demo.story import DemoOptions, Story
+from tidegate_cli.demo.scenario import DemoOptions, Scenario
 from tidegate_cli.local.processes import Processes
 from tidegate_cli.local.relay import Relay
 
@@ -30,7 +30,7 @@ async def run(options: DemoOptions) -> int:
     start_s = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="tidegate-demo-") as directory, display.running():
         async with Processes() as processes, Relay() as relay:
-            proof = await Story(options, Path(directory), processes, relay, display).tell()
+            proof = await Scenario(options, Path(directory), processes, relay, display).run()
     display.result(proof, time.monotonic() - start_s)
     if options.json_output:
         display.data(proof.to_json())

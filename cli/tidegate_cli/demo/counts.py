@@ -1,15 +1,17 @@
-"""Where the events are while the demo runs, the proof at its end, and how a person is shown both."""
+"""Counts the events while the demo runs, verifies them at its end, and displays both."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from rich.box import ROUNDED
 from rich.panel import Panel
@@ -26,7 +28,7 @@ EventName = tuple[str, int]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Counts:
-    """How many events got how far."""
+    """Holds how many events have reached each stage, at one moment."""
 
     published: int = 0
     acknowledged: int = 0
@@ -39,23 +41,56 @@ class Counts:
         return max(0, self.acknowledged - self.committed)
 
 
-class FleetCounts:
-    """Reads the status file of `tidegate sim`."""
+class FleetStatus(NamedTuple):
+    """Holds the simulator's counts, and when it wrote them."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    written_s: float = 0.0
+    """Unix time."""
+    published: int = 0
+    acknowledged: int = 0
+    done: bool = False
 
-    def read(self) -> tuple[int, int]:
-        """Published and acknowledged; zeros before the fleet wrote them."""
-        try:
-            status: dict[str, Any] = json.loads(self.path.read_text(encoding="utf-8"))
-        except FileNotFoundError:
-            return 0, 0
-        return status["published"], status["acknowledged"]
+
+def read_fleet_status(path: Path) -> FleetStatus:
+    """Read the status file of `tidegate sim`. Before the file exists, all counts are zero."""
+    try:
+        with path.open(encoding="utf-8") as file:
+            status: dict[str, Any] = json.load(file)
+            written_s = os.fstat(file.fileno()).st_mtime
+    except FileNotFoundError:
+        return FleetStatus()
+    return FleetStatus(written_s, status["published"], status["acknowledged"], status["done"])
+
+
+class CountAligner:
+    """Pairs the simulator's counts with the downstream counts of the same moment.
+
+    The simulator writes its counts twice a second, and the consumers' counts are live. Shown as they are read, more
+    events would seem to be consumed than published.
+    """
+
+    def __init__(self) -> None:
+        self._downstream: deque[tuple[float, int, int]] = deque([(0.0, 0, 0)])
+
+    def align(self, now_s: float, fleet: FleetStatus, committed: int, consumed: int) -> Counts:
+        """Record the downstream counts at `now_s`, and return all counts as of the simulator's last status."""
+        samples = self._downstream
+        samples.append((now_s, committed, consumed))
+        while len(samples) > 1 and (fleet.done or samples[1][0] <= fleet.written_s):
+            samples.popleft()
+        _, committed, consumed = samples[0]
+        # The core's answer can be older than the consumers' count, and it includes one record for each election.
+        committed = min(max(committed, consumed), fleet.published)
+        return Counts(
+            published=fleet.published,
+            acknowledged=max(fleet.acknowledged, committed),  # a PUBACK may still be on its way to the device
+            committed=committed,
+            consumed=min(consumed, committed),
+        )
 
 
 class GroupCounts:
-    """Reads what the members of the consumer group noted, line by line as it comes."""
+    """Reads the files in which the members of the consumer group record their events."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self.paths = tuple(paths)
@@ -89,7 +124,7 @@ INTEGRITY_EXIT_CODE: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proof:
-    """The six counts of `tidegate verify`, and what the consumer group missed while everything broke around it."""
+    """Holds the counts of `tidegate verify`, and the events that the consumer group missed during the failures."""
 
     published: int
     acknowledged: int
@@ -111,7 +146,7 @@ class Proof:
         yield "read", self.read, "by a consumer that started afterwards", False
         yield "lost", self.lost, "acknowledged, and not read", True
         yield "duplicated", self.duplicated, "read more than once", True
-        yield "out of order", self.out_of_order, "read behind a later one of the same device", True
+        yield "out of order", self.out_of_order, "read after a later event of the same device", True
         if self.missed_by_group:
             yield "missed", self.missed_by_group, "acknowledged, and not seen by the consumer group", True
 
@@ -119,7 +154,7 @@ class Proof:
         """What it means."""
         if self.holds:
             return "Every acknowledged event was read exactly once, in order."
-        return "The promise does not hold: see above."
+        return "The check failed. See the counts above."
 
     def to_json(self) -> str:
         """The six counts as one JSON object."""
@@ -166,7 +201,7 @@ PICTURE_WIDTH: Final = 80
 
 
 class Display:
-    """Tells the story on stdout, or (where stdout belongs to data) on stderr."""
+    """Shows the demo's progress on stdout, or on stderr when stdout is used for JSON."""
 
     def __init__(self, *, to_stderr: bool) -> None:
         self._narrator = Narrator(to_stderr=to_stderr, picture=self._picture)

@@ -1,4 +1,4 @@
-"""A member of the demo's consumer group: an application as it would be written, noting what it saw.
+"""Runs one member of the demo's consumer group, written like an ordinary application.
 
 `python -m tidegate_cli.demo.group_member CORE GROUP STREAM OUTPUT` appends a line `device sequence` for each event.
 """

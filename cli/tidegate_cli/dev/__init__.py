@@ -1,6 +1,6 @@
-"""`tidegate dev`: a whole Tidegate on a developer's machine, with data that stays, and faults on request.
+"""Implements `tidegate dev`: a complete Tidegate on one machine, with persistent data and faults on request.
 
-`environment` runs it as `options` say. `data_dir` and `state` are what stays, `keeper` keeps a process running and
-`supervisor` owns them all. Other terminals say what is in `control`, through `remote`; from there `faults` breaks
-something, with `witness` counting what a consumer reads. `welcome` greets people.
+`environment` runs it. `supervisor` owns all processes, and `process_supervisor` restarts each one. Other terminals
+send the commands of `control` through `remote`. `faults` injects a failure, while `verifying_consumer` checks the
+events.
 """

@@ -1,4 +1,4 @@
-"""What other terminals say to a running `tidegate dev`, and what it answers: one line of JSON each way, without I/O.
+"""Encodes the commands to a running `tidegate dev` and its responses, one line of JSON each. It does no I/O.
 
     {"command": "status"}                                      {"ok": true, ...}
     {"command": "stop"}                                        {"ok": true}
@@ -30,17 +30,17 @@ CUT_S_MAX: Final = 3_600.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """Say how everything is."""
+    """Asks for the addresses and the state of each process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stop:
-    """End the environment, and keep its data."""
+    """Asks to stop all processes and keep the data."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kill:
-    """kill -9 a part, and start it again after a while."""
+    """Asks to kill a process with SIGKILL and restart it after `down_s`."""
 
     part: str
     down_s: float
@@ -48,14 +48,14 @@ class Kill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CutUplink:
-    """Cut the cable between edge and bridge for a while; it mends by itself."""
+    """Asks for an outage of the first site's uplink, which ends by itself."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MendUplink:
-    """Mend the cable before its time."""
+    """Asks to end the outage early."""
 
 
 Command = Status | Stop | Kill | CutUplink | MendUplink
@@ -92,14 +92,16 @@ def decode_command(line: bytes) -> Command:
         case "kill":
             part = fields.get("part")
             if not isinstance(part, str):
-                raise CommandRefusedError("kill: `part` names no part")
+                raise CommandRefusedError("kill: `part` must be the name of a process")
             return Kill(part=part, down_s=_seconds(fields, "down_s", DOWN_S_MAX))
         case "cut-uplink":
             return CutUplink(seconds=_seconds(fields, "seconds", CUT_S_MAX))
         case "mend-uplink":
             return MendUplink()
         case other:
-            raise CommandRefusedError(f"{other!r} is no command", hint="is that tidegate dev of another version?")
+            raise CommandRefusedError(
+                f"{other!r} is not a known command", hint="restart `tidegate dev`, which may be another version"
+            )
 
 
 def encode_answer(fields: Mapping[str, Any]) -> bytes:

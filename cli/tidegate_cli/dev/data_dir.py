@@ -1,4 +1,4 @@
-"""The directory of a dev environment: what is where in it, and that one `tidegate dev` at a time has it."""
+"""Manages the data directory of `tidegate dev`, and reads the counters of the edges' event logs in it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import fcntl
 import os
 import shutil
 import sqlite3
+from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,14 +18,15 @@ from tidegate_cli.dev.state import DevState, load_state, save_state
 from tidegate_cli.local.topology import STREAM
 
 EDGE: Final = "dev-edge"
-"""The edge's id, and so the name of its directory."""
+"""The id of the first site's edge, and the name of its directory. `cut-uplink` cuts this edge off."""
+SECOND_EDGE: Final = "dev-edge-2"
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 RETENTION_BYTES: Final = 64 * 1024 * 1024
 """Of each partition on each node: hours of 20 devices, and a bound for an environment that runs for months."""
 
 _CORE_CONFIG: Final = f"""\
-# Written by `tidegate dev` at each start. What a forgotten environment takes of the disk is bounded.
+# Written by `tidegate dev` at each start. It limits the disk space of a long-running environment.
 shutdown_timeout_s = 1.0
 
 [topic_defaults]
@@ -34,7 +36,7 @@ shutdown_timeout_s = 1.0
 
 
 class DataDir:
-    """Paths, and the lock."""
+    """Knows the paths in the data directory, and locks it for one `tidegate dev` at a time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -65,9 +67,14 @@ class DataDir:
         """The SQLite file in which the edge keeps its events."""
         return self.path / EDGE / "event-log.db"
 
+    @property
+    def edge_logs(self) -> tuple[Path, ...]:
+        """The event logs of both edges."""
+        return self.edge_log, self.path / SECOND_EDGE / self.edge_log.name
+
     def flash(self, devices: int) -> Path:
         """The flash of so many simulated devices: a fleet of another size has another one."""
-        return self.path / "devices" / str(devices)
+        return self.path / "devices" / f"plant-{devices}"
 
     @property
     def fleet_status(self) -> Path:
@@ -100,7 +107,7 @@ class DataDir:
         """
         if not self.is_new and not self.state_file.exists() and not (self.path / "core.toml").exists():
             raise NotADevDirectoryError(
-                f"{self.path} is not empty, and not the data of a dev environment", hint="name another --data-dir"
+                f"{self.path} is not empty, and was not created by tidegate dev", hint="use another --data-dir"
             )
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         fd = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -137,8 +144,8 @@ class DataDir:
             ports = state.ports
             where = f" (process {state.supervisor.pid}): Kafka at {ports.core}, MQTT at 127.0.0.1:{ports.mqtt}"
         return AlreadyRunningError(
-            f"tidegate dev runs on {self.path} already{where}",
-            hint="`tidegate dev status` says more, `tidegate dev stop` ends it; another --data-dir makes a second one",
+            f"tidegate dev is already running on {self.path}{where}",
+            hint="stop it with `tidegate dev stop`, or start a second one with another --data-dir",
         )
 
 
@@ -149,7 +156,7 @@ _QUERY: Final = f"SELECT next_sequence - 1, events FROM streams WHERE name = '{S
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stored:
-    """The edge's events of the stream."""
+    """Holds an edge's counters for the default stream."""
 
     last_sequence: int = 0
     """Of the newest that was stored, and so acknowledged; they are numbered from 1."""
@@ -163,7 +170,7 @@ class Stored:
 
 
 class EdgeLog:
-    """Reads an edge's event log while the edge writes it. Blocks for a moment."""
+    """Reads the counters of an event log while the edge writes to it. A read blocks briefly."""
 
     def __init__(self, path: Path) -> None:
         self._uri = f"file:{quote(str(path))}?mode=ro"
@@ -179,3 +186,9 @@ class EdgeLog:
         if row is not None:
             self._last = Stored(last_sequence=row[0], buffered=row[1])
         return self._last
+
+
+def total(logs: Iterable[EdgeLog]) -> Stored:
+    """Read several event logs, and add up their counts."""
+    counts = [log.read() for log in logs]
+    return Stored(last_sequence=sum(one.last_sequence for one in counts), buffered=sum(one.buffered for one in counts))

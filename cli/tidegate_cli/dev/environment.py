@@ -1,4 +1,4 @@
-"""One run of `tidegate dev`, from the first look at the data directory to the last word."""
+"""Runs `tidegate dev` from start to stop: chooses ports, starts the supervisor, and shows the status or the monitor."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Final
 
 from rich.text import Text
 
-from tidegate_cli.dev.data_dir import DataDir, EdgeLog, Stored
+from tidegate_cli.dev.data_dir import DataDir, EdgeLog, Stored, total
 from tidegate_cli.dev.options import DevOptions, choose_ports, is_free
 from tidegate_cli.dev.process_supervisor import bound_log
 from tidegate_cli.dev.state import DevState, Ports
@@ -32,7 +32,7 @@ RATE_WINDOW_S: Final = 5.0
 
 
 class StatusLine:
-    """Takes counts with their times; says rates."""
+    """Draws the line with the current rates and backlog."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, Stored]] = deque()
@@ -68,7 +68,7 @@ class StatusLine:
             ("\ndevices ", "dim"),
             ("━━▶  ", WATER),
             (f"{into_edge:,.0f}/s", "bold"),
-            (" edge", "dim"),
+            (" edges", "dim"),
             (f"  {stored.buffered:,} waiting", "bold yellow" if self._cut else "dim"),
             pipe,
             (f"{into_core:,.0f}/s", "bold"),
@@ -89,7 +89,7 @@ _RESET: Final = "\x1b[?1000l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1049l\x1b[?25
 def require_terminal() -> None:
     """Raise ConfigError where the monitor has no terminal to draw on."""
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
-        raise ConfigError("--tui needs a terminal", hint="leave --tui away, and use `tidegate tui --web PORT`")
+        raise ConfigError("--tui needs a terminal", hint="run it without --tui, and use `tidegate tui --web PORT`")
 
 
 async def run_monitor(core: str) -> None:
@@ -115,9 +115,7 @@ async def run_monitor(core: str) -> None:
                 await process.wait()
             raise
     if code != 0:
-        raise ConfigError(
-            f"the monitor ended with exit code {code}", hint=f"try `tidegate tui --core {core}` by itself"
-        )
+        raise ConfigError(f"the monitor exited with code {code}", hint=f"try `tidegate tui --core {core}` by itself")
 
 
 @contextmanager
@@ -169,9 +167,9 @@ class _Environment:
         for what, usual, port in moved:
             narrator.say(f"port {usual} is taken by another program: {what} is at {port}")
         data_dir.prepare()
-        resumed_events = EdgeLog(data_dir.edge_log).read().last_sequence
+        resumed_events = total(map(EdgeLog, data_dir.edge_logs)).last_sequence
         devices = f" and {options.devices} devices" if options.devices else ""
-        narrator.say(f"starting three core nodes, a bridge, an edge{devices}")
+        narrator.say(f"starting three core nodes, a bridge, two edges{devices}")
         supervisor = Supervisor(options, ports, data_dir, own_identity(), tell=narrator.say)
         stopping_s: float | None = None
         try:
@@ -191,10 +189,10 @@ class _Environment:
         before = self._data_dir.state()
         if before is not None and (left := end_all(before.parts.values())):
             pids = ", ".join(str(process.pid) for process in left)
-            self._narrator.say(f"ended what the last run left behind (processes {pids})")
+            self._narrator.say(f"stopped the processes that the last run left behind ({pids})")
         if self._options.reset:
             self._data_dir.clear()
-            self._narrator.say(f"deleted what was in {self._data_dir.path}")
+            self._narrator.say(f"deleted the data in {self._data_dir.path}")
         return before
 
     def _welcome(self, ports: Ports, resumed_events: int) -> None:

@@ -1,15 +1,4 @@
-"""What can go wrong with a developer's environment itself.
-
-TidegateError
-+-- ConfigError
-|   +-- NotADevDirectoryError    the directory holds something else, or a state file that can't be read
-|   +-- PortTakenError           a port that was asked for is in use
-+-- UnreachableError
-|   +-- NotRunningError          no `tidegate dev` runs on this data
-+-- RefusedError
-    +-- AlreadyRunningError      another `tidegate dev` runs on this data
-    +-- CommandRefusedError      the running one said no
-"""
+"""Defines the errors of `tidegate dev`."""
 
 from __future__ import annotations
 
@@ -17,20 +6,20 @@ from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 
 class NotADevDirectoryError(ConfigError):
-    """The data directory holds something else than a dev environment's data."""
+    """Reports a data directory that `tidegate dev` did not create, or whose state file is unreadable."""
 
 
 class PortTakenError(ConfigError):
-    """A port that was asked for is in use."""
+    """Reports that a requested port is in use."""
 
 
 class NotRunningError(UnreachableError):
-    """No `tidegate dev` runs on this data."""
+    """Reports that no `tidegate dev` is running on the data directory."""
 
 
 class AlreadyRunningError(RefusedError):
-    """Another `tidegate dev` runs on this data."""
+    """Reports that another `tidegate dev` is running on the data directory."""
 
 
 class CommandRefusedError(RefusedError):
-    """The running `tidegate dev` did not do what it was asked."""
+    """Reports that the running `tidegate dev` rejected a command."""

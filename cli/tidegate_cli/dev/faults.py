@@ -1,4 +1,4 @@
-"""`tidegate dev kill-leader` and `cut-uplink`: break something from another terminal, and watch what comes of it."""
+"""Implements `tidegate dev kill-leader` and `cut-uplink`, which inject a failure and show the recovery."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rich.text import Text
 
 from tidegate.errors import UnknownStreamError
 from tidegate_cli.dev import control, remote
-from tidegate_cli.dev.data_dir import DataDir
+from tidegate_cli.dev.data_dir import EDGE, DataDir
 from tidegate_cli.dev.errors import CommandRefusedError
 from tidegate_cli.dev.verifying_consumer import VerifyingConsumer, watching
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, PartitionState, busiest_leader
@@ -35,13 +35,13 @@ _POLL_S: Final = 0.02
 
 
 @asynccontextmanager
-async def counting(witness: VerifyingConsumer, narrator: Narrator) -> AsyncIterator[None]:
+async def counting(verifier: VerifyingConsumer, narrator: Narrator) -> AsyncIterator[None]:
     """Inside, the picture (or a line a second) shows the counts as they are."""
 
     async def count() -> None:
         while True:
-            await witness.look()
-            narrator.moved(counts_line(witness))
+            await verifier.look()
+            narrator.moved(counts_line(verifier))
             await asyncio.sleep(_TICK_S)
 
     task = asyncio.create_task(count(), name="counts")
@@ -63,32 +63,32 @@ async def until(condition: Callable[[], bool], timeout_s: float) -> float | None
     return time.monotonic()
 
 
-async def until_all_is_read(witness: VerifyingConsumer) -> int:
+async def until_all_is_read(verifier: VerifyingConsumer) -> int:
     """Wait until everything acknowledged by now is read, or for as long as it may take; returns the last sequence
     for which that can be said.
     """
-    await witness.look()
-    end = witness.stored.last_sequence
-    await until(lambda: witness.check.through >= end, ARRIVAL_TIMEOUT_S)
-    return max(end, witness.check.through)
+    await verifier.look()
+    end = verifier.stored.last_sequence
+    await until(lambda: verifier.check.through >= end, ARRIVAL_TIMEOUT_S)
+    return max(end, verifier.check.through)
 
 
-def counts_line(witness: VerifyingConsumer) -> str:
+def counts_line(verifier: VerifyingConsumer) -> str:
     """The counts without a picture."""
     return (
-        f"acknowledged {witness.acknowledged:>7,}   on the edge's disk {witness.stored.buffered:>6,}"
-        f"   read {witness.check.read:>7,}"
+        f"acknowledged {verifier.acknowledged:>7,}   on the edge's disk {verifier.stored.buffered:>6,}"
+        f"   read {verifier.read_before_stored:>7,}"
     )
 
 
-def panel(title: Text, witness: VerifyingConsumer, narrator: Narrator, *, trouble: bool, full: float) -> Panel:
+def panel(title: Text, verifier: VerifyingConsumer, narrator: Narrator, *, trouble: bool, full: float) -> Panel:
     """A title line, the counts, and a bar for what waits on the edge's disk; `full` events fill it."""
-    waiting = witness.stored.buffered
+    waiting = verifier.stored.buffered
     filled = min(BAR_WIDTH, round(BAR_WIDTH * waiting / full)) if full >= BAR_WIDTH else 0
     rows: tuple[tuple[str, int, Text], ...] = (
-        ("acknowledged", witness.acknowledged, Text("by the edge: on its disk", "dim")),
+        ("acknowledged", verifier.acknowledged, Text("stored on the edge's disk", "dim")),
         ("waiting", waiting, Text.assemble(("█" * filled, "yellow"), ("░" * (BAR_WIDTH - filled), "dim"))),
-        ("read", witness.check.read, Text("by a consumer, from the core", "dim")),
+        ("read", verifier.read_before_stored, Text("by a consumer, from the core", "dim")),
     )
     body = Text.assemble(title, "\n")
     for what, count, remark in rows:
@@ -103,15 +103,15 @@ def panel(title: Text, witness: VerifyingConsumer, narrator: Narrator, *, troubl
     )
 
 
-def proof(witness: VerifyingConsumer, end: int) -> tuple[bool, str]:
+def proof(verifier: VerifyingConsumer, end: int) -> tuple[bool, str]:
     """Whether every event acknowledged up to `end` was read once and in order, and that in words."""
-    count = end - witness.check.begin + 1
+    count = end - verifier.check.begin + 1
     if not count:
-        return True, "Nothing was published meanwhile, so it proves nothing about events."
-    faults = witness.check.faults(end)
+        return True, "Nothing was published meanwhile, so there were no events to check."
+    faults = verifier.check.faults(end)
     if faults:
-        return False, f"Of {count:,} events acknowledged meanwhile: {', '.join(faults)}."
-    return True, f"All {count:,} events acknowledged meanwhile were read once and in order: none lost."
+        return False, f"Of {count:,} events that {EDGE} acknowledged meanwhile: {', '.join(faults)}."
+    return True, f"All {count:,} events that {EDGE} acknowledged meanwhile were read once and in order: none lost."
 
 
 DOWN_S: Final = 4.0
@@ -140,18 +140,18 @@ async def kill_leader(data_dir: Path, stream: str) -> int:
     status = await remote.status(data_dir)
     view = CoreView(status["kafka"])
     try:
-        async with watching(status["kafka"], Path(status["edge_log"])) as witness:
-            return await _KillLeader(data_dir, stream, view, witness).run()
+        async with watching(status["kafka"], Path(status["edge_log"])) as verifier:
+            return await _KillLeader(data_dir, stream, view, verifier).run()
     finally:
         view.close()
 
 
 class _KillLeader:
-    def __init__(self, data_dir: Path, stream: str, view: CoreView, witness: VerifyingConsumer) -> None:
+    def __init__(self, data_dir: Path, stream: str, view: CoreView, verifier: VerifyingConsumer) -> None:
         self._data_dir = data_dir
         self._stream = stream
         self._view = view
-        self._witness = witness
+        self._verifier = verifier
         self._narrator = Narrator(picture=self._picture)
         self._partitions: Sequence[PartitionState] = ()
         self._asked_s = 0.0
@@ -159,30 +159,30 @@ class _KillLeader:
         self._dead: int | None = None
 
     async def run(self) -> int:
-        narrator, witness, stream = self._narrator, self._witness, self._stream
+        narrator, verifier, stream = self._narrator, self._verifier, self._stream
         victim = await self._choose()
         name, led = f"core-{victim}", [part.index for part in self._partitions if part.leader == victim]
         narrator.headline(f"kill -9 of the node that leads {stream}")
-        async with counting(witness, narrator), self._watching_leaders():
+        async with counting(verifier, narrator), self._watching_leaders():
             narrator.say(f"{stream}: {self._leaders()}")
-            witness.start_clock()
+            verifier.start_clock()
             killed_s = await self._kill(name)
             self._dead = victim
-            narrator.say(f"{name} is killed with kill -9; nobody leads what it led", trouble=True)
+            narrator.say(f"{name} is killed with kill -9; its partitions have no leader", trouble=True)
             elected_s = await until(lambda: self._led_without(victim, killed_s), ELECTION_TIMEOUT_S)
             if elected_s is not None:
                 narrator.say(f"{elected_s - killed_s:.2f} s later {self._leaders()}")
             back_s = await self._until_back(name, victim)
-            end = await until_all_is_read(witness)
-        holds, words = proof(witness, end)
+            end = await until_all_is_read(verifier)
+        holds, words = proof(verifier, end)
         if elected_s is None:
-            words = f"Nobody took {_partitions(led)} over in {ELECTION_TIMEOUT_S:.0f} s. {words}"
+            words = f"No node took over {_partitions(led)} within {ELECTION_TIMEOUT_S:.0f} s. {words}"
         elif back_s is None:
-            words = f"{name} is not back in step after {RETURN_TIMEOUT_S:.0f} s. {words}"
+            words = f"{name} is not back in sync after {RETURN_TIMEOUT_S:.0f} s. {words}"
         else:
             words = (
-                f"{name} died; others led {_partitions(led)} after {elected_s - killed_s:.2f} s, and a consumer waited"
-                f" {witness.longest_pause_s:.2f} s at most. {words}"
+                f"{name} was killed. Other nodes led {_partitions(led)} after {elected_s - killed_s:.2f} s,"
+                f" and a consumer waited {verifier.longest_pause_s:.2f} s at most. {words}"
             )
         good = holds and elected_s is not None and back_s is not None
         narrator.verdict(words, holds=good)
@@ -197,7 +197,7 @@ class _KillLeader:
             return victim
         streams = await asyncio.to_thread(self._view.streams)
         if stream in streams:
-            raise CommandRefusedError(f"nobody leads {stream} now", hint="see `tidegate dev status`")
+            raise CommandRefusedError(f"{stream} has no leader at the moment", hint="see `tidegate dev status`")
         raise UnknownStreamError(f"the core has no stream {stream}", hint=f"it has: {', '.join(streams) or 'none yet'}")
 
     async def _kill(self, name: str) -> float:
@@ -214,10 +214,10 @@ class _KillLeader:
             await asyncio.sleep(_LEADER_POLL_S * 10)
         up_s = time.monotonic()
         self._dead = None
-        self._narrator.say(f"{name} is started again on the same disk, and catches up")
+        self._narrator.say(f"{name} was restarted with the same data, and is catching up")
         back_s = await until(lambda: self._in_step(victim, up_s), RETURN_TIMEOUT_S)
         if back_s is not None:
-            self._narrator.say(f"{name} has everything again, {back_s - up_s:.1f} s after it was up")
+            self._narrator.say(f"{name} is in sync again, {back_s - up_s:.1f} s after its restart")
             self._narrator.say(f"{self._stream}: {self._leaders()}")
         return back_s
 
@@ -256,7 +256,7 @@ class _KillLeader:
         """Who leads what, in words."""
         leaders = sorted({part.leader for part in self._partitions if part.leader is not None})
         led = {node: [part.index for part in self._partitions if part.leader == node] for node in leaders}
-        return ", ".join(f"core-{node} leads {_partitions(indexes)}" for node, indexes in led.items()) or "nobody leads"
+        return ", ".join(f"core-{node} leads {_partitions(indexes)}" for node, indexes in led.items()) or "no leader"
 
     def _picture(self) -> Panel:
         title = Text()
@@ -269,7 +269,7 @@ class _KillLeader:
                 title.append(f"leads {', '.join(numbers)}" if numbers else "follows")
             title.append("    ")
         return panel(
-            title, self._witness, self._narrator, trouble=self._dead is not None, full=self._witness.most_buffered
+            title, self._verifier, self._narrator, trouble=self._dead is not None, full=self._verifier.most_buffered
         )
 
 
@@ -295,27 +295,27 @@ async def cut_uplink(data_dir: Path, seconds: float) -> int:
         CommandRefusedError: the uplink is cut already.
     """
     status = await remote.status(data_dir)
-    async with watching(status["kafka"], Path(status["edge_log"])) as witness:
-        return await _CutUplink(data_dir, seconds, witness).run()
+    async with watching(status["kafka"], Path(status["edge_log"])) as verifier:
+        return await _CutUplink(data_dir, seconds, verifier).run()
 
 
 class _CutUplink:
-    def __init__(self, data_dir: Path, seconds: float, witness: VerifyingConsumer) -> None:
+    def __init__(self, data_dir: Path, seconds: float, verifier: VerifyingConsumer) -> None:
         self._data_dir = data_dir
         self._seconds = seconds
-        self._witness = witness
+        self._verifier = verifier
         self._cut = False
         self._cut_s = 0.0
         self._narrator = Narrator(picture=self._picture)
 
     async def run(self) -> int:
-        narrator, witness = self._narrator, self._witness
-        narrator.headline("the uplink is cut: what happens to events that nobody can take?")
-        async with counting(witness, narrator):
+        narrator, verifier = self._narrator, self._verifier
+        narrator.headline(f"an outage of the uplink of {EDGE}")
+        async with counting(verifier, narrator):
             answer = await remote.ask(DataDir(self._data_dir).socket, control.CutUplink(seconds=self._seconds))
             self._cut_s, self._cut = float(answer["at_s"]), True
             narrator.say(
-                f"the uplink is cut for {self._seconds:g} s; the edge goes on, onto its own disk", trouble=True
+                f"the uplink is down for {self._seconds:g} s; the edge stores new events on its disk", trouble=True
             )
             try:
                 await self._until_mended()
@@ -324,15 +324,15 @@ class _CutUplink:
                 raise
             self._cut = False
             mended_s = time.monotonic()
-            await witness.look()
-            waiting = witness.stored.buffered
-            narrator.say(f"the uplink is back: {waiting:,} events wait, and run out, oldest first")
-            end = await until_all_is_read(witness)
+            await verifier.look()
+            waiting = verifier.stored.buffered
+            narrator.say(f"the uplink is back: {waiting:,} events wait, and are forwarded oldest first")
+            end = await until_all_is_read(verifier)
             drained_s = time.monotonic() - mended_s
-            if witness.check.through >= end:
+            if verifier.check.through >= end:
                 narrator.say(f"all of them are read, {drained_s:.1f} s after the uplink came back")
-        holds, words = proof(witness, end)
-        cut = f"The uplink was cut for {mended_s - self._cut_s:.1f} s"
+        holds, words = proof(verifier, end)
+        cut = f"The uplink was down for {mended_s - self._cut_s:.1f} s"
         if waiting:
             cut += f"; {waiting:,} events waited on the edge's disk, and took {drained_s:.1f} s to be read"
         narrator.verdict(f"{cut}. {words}", holds=holds)
@@ -360,11 +360,11 @@ class _CutUplink:
             ("  ━━━━▶  ", WATER),
             ("core", f"bold {WATER}"),
         )
-        return panel(title, self._witness, self._narrator, trouble=self._cut, full=self._full())
+        return panel(title, self._verifier, self._narrator, trouble=self._cut, full=self._full())
 
     def _full(self) -> float:
         """How many events will wait at the end of the outage, by how many came so far; later, how many did."""
-        most = self._witness.most_buffered
+        most = self._verifier.most_buffered
         if not self._cut:
             return most
         return max(most, BAR_WIDTH) * self._seconds / min(self._seconds, max(1.0, time.monotonic() - self._cut_s))

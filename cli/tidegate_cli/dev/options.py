@@ -1,4 +1,4 @@
-"""What can be asked of `tidegate dev`, and which ports it gets: those asked for, else those it had, else free ones."""
+"""Defines the options of `tidegate dev`, and chooses its ports: the requested, the previous, or free ones."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ from tidegate_cli.local.topology import NODES
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PortWishes:
-    """Ports that were asked for; None or empty takes the usual ones, or others where those are taken."""
+    """Holds the ports that the user requested. For the others, the default or a free port is chosen."""
 
     kafka: tuple[int, ...] = ()
     """One for each node of the core."""
     mqtt: int | None = None
     uplink: int | None = None
+    second_mqtt: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DevOptions:
-    """Where the data is, what publishes, and what is shown."""
+    """Holds the options of `tidegate dev`."""
 
     data_dir: Path
     devices: int = 20
@@ -69,7 +70,7 @@ def choose_ports(
     chooser = _Chooser(is_free)
     before = saved or USUAL
     wished = wishes.kafka or (None,) * NODES
-    for wish in (*wished, wishes.mqtt, wishes.uplink):
+    for wish in (*wished, wishes.mqtt, wishes.uplink, wishes.second_mqtt):
         chooser.reserve(wish)
     kafka = tuple(
         chooser.choose(f"core-{number}", wish, usual)
@@ -79,6 +80,7 @@ def choose_ports(
         kafka=kafka,
         mqtt=chooser.choose("the edge", wishes.mqtt, before.mqtt),
         uplink=chooser.choose("the uplink", wishes.uplink, before.uplink),
+        second_mqtt=chooser.choose("the second edge", wishes.second_mqtt, before.second_mqtt),
     )
     return ports, chooser.moved
 
@@ -93,11 +95,11 @@ class _Chooser:
         if port is None:
             return
         if port in self._given:
-            raise PortTakenError(f"port {port} is asked for twice", hint="give each its own")
+            raise PortTakenError(f"port {port} was given twice", hint="give each option a different port")
         if not self._is_free(port):
             raise PortTakenError(
                 f"port {port} of 127.0.0.1 is taken by another program",
-                hint=f"see which with `ss -ltnp sport = :{port}`, or leave the option away to get a free one",
+                hint=f"see which with `ss -ltnp sport = :{port}`, or omit the option to get a free port",
             )
         self._given.add(port)
 

@@ -1,4 +1,4 @@
-"""Keeping one part running: started, watched, started again with growing pauses when it ends, and killed on request."""
+"""Keeps one process running: starts it, restarts it with backoff when it exits, and kills it on request."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STEADY_S: Final = 60.0
 
 
 class Restarts:
-    """The pauses of one part: each twice as long as the one before, until it runs steadily again."""
+    """Computes the backoff between restarts. It doubles until the process runs steadily again."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -54,7 +54,7 @@ Tell = Callable[[str], None]
 
 
 class PartState(StrEnum):
-    """Where a part is in its life."""
+    """Names the states of a supervised process."""
 
     STARTING = "starting"
     UP = "up"
@@ -66,14 +66,14 @@ class PartState(StrEnum):
 
 
 class ProcessSupervisor:
-    """Keeps `part` running.
+    """Keeps one process running.
 
     Args:
-        part: the process.
-        what: what it is, in words.
-        tell: told what a person should know.
-        changed: called when there is another process.
-        on_ready: told where it listens, each time it does.
+        part: The process.
+        what: The role of the process, for `tidegate dev status`.
+        tell: Shows a message to the user.
+        changed: Called after each start.
+        on_ready: Called with the address on which the process listens, after each start.
     """
 
     def __init__(
@@ -163,12 +163,12 @@ class ProcessSupervisor:
     def _pause_s(self, code: int, ran_s: float) -> float:
         if self._down_s is not None:
             pause_s, self._down_s = self._down_s, None
-            self._tell(f"{self.part.name} is killed with kill -9, as asked; it is started again in {pause_s:.1f} s")
+            self._tell(f"{self.part.name} was killed with kill -9, as requested; restarting in {pause_s:.1f} s")
             return pause_s
         pause_s = self._restarts.after(ran_s)
         self._enter(PartState.ENDED)
         how = f"signal {-code}" if code < 0 else f"exit code {code}"
-        self._tell(f"{self.part.name} ended by itself ({how}; see {self.part.log_path}); again in {pause_s:.1f} s")
+        self._tell(f"{self.part.name} exited ({how}; see {self.part.log_path}); restarting in {pause_s:.1f} s")
         return pause_s
 
     def _enter(self, state: PartState) -> None:

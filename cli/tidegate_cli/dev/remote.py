@@ -1,7 +1,7 @@
-"""The socket in the data directory through which other terminals ask a running `tidegate dev`, and end it.
+"""Serves and calls the control socket through which other terminals reach a running `tidegate dev`.
 
-A socket's path may have no more than some hundred bytes, so it is reached through the open directory, whatever that is
-called (/proc/self/fd).
+A socket path is limited to about 100 bytes. So the socket is addressed through the open directory in /proc/self/fd,
+which works for any data directory.
 """
 
 from __future__ import annotations
@@ -95,14 +95,14 @@ async def ask(path: Path, command: control.Command) -> dict[str, Any]:
     finally:
         writer.close()
     if not line:
-        raise NotRunningError(f"the tidegate dev on {path.parent} ended")
+        raise NotRunningError(f"the tidegate dev on {path.parent} has exited")
     return control.decode_answer(line)
 
 
 def not_running(data_dir: Path) -> NotRunningError:
     """The error that nothing runs on a data directory."""
     return NotRunningError(
-        f"no tidegate dev runs on {data_dir}", hint="start one: `tidegate dev`; name its --data-dir if it has another"
+        f"tidegate dev is not running on {data_dir}", hint="start it with `tidegate dev`, or pass its --data-dir"
     )
 
 
@@ -169,16 +169,17 @@ def status_json(fields: dict[str, Any]) -> str:
 
 def status_text(fields: dict[str, Any]) -> str:
     """For people."""
-    cut = "   (cut now)" if fields["uplink_cut"] else ""
+    cut = "   (down now)" if fields["uplink_cut"] else ""
     lines = [
         f"running for {_duration(fields['running_s'])}, process {fields['pid']}",
         "",
-        f"MQTT    {fields['mqtt']}",
+        f"MQTT    {fields['mqtt']}   {fields['edge']}",
+        *([f"MQTT    {fields['second_mqtt']}   {fields['second_edge']}"] if "second_mqtt" in fields else []),
         f"uplink  {fields['uplink']}{cut}",
         f"Kafka   {fields['kafka']}   stream {fields['stream']}",
         f"data    {fields['data_dir']}",
         "",
-        f"{'part':<10} {'state':<9} {'for':>9} {'pid':>8} {'restarts':>9}",
+        f"{'process':<10} {'state':<9} {'for':>9} {'pid':>8} {'restarts':>9}",
     ]
     for part in fields["parts"]:
         pid = "-" if part["pid"] is None else part["pid"]

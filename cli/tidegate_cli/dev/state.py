@@ -1,10 +1,10 @@
-"""The state file of a dev environment: its ports, for the next start, and who runs, for whoever comes meanwhile."""
+"""Reads and writes the state file of `tidegate dev`, which records its ports and its running processes."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,13 +12,14 @@ from tidegate_cli.dev.errors import NotADevDirectoryError
 from tidegate_cli.local.processes import ProcessIdentity
 
 FORMAT: Final = 1
+SECOND_MQTT_PORT: Final = 11_885
 
 _PORT_MAX: Final = 65_535
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ports:
-    """Where things listen, all on 127.0.0.1."""
+    """Holds the ports of the environment, all on 127.0.0.1."""
 
     kafka: tuple[int, ...]
     """Of the nodes of the core, by node id from 1."""
@@ -26,6 +27,8 @@ class Ports:
     """Of the edge."""
     uplink: int
     """Of the cable to the bridge, on which edges connect."""
+    second_mqtt: int = SECOND_MQTT_PORT
+    """The MQTT port of the second site's edge. State files from before there was one don't name it."""
 
     @property
     def core(self) -> str:
@@ -35,7 +38,7 @@ class Ports:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DevState:
-    """What the file holds."""
+    """Holds the contents of the state file."""
 
     ports: Ports
     supervisor: ProcessIdentity | None = None
@@ -45,7 +48,7 @@ class DevState:
 
     def to_json(self) -> str:
         """The state as the file has it."""
-        ports = {"kafka": list(self.ports.kafka), "mqtt": self.ports.mqtt, "uplink": self.ports.uplink}
+        ports = asdict(self.ports)
         return json.dumps(
             {
                 "tidegate_dev": FORMAT,
@@ -76,6 +79,7 @@ class DevState:
                     kafka=tuple(_port(port) for port in ports["kafka"]),
                     mqtt=_port(ports["mqtt"]),
                     uplink=_port(ports["uplink"]),
+                    second_mqtt=_port(ports.get("second_mqtt", SECOND_MQTT_PORT)),
                 ),
                 supervisor=None if supervisor is None else _process(supervisor),
                 parts={str(name): _process(process) for name, process in fields["parts"].items()},
@@ -99,7 +103,7 @@ def load_state(path: Path) -> DevState | None:
     except ValueError as error:
         raise NotADevDirectoryError(
             f"{path} can't be read: {error}",
-            hint="delete that file to keep the data and choose ports anew, or name another --data-dir",
+            hint="delete that file to keep the data and choose new ports, or use another --data-dir",
         ) from error
 
 
@@ -121,11 +125,11 @@ def _process_fields(process: ProcessIdentity) -> dict[str, Any]:
 def _process(fields: Any) -> ProcessIdentity:
     pid, started = fields["pid"], fields["started"]
     if type(pid) is not int or pid <= 0 or not isinstance(started, str):
-        raise ValueError(f"{fields!r} is no process")
+        raise ValueError(f"{fields!r} is not a process")
     return ProcessIdentity(pid=pid, started=started)
 
 
 def _port(value: Any) -> int:
     if type(value) is not int or not 0 < value <= _PORT_MAX:
-        raise ValueError(f"{value!r} is no port")
+        raise ValueError(f"{value!r} is not a port")
     return value

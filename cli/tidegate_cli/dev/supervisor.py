@@ -1,16 +1,16 @@
-"""A running dev environment: starts everything, keeps it running, takes commands, ends everything."""
+"""Starts and stops all processes of `tidegate dev`, and executes the commands from other terminals."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tidegate_cli.dev import control, remote
-from tidegate_cli.dev.data_dir import EDGE, DataDir, EdgeLog, Stored
+from tidegate_cli.dev.data_dir import EDGE, SECOND_EDGE, DataDir, EdgeLog, Stored, total
 from tidegate_cli.dev.errors import CommandRefusedError
 from tidegate_cli.dev.options import DevOptions
 from tidegate_cli.dev.process_supervisor import ProcessSupervisor, Tell, bound_log
@@ -18,28 +18,35 @@ from tidegate_cli.dev.state import DevState, Ports
 from tidegate_cli.dev.welcome import endpoints
 from tidegate_cli.local import topology
 from tidegate_cli.local.core_view import CoreView
-from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity
+from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity, free_ports
 from tidegate_cli.local.relay import Relay
 from tidegate_cli.local.topology import STREAM
 from tidegate_runtime.address import Address
 
 _ALL_PARTITIONS: Final = ("--default-partition-by", "device")
-"""With a single edge, partitions by edge would leave all but one of them empty."""
+"""With only two edges, partitioning by edge would leave most partitions empty."""
 
 DEVICES: Final = "devices"
 """The name of the process that simulates them."""
 
 
+class Uplink(NamedTuple):
+    """Holds the relay through which one site reaches the bridge, whose own port changes at each start."""
+
+    relay: Relay
+    port: int
+
+
 class Parts:
-    """Three nodes, a bridge, an edge, and devices if there are any.
+    """Holds the supervised processes: three nodes, a bridge, two edges, and the simulator if there are devices.
 
     Args:
-        options: how many devices.
-        ports: where things listen.
-        data_dir: where things are kept.
-        relay: the cable between edge and bridge.
-        tell: told what a person should know.
-        changed: called when a process is started.
+        options: The options of `tidegate dev`.
+        ports: The ports to listen on.
+        data_dir: The data directory.
+        uplinks: The uplink of each site.
+        tell: Shows a message to the user.
+        changed: Called when a process is started.
     """
 
     def __init__(
@@ -47,7 +54,7 @@ class Parts:
         options: DevOptions,
         ports: Ports,
         data_dir: DataDir,
-        relay: Relay,
+        uplinks: Sequence[Uplink],
         *,
         tell: Tell,
         changed: Callable[[], None],
@@ -59,44 +66,49 @@ class Parts:
             return ProcessSupervisor(part, what=what, tell=tell, changed=changed, on_ready=on_ready)
 
         def connect(address: Address) -> None:
-            relay.target = address
+            for uplink in uplinks:
+                uplink.relay.target = address
 
         def node(number: int) -> Part:
             name = f"core-{number}"
             return Part(topology.core_node(number, nodes[number], data_dir.path / name, *config), logs, name=name)
 
+        def edge(name: str, port: int, uplink: Uplink) -> Part:
+            arguments = topology.edge(name, f"127.0.0.1:{port}", f"127.0.0.1:{uplink.port}", data_dir.path / name)
+            return Part([*arguments, *topology.EAGER_UPLINK, *_ALL_PARTITIONS], logs, name=name)
+
         bridge = topology.bridge("127.0.0.1:0", ports.core, "--bridge-id", "bridge")
-        edge = topology.edge(EDGE, f"127.0.0.1:{ports.mqtt}", f"127.0.0.1:{ports.uplink}", data_dir.path / EDGE)
+        sites = zip((EDGE, SECOND_EDGE), (ports.mqtt, ports.second_mqtt), uplinks, strict=True)
         self.nodes = [keep(node(number), "Kafka") for number in nodes]
         self.bridge = keep(Part(bridge, logs), "uplink", connect)
-        self.edge = keep(Part([*edge, *topology.EAGER_UPLINK, *_ALL_PARTITIONS], logs, name=EDGE), "MQTT")
+        self.edges = [keep(edge(*site), "MQTT") for site in sites]
         self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
 
     def __iter__(self) -> Iterator[ProcessSupervisor]:
         """In the order of an event's way, backwards."""
-        yield from (*self.nodes, self.bridge, self.edge)
+        yield from (*self.nodes, self.bridge, *self.edges)
         if self.devices is not None:
             yield self.devices
 
     def named(self, name: str) -> ProcessSupervisor | None:
-        """The keeper of a part; None if there is no such part."""
-        return next((keeper for keeper in self if keeper.part.name == name), None)
+        """The supervisor of a part; None if there is no such part."""
+        return next((supervisor for supervisor in self if supervisor.part.name == name), None)
 
     def identities(self) -> dict[str, ProcessIdentity]:
         """The processes by name."""
-        return {keeper.part.name: keeper.identity for keeper in self if keeper.identity is not None}
+        return {supervisor.part.name: supervisor.identity for supervisor in self if supervisor.identity is not None}
 
     async def stop(self) -> None:
         """End all of them in the order in which events flow, so that nothing is refused on the way."""
-        groups = [[self.devices] if self.devices else [], [self.edge], [self.bridge], self.nodes]
+        groups = [[self.devices] if self.devices else [], self.edges, [self.bridge], self.nodes]
         for group in groups:
-            await asyncio.gather(*(keeper.stop() for keeper in group))
+            await asyncio.gather(*(supervisor.stop() for supervisor in group))
 
 
 def _fleet(options: DevOptions, ports: Ports, data_dir: DataDir) -> Process:
     """Devices that publish until they are stopped, remember where they were, and keep no ledger."""
-    command = topology.fleet([f"127.0.0.1:{ports.mqtt}"], devices=options.devices, rate_hz=options.rate_hz, seconds=0)
-    command += ["--trace", "bundled", "--name", "sensor"]
+    edges = [f"127.0.0.1:{port}" for port in (ports.mqtt, ports.second_mqtt)]
+    command = topology.fleet(edges, "--plant", devices=options.devices, rate_hz=options.rate_hz, seconds=0)
     command += ["--flash-dir", str(data_dir.flash(options.devices)), "--status-file", str(data_dir.fleet_status)]
     return Process(command, data_dir.logs / f"{DEVICES}.log")
 
@@ -110,14 +122,14 @@ _POLL_INTERVAL_S: Final = 0.05
 
 
 class Supervisor:
-    """One run of a dev environment.
+    """Runs all processes of one environment.
 
     Args:
-        options: what was asked for.
-        ports: where things listen.
-        data_dir: locked, and prepared.
-        me: this process.
-        tell: told what a person should know.
+        options: The options of `tidegate dev`.
+        ports: The ports to listen on.
+        data_dir: The data directory, locked and prepared.
+        me: The identity of this process.
+        tell: Shows a message to the user.
     """
 
     def __init__(
@@ -128,12 +140,13 @@ class Supervisor:
         self._me = me
         self._tell = tell
         self._relay = Relay()
-        self._edge_log = EdgeLog(data_dir.edge_log)
+        self._uplinks = Uplink(self._relay, ports.uplink), Uplink(Relay(), free_ports(1)[0])
+        self._edge_logs = [EdgeLog(path) for path in data_dir.edge_logs]
         self._stopped = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._mending: asyncio.TimerHandle | None = None
         self._since_s = time.time()
-        self.parts = Parts(options, ports, data_dir, self._relay, tell=tell, changed=self._save)
+        self.parts = Parts(options, ports, data_dir, self._uplinks, tell=tell, changed=self._save)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -145,8 +158,9 @@ class Supervisor:
         """
         self._save()
         try:
-            async with self._relay, remote.serve(self._data_dir.socket, self._handle):
-                await self._relay.start(self.ports.uplink)
+            async with self._relay, self._uplinks[1].relay, remote.serve(self._data_dir.socket, self._handle):
+                for uplink in self._uplinks:
+                    await uplink.relay.start(uplink.port)
                 try:
                     await self._start()
                     yield
@@ -165,7 +179,7 @@ class Supervisor:
 
     async def stored(self) -> Stored:
         """What the edge has stored, and what of it is not with the core."""
-        return await asyncio.to_thread(self._edge_log.read)
+        return await asyncio.to_thread(total, self._edge_logs)
 
     @property
     def uplink_is_cut(self) -> bool:
@@ -174,7 +188,7 @@ class Supervisor:
 
     def parts_down(self) -> list[str]:
         """The parts that are not up."""
-        return [keeper.part.name for keeper in self.parts if not keeper.up.is_set()]
+        return [supervisor.part.name for supervisor in self.parts if not supervisor.up.is_set()]
 
     async def _start(self) -> None:
         """Start everything, and return when all of it can be used.
@@ -183,13 +197,13 @@ class Supervisor:
         """
         self._keep(*self.parts.nodes)
         await self._first(asyncio.gather(*(_until_listening(port) for port in self.ports.kafka)))
-        self._keep(*(keeper for keeper in self.parts if keeper not in self.parts.nodes))
+        self._keep(*(supervisor for supervisor in self.parts if supervisor not in self.parts.nodes))
         self._tasks.append(asyncio.create_task(self._bound_logs(), name="logs"))
-        await self._first(asyncio.gather(*(keeper.up.wait() for keeper in self.parts)))
+        await self._first(asyncio.gather(*(supervisor.up.wait() for supervisor in self.parts)))
         await asyncio.to_thread(_wait_for_stream, self.ports.core)
 
-    def _keep(self, *keepers: ProcessSupervisor) -> None:
-        self._tasks += [asyncio.create_task(keeper.run(), name=keeper.part.name) for keeper in keepers]
+    def _keep(self, *supervisors: ProcessSupervisor) -> None:
+        self._tasks += [asyncio.create_task(supervisor.run(), name=supervisor.part.name) for supervisor in supervisors]
 
     async def _first(self, awaited: Awaitable[Any]) -> None:
         """Wait for something as long as every task runs; a task's failure is raised."""
@@ -214,8 +228,8 @@ class Supervisor:
     async def _bound_logs(self) -> None:
         while True:
             await asyncio.sleep(LOG_CHECK_INTERVAL_S)
-            for keeper in self.parts:
-                bound_log(keeper.part.log_path)
+            for supervisor in self.parts:
+                bound_log(supervisor.part.log_path)
 
     def _save(self) -> None:
         self._data_dir.save(DevState(ports=self.ports, supervisor=self._me, parts=self.parts.identities()))
@@ -244,28 +258,28 @@ class Supervisor:
             "running_s": round(time.time() - self._since_s, 1),
             "uplink_cut": self._relay.is_cut,
             "edge_log": str(self._data_dir.edge_log),
-            "parts": [_part_fields(keeper) for keeper in self.parts],
+            "parts": [_part_fields(supervisor) for supervisor in self.parts],
         }
 
     async def _kill(self, command: control.Kill) -> float:
-        keeper = self.parts.named(command.part)
-        if keeper is None:
-            raise CommandRefusedError(f"{command.part!r} is no part of this environment")
+        supervisor = self.parts.named(command.part)
+        if supervisor is None:
+            raise CommandRefusedError(f"{command.part!r} is not a process of this environment")
         down = [node.part.name for node in self.parts.nodes if not node.up.is_set()]
-        if keeper in self.parts.nodes and down:
+        if supervisor in self.parts.nodes and down:
             raise CommandRefusedError(
                 f"{', '.join(down)} is down already, and two of three nodes down would stop the core",
                 hint="wait until it is up again: `tidegate dev status`",
             )
-        if not keeper.part.running():
-            raise CommandRefusedError(f"{command.part} does not run now")
-        return await keeper.kill(command.down_s)
+        if not supervisor.part.running():
+            raise CommandRefusedError(f"{command.part} is not running")
+        return await supervisor.kill(command.down_s)
 
     def _cut(self, seconds: float) -> float:
         if self._relay.is_cut:
-            raise CommandRefusedError("the uplink is cut already", hint="wait until it is mended")
+            raise CommandRefusedError("the uplink is already down", hint="wait until the current outage is over")
         self._relay.cut()
-        self._tell(f"the uplink is cut for {seconds:g} s, as asked")
+        self._tell(f"the uplink of {EDGE} is down for {seconds:g} s, as requested")
         self._mending = asyncio.get_running_loop().call_later(seconds, self._mend)
         return time.monotonic()
 
@@ -274,7 +288,7 @@ class Supervisor:
             self._mending.cancel()
             self._mending = None
             self._relay.mend()
-            self._tell("the uplink is mended")
+            self._tell("the uplink is restored")
 
 
 async def _until_listening(port: int) -> None:
@@ -287,16 +301,16 @@ async def _until_listening(port: int) -> None:
         await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def _part_fields(keeper: ProcessSupervisor) -> dict[str, Any]:
+def _part_fields(supervisor: ProcessSupervisor) -> dict[str, Any]:
     return {
-        "name": keeper.part.name,
-        "what": keeper.what,
-        "state": keeper.state.value,
-        "pid": keeper.part.pid if keeper.part.running() else None,
-        "address": None if keeper.address is None else str(keeper.address),
-        "for_s": round(keeper.state_s, 1),
-        "restarts": keeper.restarts,
-        "log": str(keeper.part.log_path),
+        "name": supervisor.part.name,
+        "what": supervisor.what,
+        "state": supervisor.state.value,
+        "pid": supervisor.part.pid if supervisor.part.running() else None,
+        "address": None if supervisor.address is None else str(supervisor.address),
+        "for_s": round(supervisor.state_s, 1),
+        "restarts": supervisor.restarts,
+        "log": str(supervisor.part.log_path),
     }
 
 

@@ -1,4 +1,4 @@
-"""A consumer that reads everything from now on, and the edge's own count beside it: both together are the proof."""
+"""Checks that a consumer reads every event that the first site's edge acknowledges, once and in order."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tidegate_cli.local.topology import STREAM
 
 
 class SequenceCheck:
-    """Follows the sequences of one edge in one stream from `begin` on; lower ones are not looked at.
+    """Checks the sequence numbers of one edge and stream from `begin` on.
 
-    The partitions of a stream are read side by side, so numbers come mixed; those of one device must rise.
+    Partitions are read in parallel, so the numbers arrive mixed. Only those of one device must rise.
     """
 
     def __init__(self, begin: int) -> None:
@@ -51,7 +51,7 @@ class SequenceCheck:
     def faults(self, end: int) -> list[str]:
         """What is wrong with the numbers from `begin` to `end`, all of them acknowledged; nothing if all is well."""
         lost = sum(number not in self._seen for number in range(self.through + 1, end + 1))
-        found = [(lost, "lost"), (self.doubled, "read twice"), (self.out_of_order, "read out of order")]
+        found = [(lost, "lost"), (self.doubled, "duplicated"), (self.out_of_order, "read out of order")]
         return [f"{count:,} {what}" for count, what in found if count > 0]
 
 
@@ -60,16 +60,18 @@ QUIET_START_S: Final = 3.0
 
 
 class VerifyingConsumer:
-    """Reads and counts what the edge stores from now on.
+    """Reads the events that the edge stores from now on, and compares them with the edge's counters.
 
     Args:
-        edge_log: the edge's event log.
-        stored: what is in it now; the consumer has its place already, so that nothing newer escapes it.
+        edge_log: The edge's event log.
+        stored: Its counters, read after the consumer has fixed its start position.
     """
 
     def __init__(self, edge_log: EdgeLog, stored: Stored) -> None:
         self.check = SequenceCheck(stored.last_sequence + 1)
         self.stored = stored
+        self.read_before_stored = 0
+        """How many events had been read just before `stored` was measured, so that the two describe one moment."""
         self.most_buffered = stored.buffered
         """The largest `stored.buffered` that was seen."""
         self.longest_pause_s = 0.0
@@ -86,7 +88,9 @@ class VerifyingConsumer:
 
     async def look(self) -> None:
         """Bring `stored` up to date."""
+        read = self.check.read
         self.stored = await asyncio.to_thread(self._edge_log.read)
+        self.read_before_stored = read
         self.most_buffered = max(self.most_buffered, self.stored.buffered)
 
     def start_clock(self) -> None:
@@ -109,7 +113,7 @@ class VerifyingConsumer:
 
 @asynccontextmanager
 async def watching(core: str, path: Path) -> AsyncIterator[VerifyingConsumer]:
-    """A witness that has seen events flow, if any do. `path`: the edge's event log.
+    """A verifier that has seen events flow, if any do. `path`: the edge's event log.
 
     Raises:
         UnreachableError: the core does not answer.
@@ -118,11 +122,11 @@ async def watching(core: str, path: Path) -> AsyncIterator[VerifyingConsumer]:
     """
     edge_log = EdgeLog(path)
     async with Consumer(STREAM, core=core, start="latest") as consumer:
-        witness = VerifyingConsumer(edge_log, await asyncio.to_thread(edge_log.read))
-        reading = asyncio.create_task(witness.read(consumer), name="witness")
+        verifier = VerifyingConsumer(edge_log, await asyncio.to_thread(edge_log.read))
+        reading = asyncio.create_task(verifier.read(consumer), name="verifying consumer")
         try:
-            await _until_events_flow(witness, reading)
-            yield witness
+            await _until_events_flow(verifier, reading)
+            yield verifier
         finally:
             failed = reading.done()
             reading.cancel()
@@ -131,8 +135,8 @@ async def watching(core: str, path: Path) -> AsyncIterator[VerifyingConsumer]:
             reading.result()
 
 
-async def _until_events_flow(witness: VerifyingConsumer, reading: asyncio.Task[None]) -> None:
-    flowing = asyncio.create_task(witness.flowing.wait())
+async def _until_events_flow(verifier: VerifyingConsumer, reading: asyncio.Task[None]) -> None:
+    flowing = asyncio.create_task(verifier.flowing.wait())
     await asyncio.wait([flowing, reading], timeout=QUIET_START_S, return_when=asyncio.FIRST_COMPLETED)
     flowing.cancel()
-    await witness.look()
+    await verifier.look()

@@ -1,4 +1,4 @@
-"""The block that greets people once everything runs: what runs where, and what to try."""
+"""Prints the welcome of `tidegate dev`: the addresses, and commands to try."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final
 
 from rich.text import Text
 
-from tidegate_cli.dev.data_dir import EDGE
+from tidegate_cli.dev.data_dir import EDGE, SECOND_EDGE
 from tidegate_cli.dev.options import default_data_dir
 from tidegate_cli.dev.state import Ports
 from tidegate_cli.local.narrator import WATER
@@ -35,7 +35,7 @@ def python_program(ports: Ports) -> str:
 import asyncio; from tidegate import Consumer
 async def main():
     async with Consumer("{STREAM}", core="127.0.0.1:{ports.kafka[0]}", start="latest") as it:
-        async for event in it: print(event.device_id, event.topic, event.payload)
+        async for e in it: print(e.device_id, e.topic, e.payload)
 
 asyncio.run(main())"""
 
@@ -64,7 +64,7 @@ WIDTH: Final = 80
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """What there is to say."""
+    """Formats the welcome as text or as JSON."""
 
     ports: Ports
     data_dir: Path
@@ -86,10 +86,11 @@ class Welcome:
         rate = f"{self.devices * self.rate_hz:,g} events/s"
         who = f"{self.devices} devices, {rate}" if self.devices else "no devices: publish yourself"
         return [
-            ("MQTT", f"mqtt://127.0.0.1:{self.ports.mqtt}", f"the edge {EDGE}; {who}"),
+            ("MQTT", f"mqtt://127.0.0.1:{self.ports.mqtt}", f"the site {EDGE}"),
+            ("MQTT", f"mqtt://127.0.0.1:{self.ports.second_mqtt}", f"the site {SECOND_EDGE}"),
             ("uplink", f"mqtt://127.0.0.1:{self.ports.uplink}", "the bridge, for edges of your own"),
             ("Kafka", f"127.0.0.1:{first}", f"core-1; {rest}"),
-            ("stream", STREAM, "every event on a majority of their disks"),
+            ("stream", STREAM, who),
             ("data", _home(self.data_dir), self._age()),
         ]
 
@@ -104,9 +105,9 @@ class Welcome:
     def faults(self) -> list[tuple[str, str]]:
         """Commands that break something, and what is seen then."""
         return [
-            (dev_command("kill-leader", self.data_dir), "kill -9 a leader: others take over"),
-            (dev_command("cut-uplink 10", self.data_dir), "the edge's disk fills, and drains"),
-            (command(f"tui --core 127.0.0.1:{self.ports.kafka[0]}"), "all of it on one screen"),
+            (dev_command("kill-leader", self.data_dir), "kill a leader; another takes over"),
+            (dev_command("cut-uplink 10", self.data_dir), "simulate an outage of one site"),
+            (command(f"tui --core 127.0.0.1:{self.ports.kafka[0]}"), "open the monitor"),
         ]
 
     def text(self) -> Text:
@@ -126,7 +127,7 @@ class Welcome:
         return text
 
     def _age(self) -> str:
-        return f"resumed, {self.resumed_events:,} events so far" if self.resumed_events else "new; kept when this ends"
+        return f"resumed, {self.resumed_events:,} events so far" if self.resumed_events else "new; kept after you stop"
 
 
 def endpoints(ports: Ports, data_dir: Path) -> dict[str, object]:
@@ -137,6 +138,8 @@ def endpoints(ports: Ports, data_dir: Path) -> dict[str, object]:
         "uplink": f"mqtt://127.0.0.1:{ports.uplink}",
         "stream": STREAM,
         "edge": EDGE,
+        "second_edge": SECOND_EDGE,
+        "second_mqtt": f"mqtt://127.0.0.1:{ports.second_mqtt}",
         "data_dir": str(data_dir),
     }
 

@@ -49,7 +49,7 @@ def test_each_loss_double_and_swap_is_counted(count: int, data: st.DataObject) -
     for number in sorted(doubled):
         check.take("a", number)
     expected = [f"{len(lost):,} lost"] if lost else []
-    expected += [f"{len(doubled):,} read twice"] if doubled else []
+    expected += [f"{len(doubled):,} duplicated"] if doubled else []
     assert check.faults(count) == expected
 
 
@@ -77,7 +77,7 @@ def test_the_line_at_the_bottom_shows_rates_of_the_last_seconds() -> None:
             Stored(last_sequence=1000 + 40 * second, buffered=10 * second), float(second), down=(), cut=second > 5
         )
     assert line.rates() == pytest.approx((40.0, 30.0))
-    assert "40/s edge  190 waiting" in line.text().plain
+    assert "40/s edges  190 waiting" in line.text().plain
     assert "✂" in line.text().plain
     line.take(Stored(), 20.0, down=["core-2"], cut=False)
     assert "down: core-2" in line.text().plain

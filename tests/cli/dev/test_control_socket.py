@@ -62,7 +62,7 @@ async def test_a_socket_that_was_left_behind_is_made_anew(tmp_path: Path) -> Non
 
 async def test_where_nothing_runs_the_error_says_what_to_type(tmp_path: Path) -> None:
     for directory in (tmp_path, tmp_path / "missing"):
-        with pytest.raises(NotRunningError, match="no tidegate dev runs on") as error:
+        with pytest.raises(NotRunningError, match="tidegate dev is not running on") as error:
             await ask(directory / "control.sock", control.Status())
         assert "tidegate dev" in (error.value.hint or "")
         assert error.value.exit_code == 3

@@ -64,7 +64,7 @@ def test_one_at_a_time_has_the_directory(tmp_path: Path) -> None:
 
 def test_a_directory_with_something_else_in_it_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("chapter 1", encoding="utf-8")
-    with pytest.raises(NotADevDirectoryError, match="not the data of a dev environment"):
+    with pytest.raises(NotADevDirectoryError, match="not created by tidegate dev"):
         DataDir(tmp_path).lock()
     assert [entry.name for entry in tmp_path.iterdir()] == ["thesis.tex"]
 

@@ -30,7 +30,7 @@ def welcome(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Welcome:
 def test_the_welcome_fits_a_terminal_that_nobody_made_wider(welcome: Welcome) -> None:
     text = welcome.text().plain
     assert [line for line in text.splitlines() if len(line) > WIDTH and "python" not in line] == []
-    assert len(text.splitlines()) <= 30
+    assert len(text.splitlines()) <= 31
     assert "up in 3.2 s" in text
     assert "20 devices, 40 events/s" in text
     assert "~/.local/state/tidegate/dev" in text
@@ -78,20 +78,20 @@ def witness(*sequences: int) -> VerifyingConsumer:
 def test_a_proof_holds_where_everything_was_read_once_and_in_order() -> None:
     assert proof(witness(11, 12, 13), 13) == (
         True,
-        "All 3 events acknowledged meanwhile were read once and in order: none lost.",
+        "All 3 events that dev-edge acknowledged meanwhile were read once and in order: none lost.",
     )
 
 
 @pytest.mark.parametrize(
-    ("read", "word"), [((11, 13), "1 lost"), ((11, 12, 13, 13), "1 read twice"), ((11, 13, 12), "1 read out of order")]
+    ("read", "word"), [((11, 13), "1 lost"), ((11, 12, 13, 13), "1 duplicated"), ((11, 13, 12), "1 read out of order")]
 )
 def test_one_fault_breaks_a_proof(read: tuple[int, ...], word: str) -> None:
     holds, words = proof(witness(*read), 13)
     assert not holds
-    assert words == f"Of 3 events acknowledged meanwhile: {word}."
+    assert words == f"Of 3 events that dev-edge acknowledged meanwhile: {word}."
 
 
 def test_where_nothing_was_published_nothing_is_claimed() -> None:
     holds, words = proof(witness(), 10)
     assert holds
-    assert "proves nothing" in words
+    assert "no events to check" in words

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from tidegate_tui.feed import KafkaFeed
-from tidegate_tui.model import Picture, TailFrom
+from tidegate_tui.model import Snapshot, TailFrom
 
 TIMEOUT_S = 40.0
 
@@ -26,20 +26,20 @@ async def watching(core: str, *, audit_from: TailFrom = TailFrom.LATEST) -> Asyn
             await running
 
 
-async def see(feed: KafkaFeed, what: Callable[[Picture], bool], timeout_s: float = TIMEOUT_S) -> Picture:
+async def see(feed: KafkaFeed, what: Callable[[Snapshot], bool], timeout_s: float = TIMEOUT_S) -> Snapshot:
     """The first picture of which `what` is true."""
-    found: asyncio.Future[Picture] = asyncio.get_running_loop().create_future()
+    found: asyncio.Future[Snapshot] = asyncio.get_running_loop().create_future()
 
-    def look(picture: Picture) -> None:
+    def look(picture: Snapshot) -> None:
         if not found.done() and what(picture):
             found.set_result(picture)
 
     end = feed.subscribe(look)
     try:
-        look(feed.picture)
+        look(feed.snapshot)
         async with asyncio.timeout(timeout_s):
             return await found
     except TimeoutError:
-        raise AssertionError(f"never seen; the last picture: {feed.picture}") from None
+        raise AssertionError(f"never seen; the last picture: {feed.snapshot}") from None
     finally:
         end()

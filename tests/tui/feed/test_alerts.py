@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from tests.tui.feed.worlds import NOW_MS, NOW_S, STREAM, cluster, last_will, presence, report, topic
+from tests.tui.feed.states import NOW_MS, NOW_S, STREAM, cluster, last_will, presence, report, topic
 from tidegate.damage import Damage
 from tidegate.kafka_admin import DiskUsage, GroupInfo, GroupListing, Place
 from tidegate_tui.feed.alerts import ALERTS_MAX
-from tidegate_tui.feed.integrity import Audited
-from tidegate_tui.feed.world import World
+from tidegate_tui.feed.integrity import AuditResult
+from tidegate_tui.feed.state import FeedState
 from tidegate_tui.model import Alert, Health, LinkState
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
@@ -24,22 +24,22 @@ QUIET = {"watched": False, "interval_ms": 6 * HOUR_MS}
 
 
 @pytest.fixture
-def world() -> World:
-    world = World("core:9092", NOW_MS)
+def world() -> FeedState:
+    world = FeedState("core:9092", NOW_MS)
     world.connected("c", (), NOW_MS)
     return world
 
 
-def _alerts(world: World, now_ms: int = NOW_MS) -> tuple[Alert, ...]:
-    return world.picture(now_ms, NOW_S + (now_ms - NOW_MS) / 1000).alerts
+def _alerts(world: FeedState, now_ms: int = NOW_MS) -> tuple[Alert, ...]:
+    return world.snapshot(now_ms, NOW_S + (now_ms - NOW_MS) / 1000).alerts
 
 
-def _only(world: World, now_ms: int = NOW_MS) -> Alert:
+def _only(world: FeedState, now_ms: int = NOW_MS) -> Alert:
     (alert,) = _alerts(world, now_ms)
     return alert
 
 
-def _describe(world: World, *, partitions: int = 2, nodes: int = 3, **changes: Any) -> None:
+def _describe(world: FeedState, *, partitions: int = 2, nodes: int = 3, **changes: Any) -> None:
     described = cluster(topic(STREAM, partitions, **changes), nodes=nodes)
     world.streams.describe(described, NOW_MS)
     world.nodes.describe(described)
@@ -47,71 +47,71 @@ def _describe(world: World, *, partitions: int = 2, nodes: int = 3, **changes: A
         world.nodes.probed(node, 1.0)
 
 
-def test_nothing_is_said_where_all_is_well(world: World) -> None:
+def test_nothing_is_said_where_all_is_well(world: FeedState) -> None:
     _describe(world)
     report(world, presence("oslo-1", stored=10, freed=5), NOW_MS)
     assert _alerts(world) == ()
 
 
-def test_an_edge_offline_is_told_with_about_what_it_buffers(world: World) -> None:
+def test_an_edge_offline_is_told_with_about_what_it_buffers(world: FeedState) -> None:
     began_ms = 1_777_882_440_000  # 08:14:00 UTC
     report(world, presence("oslo-3", time_ms=began_ms - 5_000, stored=1_000, freed=1_000), began_ms - 5_000)
     report(world, presence("oslo-3", time_ms=began_ms, stored=1_250, freed=1_250), began_ms)
     report(world, last_will("oslo-3"), began_ms + 3_000)
     alert = _only(world, began_ms + 3_000 + 4 * MINUTE_MS)
-    assert alert.text == "edge oslo-3 has been away since 08:14 UTC, holds about 12,000 events"
+    assert alert.text == "Edge oslo-3 has been offline since 08:14 UTC. It holds about 12,000 events."
     assert (alert.subject, alert.health, alert.since_ms) == ("edge:oslo-3", Health.DOWN, began_ms + 3_000)
 
 
-def test_an_edge_of_which_nothing_is_known_is_offline_without_a_guess(world: World) -> None:
+def test_an_edge_of_which_nothing_is_known_is_offline_without_a_guess(world: FeedState) -> None:
     report(world, last_will("oslo-3"), NOW_MS)
-    assert _only(world, NOW_MS + 2 * MINUTE_MS).text == "edge oslo-3 has been away since 09:18 UTC"
+    assert _only(world, NOW_MS + 2 * MINUTE_MS).text == "Edge oslo-3 has been offline since 09:18 UTC."
 
 
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({"backlog_bytes": 850 * 2**20, "backlog_bytes_max": 2**30}, "backlog 83 % full, 850 MiB of 1.0 GiB"),
-        ({"disk_free_bytes": 2**30, "disk_total_bytes": 20 * 2**30}, "disk 95 % full, 1.0 GiB free"),
+        ({"backlog_bytes": 850 * 2**20, "backlog_bytes_max": 2**30}, "83 % of the limit (850 MiB of 1.0 GiB)"),
+        ({"disk_free_bytes": 2**30, "disk_total_bytes": 20 * 2**30}, "disk is 95 % full, with 1.0 GiB free"),
         ({"time_ms": NOW_MS + 12_000}, "its clock is 12 s ahead of the bridge's"),
         ({"time_ms": NOW_MS - 605_000}, "its clock is at least 10 min behind the bridge's"),
         ({"clock_offset_ms": -HOUR_MS, **QUIET}, "its clock is at least 1 h behind"),
-        ({"certificate_ends_ms": NOW_MS + 20 * DAY_MS}, "its certificate ends 2026-05-24"),
-        ({"disk_written_bytes_day": 9 * 2**30, "disk_write_budget_bytes_day": 2**31}, "wears too fast: 9.0 GiB"),
-        ({"backlog_events": 5_000, "oldest_event_time_ms": NOW_MS}, "backlog of 5,000 events does not drain"),
+        ({"certificate_ends_ms": NOW_MS + 20 * DAY_MS}, "its certificate expires 2026-05-24"),
+        ({"disk_written_bytes_day": 9 * 2**30, "disk_write_budget_bytes_day": 2**31}, "writes 9.0 GiB a day"),
+        ({"backlog_events": 5_000, "oldest_event_time_ms": NOW_MS}, "backlog of 5,000 events is not draining"),
     ],
 )
-def test_an_edge_in_trouble_is_told_with_its_numbers(world: World, fields: dict[str, Any], said: str) -> None:
+def test_an_edge_in_trouble_is_told_with_its_numbers(world: FeedState, fields: dict[str, Any], said: str) -> None:
     report(world, presence("oslo-3", **fields), NOW_MS)
     alert = _only(world)
     assert said in alert.text
     assert (alert.subject, alert.health) == ("edge:oslo-3", Health.WARNING)
 
 
-def test_a_partition_without_a_leader_and_replicas_behind_are_told(world: World) -> None:
+def test_a_partition_without_a_leader_and_replicas_behind_are_told(world: FeedState) -> None:
     _describe(world, partitions=3, leader=None)
-    assert _only(world).text == "stream events: partitions 0, 1, 2 without a leader"
+    assert _only(world).text == "Stream events has no leader for partitions 0, 1, 2."
     _describe(world, partitions=20, in_step=(1, 2))
-    assert _only(world).text == "stream events: replicas of 20 partitions behind"
+    assert _only(world).text == "Stream events has lagging replicas in 20 partitions."
     _describe(world, partitions=1, in_step=(1, 2))
-    assert _only(world).text == "stream events: replicas of partition 0 behind"
+    assert _only(world).text == "Stream events has lagging replicas in partition 0."
 
 
-def test_a_node_that_can_not_be_reached_is_told_also_when_the_cluster_names_it_no_more(world: World) -> None:
+def test_a_node_that_can_not_be_reached_is_told_also_when_the_cluster_names_it_no_more(world: FeedState) -> None:
     _describe(world)
     world.nodes.probed(2, None)
-    assert _only(world).text == "node 2 at 10.0.0.1:9093 can't be reached"
+    assert _only(world).text == "Node 2 at 10.0.0.1:9093 can't be reached."
     _describe(world, nodes=2)
     assert _only(world).subject == "node:3"
 
 
-def test_a_full_disk_of_a_node_is_told(world: World) -> None:
+def test_a_full_disk_of_a_node_is_told(world: FeedState) -> None:
     _describe(world)
     world.nodes.measured(3, DiskUsage(sizes={}, total_bytes=100 * 2**30, free_bytes=5 * 2**30))
-    assert _only(world).text == "node 3: disk 95 % full, 5.0 GiB free"
+    assert _only(world).text == "Node 3: its disk is 95 % full, with 5.0 GiB free."
 
 
-def _commit(world: World, committed: int, end: int, step: int, *, state: str = "Stable") -> int:
+def _commit(world: FeedState, committed: int, end: int, step: int, *, state: str = "Stable") -> int:
     now_ms = NOW_MS + 2_000 * step
     place = Place(STREAM, 0)
     world.streams.read({place: end}, {place: 0}, NOW_S + 2 * step, now_ms)
@@ -122,18 +122,18 @@ def _commit(world: World, committed: int, end: int, step: int, *, state: str = "
     return now_ms
 
 
-def test_a_group_without_members_that_has_something_to_read_is_told(world: World) -> None:
+def test_a_group_without_members_that_has_something_to_read_is_told(world: FeedState) -> None:
     _describe(world)
     _commit(world, 0, 0, 0, state="Empty")
     assert _alerts(world) == ()
     for step in range(1, 31):
         now_ms = _commit(world, 0, 100 * step, step, state="Empty")
     alert = _only(world, now_ms)
-    assert alert.text == "group dashboards has no members, and is 3,000 events, 1 min behind"
+    assert alert.text == "Group dashboards has no members, and lags by 3,000 events (1 min)."
     assert alert.subject == "group:dashboards"
 
 
-def test_a_group_that_falls_behind_is_told_and_one_that_reads_in_bursts_is_not(world: World) -> None:
+def test_a_group_that_falls_behind_is_told_and_one_that_reads_in_bursts_is_not(world: FeedState) -> None:
     _describe(world)
     for step in range(40):
         now_ms = _commit(world, 500 * (step // 5), 100 * step, step)
@@ -141,40 +141,40 @@ def test_a_group_that_falls_behind_is_told_and_one_that_reads_in_bursts_is_not(w
     for step in range(40, 60):
         now_ms = _commit(world, 3_500, 200 * step, step)
     alert = _only(world, now_ms)
-    assert alert.text.startswith("group dashboards falls behind: 8,300 events")
+    assert alert.text.startswith("Group dashboards lags by 8,300 events")
 
 
-def test_a_bridge_that_is_gone_is_told(world: World) -> None:
+def test_a_bridge_that_is_gone_is_told(world: FeedState) -> None:
     world.take_report(BRIDGES_STREAM, "bridge-1", json.dumps({"bridge": "bridge-1"}).encode(), NOW_MS)
     assert _alerts(world, NOW_MS + 5_000) == ()
-    assert _only(world, NOW_MS + 2 * MINUTE_MS).text == "bridge bridge-1 gone for 2 min"
+    assert _only(world, NOW_MS + 2 * MINUTE_MS).text == "Bridge bridge-1 has been offline for 2 min."
 
 
-def test_losses_of_the_last_hour_are_told_together(world: World) -> None:
+def test_losses_of_the_last_hour_are_told_together(world: FeedState) -> None:
     for first in (1, 101):
         loss = {"edge": "oslo-1", "stream": STREAM, "first_sequence": first, "last_sequence": first + 49, "count": 50}
         payload = json.dumps(loss | {"reason": "backlog full", "time_ms": NOW_MS}).encode()
         world.take_report(LOSS_STREAM, "oslo-1", payload, NOW_MS)
-    assert _only(world).text == "edge oslo-1 lost 100 events of events in the last hour: backlog full"
+    assert _only(world).text == "Edge oslo-1 lost 100 events of stream events in the last hour: backlog full"
     assert _alerts(world, NOW_MS + 61 * MINUTE_MS) == ()
 
 
-def test_what_the_audit_misses_is_told_before_all_else(world: World) -> None:
+def test_what_the_audit_misses_is_told_before_all_else(world: FeedState) -> None:
     report(world, presence("oslo-2"), NOW_MS - MINUTE_MS)
-    found = Audited(
+    found = AuditResult(
         edge="oslo-1", stream=STREAM, read=90, read_from=1, read_to=100, gaps=3, doubles=0, out_of_order=2, lost=0
     )
     world.audited = (found,)
     alerts = _alerts(world)
-    assert alerts[0].text == "edge oslo-1, stream events: events 3 missing, 2 out of order"
+    assert alerts[0].text == "Events of edge oslo-1 in stream events: 3 missing, 2 out of order."
     assert alerts[0].health is Health.DOWN
-    (row,) = [row for row in world.picture(NOW_MS, NOW_S).integrity if row.edge == "oslo-1"]
+    (row,) = [row for row in world.snapshot(NOW_MS, NOW_S).integrity if row.edge == "oslo-1"]
     assert row.health is Health.DOWN
     world.audited = (replace(found, gaps=0, out_of_order=0),)
     assert not [alert for alert in _alerts(world) if alert.subject == "edge:oslo-1"]
 
 
-def test_while_the_core_is_gone_that_alone_is_told(world: World) -> None:
+def test_while_the_core_is_gone_that_alone_is_told(world: FeedState) -> None:
     _describe(world, leader=None)
     report(world, last_will("oslo-3"), NOW_MS)
     reason = "the core at core:9092 can't be reached: Connection refused"
@@ -183,12 +183,12 @@ def test_while_the_core_is_gone_that_alone_is_told(world: World) -> None:
     alert = _only(world, NOW_MS + 3_000)
     assert alert.text == reason
     assert alert.since_ms == NOW_MS + 1_000
-    picture = world.picture(NOW_MS + 3_000, NOW_S)
+    picture = world.snapshot(NOW_MS + 3_000, NOW_S)
     assert picture.link.state is LinkState.LOST
     assert len(picture.edges) == 1, "what was known last stays"
 
 
-def test_an_alert_keeps_the_time_at_which_it_was_seen_first(world: World) -> None:
+def test_an_alert_keeps_the_time_at_which_it_was_seen_first(world: FeedState) -> None:
     _describe(world)
     world.nodes.probed(2, None)
     assert _only(world, NOW_MS).since_ms == NOW_MS
@@ -199,30 +199,32 @@ def test_an_alert_keeps_the_time_at_which_it_was_seen_first(world: World) -> Non
     assert _only(world, NOW_MS + 30_000).since_ms == NOW_MS + 30_000
 
 
-def test_more_alerts_than_anybody_reads_are_counted(world: World) -> None:
+def test_more_alerts_than_anybody_reads_are_counted(world: FeedState) -> None:
     for number in range(500):
         report(world, last_will(f"edge-{number}"), NOW_MS)
     alerts = _alerts(world)
     assert len(alerts) == ALERTS_MAX
-    assert alerts[-1].text == f"and {500 - ALERTS_MAX + 1} more"
+    assert alerts[-1].text == f"{500 - ALERTS_MAX + 1} more alerts are not listed."
 
 
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({"address": "site-b:1", "twin_address": "site-a:2"}, "another edge has this id (site-a:2 and site-b:1)"),
-        ({"hears_bridge": False}, "hears no bridge"),
-        ({"certificate_ends_ms": NOW_MS + 3 * DAY_MS}, "its certificate ends Thursday"),
+        ({"address": "site-b:1", "twin_address": "site-a:2"}, "two edges use this id (site-a:2 and site-b:1)"),
+        ({"hears_bridge": False}, "no bridge answers"),
+        ({"certificate_ends_ms": NOW_MS + 3 * DAY_MS}, "its certificate expires Thursday"),
     ],
 )
-def test_what_stops_an_edge_is_told_before_its_other_troubles(world: World, fields: dict[str, Any], said: str) -> None:
+def test_what_stops_an_edge_is_told_before_its_other_troubles(
+    world: FeedState, fields: dict[str, Any], said: str
+) -> None:
     report(world, presence("oslo-3", clock_offset_ms=HOUR_MS, **fields), NOW_MS)
     first, second = _alerts(world)
     assert said in first.text
     assert (first.health, second.kind) == (Health.DOWN, "clock")
 
 
-def test_an_edge_that_is_away_is_told_with_how_long_its_disk_lasts(world: World) -> None:
+def test_an_edge_that_is_away_is_told_with_how_long_its_disk_lasts(world: FeedState) -> None:
     room = {
         "disk_free_bytes": 10**10,
         "backlog_bytes_max": 3 * 86_400 * 2 * 200,
@@ -233,63 +235,68 @@ def test_an_edge_that_is_away_is_told_with_how_long_its_disk_lasts(world: World)
         report(world, presence("plant-7", time_ms=at_ms, stored=stored, freed=stored, **room, **QUIET), at_ms)
     report(world, last_will("plant-7"), NOW_MS)
     assert _only(world, NOW_MS + 20_000_000).text == (
-        "edge plant-7 has been away since 09:18 UTC, holds about 40,000 events, "
-        "its disk lasts until about Thursday 09:18 UTC"
+        "Edge plant-7 has been offline since 09:18 UTC. It holds about 40,000 events. "
+        "Its disk has room until about Thursday 09:18 UTC."
     )
     away, certificate = _alerts(world, NOW_MS + 41 * DAY_MS)
-    assert away.text.endswith("its disk may be full by now")
-    assert "its certificate ended" in certificate.text
+    assert away.text.endswith("Its disk may be full by now.")
+    assert "its certificate expired" in certificate.text
 
 
-def test_a_quiet_edge_is_silent_only_once_it_was_asked_in_vain(world: World) -> None:
+def test_a_quiet_edge_is_silent_only_once_it_was_asked_in_vain(world: FeedState) -> None:
     report(world, presence("oslo-3", time_ms=NOW_MS - 5 * HOUR_MS, **QUIET), NOW_MS - 5 * HOUR_MS)
     assert _alerts(world) == ()
-    world.asked_edges("no right", NOW_MS)
-    assert _only(world).text == "figures of edges may be hours old: no right"
-    world.asked_edges("", NOW_MS)
+    world.asked_edges([], "no right", NOW_MS)
+    assert _only(world).text == "Edge status may be hours old, because no right"
+    world.asked_edges(["oslo-3"], "", NOW_MS)
     assert _alerts(world, NOW_MS + 14_000) == ()
-    assert not world.picture(NOW_MS, NOW_S).integrity[0].compared
+    assert not world.snapshot(NOW_MS, NOW_S).integrity[0].compared
     assert _only(world, NOW_MS + 16_000).kind == "silent"
 
 
 @pytest.mark.parametrize("ahead_ms", [-HOUR_MS, 0, HOUR_MS])
-def test_a_cut_shows_within_ten_seconds_whatever_the_bridges_clock_says(world: World, ahead_ms: int) -> None:
+def test_a_cut_shows_within_ten_seconds_whatever_the_bridges_clock_says(world: FeedState, ahead_ms: int) -> None:
     payload = presence("oslo-3", time_ms=NOW_MS + ahead_ms, watched=True)
     world.take_report(EDGES_STREAM, "oslo-3", payload, NOW_MS + ahead_ms, NOW_MS)
     assert _alerts(world, NOW_MS + 8_000) == ()
-    assert "its uplink is cut" in _only(world, NOW_MS + 9_500).text
+    assert "its uplink is down" in _only(world, NOW_MS + 9_500).text
 
 
-def test_edges_without_any_bridge_are_one_alert(world: World) -> None:
+def test_edges_without_any_bridge_are_one_alert(world: FeedState) -> None:
     world.take_report(BRIDGES_STREAM, "b", b'{"bridge": "b"}', NOW_MS)
     for number in range(50):
         report(world, presence(f"edge-{number}"), NOW_MS)
     assert [alert.text for alert in _alerts(world, NOW_MS + MINUTE_MS)] == [
-        "no bridge runs: nothing comes from 50 edges until one is started",
-        "bridge b gone for 1 min",
+        "No bridge is running, so 50 edges can't deliver events. Start a bridge.",
+        "Bridge b has been offline for 1 min.",
     ]
 
 
-def test_events_that_linger_on_purpose_are_no_backlog(world: World) -> None:
+def test_events_that_linger_on_purpose_are_no_backlog(world: FeedState) -> None:
     report(world, presence("oslo-3", stored=2_000, linger_ms=5 * MINUTE_MS), NOW_MS)
     assert _alerts(world) == ()
 
 
-def test_a_removed_edge_stays_removed_until_it_is_online_again(world: World) -> None:
+def test_a_removed_edge_stays_removed_until_it_is_online_again(world: FeedState) -> None:
     report(world, presence("oslo-3"), NOW_MS)
-    world.audited = (Audited(edge="oslo-3", stream=STREAM, read=5),)
+    world.audited = (AuditResult(edge="oslo-3", stream=STREAM, read=5),)
     world.take_report(EDGES_STREAM, "oslo-3", b"", NOW_MS)
     report(world, last_will("oslo-3"), NOW_MS)
-    picture = world.picture(NOW_MS, NOW_S)
+    picture = world.snapshot(NOW_MS, NOW_S)
     assert (picture.edges, picture.integrity, picture.alerts) == ((), (), ())
     report(world, presence("oslo-3"), NOW_MS)
-    assert len(world.picture(NOW_MS, NOW_S).edges) == 1
+    assert len(world.snapshot(NOW_MS, NOW_S).edges) == 1
 
 
 @pytest.mark.parametrize(("lost", "health"), [(0, Health.WARNING), (10, Health.DOWN)])
-def test_damage_in_the_core_is_told(world: World, lost: int, health: Health) -> None:
+def test_damage_in_the_core_is_told(world: FeedState, lost: int, health: Health) -> None:
     _describe(world)
     damage = Damage(2, STREAM, 0, 500, lost, "set-aside")
     world.nodes.measured(2, DiskUsage(sizes={}, total_bytes=None, free_bytes=None), [damage])
     alert = _only(world)
     assert (alert.health, alert.subject, alert.text) == (health, "node:2", f"{damage}; see docs/how-to/damage.md")
+
+
+def test_unreadable_records_in_an_internal_stream_are_an_alert(world: FeedState) -> None:
+    world.skipped_records[EDGES_STREAM] = 2
+    assert _only(world).text == "The monitor skipped 2 unreadable records in stream tidegate.edges."

@@ -20,8 +20,8 @@ from tests.support.relay import Relay
 from tests.tui.feed.looking import see, watching
 from tidegate.kafka_admin import Place
 from tidegate_tui.feed.auditor import Auditor
-from tidegate_tui.feed.integrity import Audited
-from tidegate_tui.model import Health, IntegrityRow, Picture, TailFrom
+from tidegate_tui.feed.integrity import AuditResult
+from tidegate_tui.model import Health, IntegrityRow, Snapshot, TailFrom
 
 SETTLED_S = 60.0
 """Twice what a gap takes to settle."""
@@ -45,17 +45,17 @@ def _gateway(directory: Path, *options: str) -> Iterator[tuple[Gateway, Relay]]:
         yield gateway, relay
 
 
-def _row(picture: Picture) -> IntegrityRow | None:
+def _row(picture: Snapshot) -> IntegrityRow | None:
     return next((row for row in picture.integrity if row.stream == DEFAULT_STREAM), None)
 
 
-def _counts(picture: Picture) -> tuple[int, int, int, int] | None:
+def _counts(picture: Snapshot) -> tuple[int, int, int, int] | None:
     """Read, acknowledged, committed, buffered: what the edge says of itself comes a second after what is read."""
     row = _row(picture)
     return None if row is None else (row.read, row.acknowledged, row.committed, row.buffered)
 
 
-def _has_read(picture: Picture, number: int) -> bool:
+def _has_read(picture: Snapshot, number: int) -> bool:
     row = _row(picture)
     return row is not None and row.read >= number
 
@@ -156,7 +156,7 @@ async def test_an_audit_that_retention_overtook_goes_on_where_the_log_begins(tmp
         admin = AdminClient({"bootstrap.servers": core})
         before = TopicPartition("telemetry", 0, 150)
         await asyncio.to_thread(admin.delete_records([before])[before].result, 20)
-        found: asyncio.Queue[tuple[Audited, ...]] = asyncio.Queue()
+        found: asyncio.Queue[tuple[AuditResult, ...]] = asyncio.Queue()
         auditor = Auditor(core, found.put_nowait)
         auditor.follow({Place("telemetry", 0): (20, 200)})
         running = asyncio.create_task(auditor.run())

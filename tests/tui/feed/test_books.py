@@ -12,15 +12,15 @@ from typing import Any
 
 import pytest
 
-from tests.tui.feed.worlds import NOW_MS, NOW_S, STREAM, busy_world, cluster, last_will, presence, report, tick, topic
+from tests.tui.feed.states import NOW_MS, NOW_S, STREAM, busy_world, cluster, last_will, presence, report, tick, topic
 from tidegate import Event
 from tidegate.kafka_admin import DiskUsage, GroupInfo, GroupListing, MemberInfo, Place
 from tidegate_tui.feed.auditor import AUDIT_BACK, GONE_AFTER_S, AuditScope
-from tidegate_tui.feed.cluster import NodeBook, StreamBook
-from tidegate_tui.feed.groups import EVENTS_FETCHED_MAX, GroupBook
+from tidegate_tui.feed.cluster import NodeTracker, StreamTracker
+from tidegate_tui.feed.groups import EVENTS_FETCHED_MAX, GroupTracker
 from tidegate_tui.feed.readers import KEPT_OF_A_KEY, KEYS_MAX, CatchUp
-from tidegate_tui.feed.tracing import decode_journey, trace_of
-from tidegate_tui.feed.world import World
+from tidegate_tui.feed.state import FeedState
+from tidegate_tui.feed.tracing import decode_batch_trace, trace_of
 from tidegate_tui.model import Health, TailFrom
 
 PICTURE_INSTRUCTIONS_MAX = 1_500_000
@@ -32,7 +32,7 @@ def _places(partitions: int, stream: str = STREAM) -> list[Place]:
 
 
 def test_a_stream_has_the_events_between_its_starts_and_its_ends() -> None:
-    book = StreamBook()
+    book = StreamTracker()
     book.describe(cluster(topic(STREAM, 2)), NOW_MS)
     for step in range(5):
         ends = {Place(STREAM, 0): 100 + 10 * step, Place(STREAM, 1): 50}
@@ -47,7 +47,7 @@ def test_a_stream_has_the_events_between_its_starts_and_its_ends() -> None:
 
 
 def test_a_stream_that_was_deleted_is_gone_and_one_that_grew_has_more_partitions() -> None:
-    book = StreamBook()
+    book = StreamTracker()
     book.describe(cluster(topic("a", 1), topic("b", 2)), NOW_MS)
     book.read(dict.fromkeys(_places(2, "b"), 5), None, NOW_S, NOW_MS)
     book.describe(cluster(topic("b", 4)), NOW_MS)
@@ -59,14 +59,14 @@ def test_a_stream_that_was_deleted_is_gone_and_one_that_grew_has_more_partitions
 
 
 def test_the_gateways_own_streams_and_kafkas_are_internal() -> None:
-    book = StreamBook()
+    book = StreamTracker()
     book.describe(cluster(topic("tidegate.edges", 1), topic("__consumer_offsets", 1), topic(STREAM, 1)), NOW_MS)
     assert [view.name for view in book.views() if not view.internal] == [STREAM]
     assert book.user_places() == [Place(STREAM, 0)]
 
 
 def test_the_audit_begins_shortly_before_the_end_and_reads_streams_that_come_later_whole() -> None:
-    book = StreamBook()
+    book = StreamTracker()
     scope = AuditScope(book, TailFrom.LATEST)
     book.describe(cluster(topic("a", 2)), NOW_MS)
     assert scope.added() == {}, "nobody knows yet where they end"
@@ -83,7 +83,7 @@ def test_the_audit_begins_shortly_before_the_end_and_reads_streams_that_come_lat
 
 
 def test_the_audit_keeps_what_it_read_of_a_stream_that_a_node_at_its_start_does_not_know_yet() -> None:
-    book = StreamBook()
+    book = StreamTracker()
     scope = AuditScope(book, TailFrom.LATEST)
     for began_s in (NOW_S, NOW_S + GONE_AFTER_S):
         book.describe(cluster(topic("a", 1)), NOW_MS)
@@ -95,7 +95,7 @@ def test_the_audit_keeps_what_it_read_of_a_stream_that_a_node_at_its_start_does_
 
 
 def test_the_audit_begins_at_the_beginning_if_it_is_told_to() -> None:
-    book = StreamBook()
+    book = StreamTracker()
     scope = AuditScope(book, TailFrom.EARLIEST)
     book.describe(cluster(topic("a", 1)), NOW_MS)
     book.read({Place("a", 0): 5_000}, {Place("a", 0): 7}, NOW_S, NOW_MS)
@@ -103,7 +103,7 @@ def test_the_audit_begins_at_the_beginning_if_it_is_told_to() -> None:
 
 
 def test_nodes_are_counted_what_they_lead_hold_and_lack() -> None:
-    streams, nodes = StreamBook(), NodeBook()
+    streams, nodes = StreamTracker(), NodeTracker()
     described = cluster(topic("a", 3, leader=2), topic("b", 1, leader=1, in_step=(1, 2)))
     streams.describe(described, NOW_MS)
     nodes.describe(described)
@@ -120,8 +120,8 @@ def test_nodes_are_counted_what_they_lead_hold_and_lack() -> None:
     assert [view.node_id for view in nodes.views(streams.views())] == [1, 2], "a node without replicas is forgotten"
 
 
-def _groups(streams: StreamBook, members: tuple[MemberInfo, ...] = ()) -> GroupBook:
-    book = GroupBook(streams)
+def _groups(streams: StreamTracker, members: tuple[MemberInfo, ...] = ()) -> GroupTracker:
+    book = GroupTracker(streams)
     listings = [
         GroupListing(name="dashboards", protocol_type="consumer", state="Stable", coordinator=2),
         GroupListing(name="connect-workers", protocol_type="connect", state="Stable", coordinator=1),
@@ -131,8 +131,8 @@ def _groups(streams: StreamBook, members: tuple[MemberInfo, ...] = ()) -> GroupB
     return book
 
 
-def _read_streams(end: int, start: int = 0) -> StreamBook:
-    streams = StreamBook()
+def _read_streams(end: int, start: int = 0) -> StreamTracker:
+    streams = StreamTracker()
     streams.describe(cluster(topic(STREAM, 2)), NOW_MS)
     streams.read(dict.fromkeys(_places(2), end), dict.fromkeys(_places(2), start), NOW_S, NOW_MS)
     return streams
@@ -177,7 +177,7 @@ def test_how_long_a_group_lags_is_asked_of_the_event_that_it_reads_next() -> Non
 
 
 def test_only_a_few_events_are_fetched_in_a_round() -> None:
-    book = GroupBook(_read_streams(1_000))
+    book = GroupTracker(_read_streams(1_000))
     names = [f"group-{number}" for number in range(50)]
     book.take_list(GroupListing(name=n, protocol_type="consumer", state="", coordinator=1) for n in names)
     book.commit({name: {Place(STREAM, 0): number} for number, name in enumerate(names)}, NOW_S)
@@ -185,27 +185,27 @@ def test_only_a_few_events_are_fetched_in_a_round() -> None:
 
 
 def test_a_world_of_which_nothing_is_known_yet_has_a_picture() -> None:
-    picture = World("core:9092", NOW_MS).picture(NOW_MS, NOW_S)
+    picture = FeedState("core:9092", NOW_MS).snapshot(NOW_MS, NOW_S)
     assert [hop.health for hop in picture.hops] == [Health.UNKNOWN] * 5
     assert picture.alerts == ()
     assert all(freshness.is_stale(NOW_MS) for freshness in picture.freshness.values())
 
 
 def test_devices_of_an_edge_that_nobody_hears_are_not_said_to_be_away() -> None:
-    world = World("core:9092", NOW_MS)
+    world = FeedState("core:9092", NOW_MS)
     world.connected("c", (), NOW_MS)
     for name in ("a", "b"):
         report(world, presence(name, devices=3), NOW_MS)
     report(world, last_will("a"), NOW_MS)
-    one_left = world.picture(NOW_MS, NOW_S).hops[0]
-    assert (one_left.health, one_left.count, one_left.count_ok, one_left.note) == (Health.OK, 3, 3, "3 unheard")
+    one_left = world.snapshot(NOW_MS, NOW_S).hops[0]
+    assert (one_left.health, one_left.count, one_left.count_ok, one_left.note) == (Health.OK, 3, 3, "3 unknown")
     report(world, last_will("b"), NOW_MS)
-    none_left = world.picture(NOW_MS, NOW_S).hops[0]
+    none_left = world.snapshot(NOW_MS, NOW_S).hops[0]
     assert (none_left.health, none_left.count, none_left.count_ok) == (Health.UNKNOWN, 6, 0)
 
 
 def test_the_hops_are_the_sums_of_what_is_in_the_picture() -> None:
-    picture = busy_world(edges=10, devices=3).picture(NOW_MS + 2_000, NOW_S + 2)
+    picture = busy_world(edges=10, devices=3).snapshot(NOW_MS + 2_000, NOW_S + 2)
     devices, edges, _, core, groups = picture.hops
     assert (devices.count, devices.count_ok) == (30, 30)
     assert devices.rate_per_s == pytest.approx(100)
@@ -237,8 +237,8 @@ def instructions(work: Callable[[], object]) -> int:
 
 def test_a_picture_of_500_edges_and_10_groups_on_200_partitions_costs_the_event_loop_little() -> None:
     world = busy_world(edges=500, partitions=200, groups=10)
-    assert instructions(partial(world.picture, NOW_MS + 2_000, NOW_S + 2)) < PICTURE_INSTRUCTIONS_MAX
-    picture = world.picture(NOW_MS + 2_000, NOW_S + 2)
+    assert instructions(partial(world.snapshot, NOW_MS + 2_000, NOW_S + 2)) < PICTURE_INSTRUCTIONS_MAX
+    picture = world.snapshot(NOW_MS + 2_000, NOW_S + 2)
     assert len(picture.edges) == 500
     assert sum(len(stream.partitions) for stream in picture.streams) == 200
 
@@ -249,7 +249,7 @@ def test_a_picture_costs_the_same_however_much_was_seen_before() -> None:
     for step in range(3, 203):
         now_ms, now_s = NOW_MS + 1_000 * step, NOW_S + step
         tick(world, [topic("stream-0", 20)], edges=5, devices=2, groups=2, now_ms=now_ms, now_s=now_s)
-        costs.append(instructions(partial(world.picture, now_ms, now_s)))
+        costs.append(instructions(partial(world.snapshot, now_ms, now_s)))
     assert max(costs[100:]) <= max(costs[:100]), costs
 
 
@@ -320,15 +320,15 @@ def _journey(**changes: object) -> bytes:
     ],
 )
 def test_another_batchs_journey_is_not_the_events(payload: bytes) -> None:
-    assert decode_journey(payload, EVENT) is None
+    assert decode_batch_trace(payload, EVENT) is None
 
 
 def test_a_trace_has_every_hop_with_its_time_and_whose_clock_it_is() -> None:
     streams = _read_streams(200)
     book = _groups(streams)
     book.commit({"dashboards": {Place(STREAM, 0): 1}}, NOW_S)
-    journey = decode_journey(_journey(), EVENT)
-    trace = trace_of(EVENT, journey, "", 200, book.views(NOW_MS))
+    batch_trace = decode_batch_trace(_journey(), EVENT)
+    trace = trace_of(EVENT, batch_trace, "", 200, book.views(NOW_MS))
     assert [(step.hop, step.at_ms and step.at_ms - NOW_MS, step.clock) for step in trace.steps] == [
         ("device", -900, "device"),
         ("edge", -800, "edge"),
@@ -344,7 +344,7 @@ def test_an_event_without_a_time_of_its_own_is_not_said_to_have_the_devices() ->
     event = replace(EVENT, event_time_ms=EVENT.receive_time_ms or 0)
     first = trace_of(event, None, "", 200, []).steps[0]
     assert (first.hop, first.at_ms, first.done) == ("device", None, True)
-    assert "does not say when" in first.detail
+    assert "sent no timestamp" in first.detail
 
 
 def test_a_trace_without_a_journey_says_why_and_an_event_that_is_not_committed_is_not_done() -> None:

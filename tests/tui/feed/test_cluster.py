@@ -11,7 +11,7 @@ from confluent_kafka import Producer
 from tests.support.cluster import Cluster
 from tests.tui.feed.looking import see, watching
 from tidegate.errors import RefusedError
-from tidegate_tui.model import Health, LinkState, PartitionView, Picture, TailFrom
+from tidegate_tui.model import Health, LinkState, PartitionView, Snapshot, TailFrom
 
 STREAM = "telemetry"
 PARTITIONS = 6
@@ -29,11 +29,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield nodes
 
 
-def _partitions(picture: Picture) -> tuple[PartitionView, ...]:
+def _partitions(picture: Snapshot) -> tuple[PartitionView, ...]:
     return next((stream.partitions for stream in picture.streams if stream.name == STREAM), ())
 
 
-def _is_well(picture: Picture) -> bool:
+def _is_well(picture: Snapshot) -> bool:
     """And at rest: any other leader than the preferred one is about to hand over."""
     parts = _partitions(picture)
     return (
@@ -65,7 +65,7 @@ async def test_a_leaders_death_is_an_election_and_a_node_down_and_nothing_that_i
         led = [part.partition for part in _partitions(picture) if part.leader == victim]
         cluster.kill(victim)
 
-        def seen_dead(seen: Picture) -> bool:
+        def seen_dead(seen: Snapshot) -> bool:
             node = next(node for node in seen.nodes if node.node_id == victim)
             elected = {election.partition for election in seen.elections if election.stream == STREAM}
             parts = _partitions(seen)
@@ -100,13 +100,13 @@ async def test_a_leader_is_moved_and_seen_to_move(cluster: Cluster) -> None:
         part = _partitions(picture)[1]
         wanted = next(node for node in part.replicas if node != part.leader)
         said = await feed.move_leader(STREAM, 1, wanted)
-        assert said == f"node {wanted} leads {STREAM}[1] now; before, node {part.leader} did"
+        assert said == f"Node {wanted} leads {STREAM}[1] now. The previous leader was node {part.leader}."
         picture = await see(feed, lambda seen: _partitions(seen)[1].leader == wanted)
         assert any(
             (election.stream, election.partition, election.leader) == (STREAM, 1, wanted)
             for election in picture.elections
         )
-        assert await feed.move_leader(STREAM, 1, wanted) == f"node {wanted} leads {STREAM}[1] already"
+        assert await feed.move_leader(STREAM, 1, wanted) == f"Node {wanted} already leads {STREAM}[1]."
         with pytest.raises(RefusedError, match="has no node 7"):
             await feed.move_leader(STREAM, 1, 7)
 
@@ -164,5 +164,5 @@ async def test_without_a_majority_partitions_have_no_leader_and_the_picture_says
         await see(feed, lambda seen: _is_well(seen) and seen.link.state is LinkState.CONNECTED)
 
 
-def _has_leaders(picture: Picture) -> bool:
+def _has_leaders(picture: Snapshot) -> bool:
     return all(part.leader is not None for part in _partitions(picture))

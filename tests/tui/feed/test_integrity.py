@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate.verification import SequenceSet
-from tidegate_tui.feed.integrity import GAP_SETTLES_S, PAIRS_MAX, RANGES_MAX, Audited, Integrity
+from tidegate_tui.feed.integrity import GAP_SETTLES_S, PAIRS_MAX, RANGES_MAX, AuditResult, Integrity
 
 STREAM = "events"
 _clock = itertools.count(1_000.0, GAP_SETTLES_S + 1)
@@ -22,7 +22,7 @@ def _read(integrity: Integrity, sequences: Iterable[int], partition: int = 0, ed
         integrity.read(STREAM, partition, edge, sequence)
 
 
-def _settled(integrity: Integrity, *, stored: int | None = None, backlog: int = 0) -> Audited:
+def _settled(integrity: Integrity, *, stored: int | None = None, backlog: int = 0) -> AuditResult:
     """What is found once everything had time to come; the edge reports meanwhile, if there is something to report."""
     for _ in range(5):
         if stored is not None:
@@ -32,7 +32,7 @@ def _settled(integrity: Integrity, *, stored: int | None = None, backlog: int = 
     return found
 
 
-def _wrong(found: Audited) -> tuple[int, int, int]:
+def _wrong(found: AuditResult) -> tuple[int, int, int]:
     return found.gaps, found.doubles, found.out_of_order
 
 

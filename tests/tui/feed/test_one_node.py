@@ -17,7 +17,7 @@ from tests.support.ports import free_port
 from tests.tui.feed.looking import see, watching
 from tidegate.errors import ConfigError, TidegateError, UnknownStreamError
 from tidegate_tui.feed import KafkaFeed
-from tidegate_tui.model import Health, LinkState, Picture, Source, StreamView, TailFrom
+from tidegate_tui.model import Health, LinkState, Snapshot, Source, StreamView, TailFrom
 
 DEVICES = 4
 RATE_HZ = 25.0
@@ -30,11 +30,11 @@ def gateway(tmp_path: Path) -> Iterator[Gateway]:
         yield parts
 
 
-def _stream(picture: Picture, name: str = DEFAULT_STREAM) -> StreamView | None:
+def _stream(picture: Snapshot, name: str = DEFAULT_STREAM) -> StreamView | None:
     return next((stream for stream in picture.streams if stream.name == name), None)
 
 
-def _events(picture: Picture) -> int:
+def _events(picture: Snapshot) -> int:
     stream = _stream(picture)
     return 0 if stream is None else stream.events
 
@@ -47,7 +47,7 @@ def test_a_core_that_is_no_address_is_refused_at_once() -> None:
 @pytest.mark.slow
 async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gateway) -> None:
     async with watching(gateway.address("core"), audit_from=TailFrom.EARLIEST) as feed:
-        assert feed.picture.link.state is LinkState.CONNECTING
+        assert feed.snapshot.link.state is LinkState.CONNECTING
         fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=8)
         picture = await see(feed, lambda seen: len(seen.hops) == 5 and seen.hops[3].rate_per_s > 50)
         assert picture.link.state is LinkState.CONNECTED
@@ -86,7 +86,7 @@ async def test_pictures_come_at_most_four_times_a_second_and_end_with_the_subscr
         end()
         end()
         seen = len(times)
-        now_ms = feed.picture.now_ms
+        now_ms = feed.snapshot.now_ms
         await see(feed, lambda picture: picture.now_ms > now_ms + 1_000)
         assert len(times) == seen
 
@@ -97,7 +97,9 @@ async def test_an_edge_that_dies_is_an_alert_and_its_way_back_ends_it(gateway: G
         gateway.kill("edge")
         picture = await see(feed, lambda seen: not seen.edges[0].online)
         assert picture.edges[0].offline_since_ms is not None
-        await see(feed, lambda seen: any(alert.text.startswith("edge edge-1 has been away") for alert in seen.alerts))
+        await see(
+            feed, lambda seen: any(alert.text.startswith("Edge edge-1 has been offline") for alert in seen.alerts)
+        )
         await asyncio.to_thread(gateway.start, "edge")
         await see(feed, lambda seen: seen.edges[0].online and not seen.alerts)
 
@@ -124,7 +126,7 @@ async def test_a_core_that_is_gone_leaves_the_last_values_and_is_found_again(gat
         total = published + gateway.published("e")
         picture = await see(feed, lambda seen: _events(seen) == total and bool(seen.integrity))
         await see(feed, lambda seen: seen.integrity[0].read_to == total)
-        assert feed.picture.integrity[0].gaps == feed.picture.integrity[0].doubles == 0
+        assert feed.snapshot.integrity[0].gaps == feed.snapshot.integrity[0].doubles == 0
         await see(feed, lambda seen: not seen.freshness[Source.EDGES].is_stale(seen.now_ms))
 
 
@@ -188,7 +190,7 @@ async def test_a_groups_lag_is_shown_and_reset_but_only_while_it_has_no_members(
             await see(feed, lambda seen: bool(seen.groups) and seen.groups[0].state == "Empty")
             await see(feed, lambda seen: any("has no members" in alert.text for alert in seen.alerts))
             said = await feed.reset_offsets("dashboards", DEFAULT_STREAM, TailFrom.LATEST)
-            assert said == "group dashboards reads events from its end on (4 partitions)"
+            assert said == "Group dashboards was reset to the end of events (4 partitions)."
             picture = await see(feed, lambda seen: seen.groups[0].lag_events == 0)
             assert picture.groups[0].lag_s == 0
             await feed.reset_offsets("dashboards", DEFAULT_STREAM, TailFrom.EARLIEST)

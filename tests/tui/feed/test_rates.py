@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_tui.feed.cluster import ELECTIONS_MAX, ElectionWatch
+from tidegate_tui.feed.cluster import ELECTIONS_MAX, ElectionDetector
 from tidegate_tui.feed.rates import HISTORY_S, MARKS_MAX, STEP_MS, CounterRate, RateHistory, WatermarkHistory
 
 
@@ -98,7 +98,7 @@ def test_a_partition_that_was_made_anew_has_a_history_of_its_own() -> None:
 
 
 def test_a_leader_epoch_that_grew_is_an_election_once_there_is_a_leader() -> None:
-    watch = ElectionWatch()
+    watch = ElectionDetector()
     watch.look([("events", 0, 3, 1), ("events", 1, 3, 2)], 1_000)
     assert not watch.elections
     watch.look([("events", 0, 4, None), ("events", 1, 3, 2)], 2_000)
@@ -110,7 +110,7 @@ def test_a_leader_epoch_that_grew_is_an_election_once_there_is_a_leader() -> Non
 
 
 def test_a_node_that_has_not_heard_of_an_election_yet_does_not_undo_it() -> None:
-    watch = ElectionWatch()
+    watch = ElectionDetector()
     watch.look([("events", 0, 3, 1)], 1)
     watch.look([("events", 0, 4, 2)], 2)
     watch.look([("events", 0, 3, 1)], 3)
@@ -119,21 +119,21 @@ def test_a_node_that_has_not_heard_of_an_election_yet_does_not_undo_it() -> None
 
 
 def test_a_cluster_that_tells_no_epochs_has_elections_by_its_leaders() -> None:
-    watch = ElectionWatch()
+    watch = ElectionDetector()
     for now_ms, leader in enumerate((1, 1, 2, 2, 1)):
         watch.look([("events", 0, -1, leader)], now_ms)
     assert [(election.before, election.leader) for election in watch.elections] == [(1, 2), (2, 1)]
 
 
 def test_the_same_leader_elected_again_is_an_election_too() -> None:
-    watch = ElectionWatch()
+    watch = ElectionDetector()
     watch.look([("events", 0, 3, 1)], 1)
     watch.look([("events", 0, 4, 1)], 2)
     assert [(election.before, election.leader) for election in watch.elections] == [(1, 1)]
 
 
 def test_a_deleted_stream_is_forgotten_and_only_so_many_elections_are_kept() -> None:
-    watch = ElectionWatch()
+    watch = ElectionDetector()
     watch.look([("events", 0, 3, 1)], 1)
     watch.forget(["events"])
     watch.look([("events", 0, 0, 2)], 2)

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tui.feed.worlds import NOW_MS, STREAM, last_will, presence
-from tidegate_tui.feed.edges import EDGES_MAX, SILENT_AFTER_MS, EdgeBook
+from tests.tui.feed.states import NOW_MS, STREAM, last_will, presence
+from tidegate_tui.feed.edges import EDGES_MAX, SILENT_AFTER_MS, EdgeTracker
 from tidegate_tui.feed.reports import (
     BRIDGES_MAX,
     FORGOTTEN_AFTER_MS,
-    BridgeBook,
+    BridgeTracker,
     decode_bridge,
     decode_edge,
     decode_loss,
@@ -29,13 +29,13 @@ JSON = st.recursive(
 FIELDS = ("edge", "online", "time_ms", "streams", "devices", "backlog_events", "bridge", "produce_p50_ms", "count")
 
 
-def _add(book: EdgeBook, payload: bytes, written_ms: int = NOW_MS) -> None:
+def _add(book: EdgeTracker, payload: bytes, written_ms: int = NOW_MS) -> None:
     report = decode_edge(payload, written_ms)
     assert report is not None
     book.add(report)
 
 
-def _only(book: EdgeBook, now_ms: int = NOW_MS) -> EdgeView:
+def _only(book: EdgeTracker, now_ms: int = NOW_MS) -> EdgeView:
     (view,) = book.views(now_ms)
     return view
 
@@ -45,12 +45,12 @@ def test_no_json_whatsoever_breaks_a_reader(value: object) -> None:
     payload = json.dumps(value).encode()
     edge = decode_edge(payload, NOW_MS)
     if edge is not None:
-        book = EdgeBook()
+        book = EdgeTracker()
         book.add(edge)
         book.views(NOW_MS)
     bridge = decode_bridge("b", payload, NOW_MS)
     if bridge is not None:
-        bridges = BridgeBook()
+        bridges = BridgeTracker()
         bridges.add(bridge)
         bridges.views(NOW_MS)
     decode_loss(payload, NOW_MS)
@@ -64,7 +64,7 @@ def test_bytes_that_are_no_report_say_nothing(payload: bytes) -> None:
 
 def test_an_edge_of_before_the_longer_reports_is_shown_with_what_it_says() -> None:
     old = StatusReport(edge="oslo-1", online=True, session="s", time_ms=NOW_MS, backlog_events=7, lost_events=2)
-    book = EdgeBook()
+    book = EdgeTracker()
     _add(book, old.encode())
     view = _only(book)
     assert (view.online, view.backlog_events, view.lost_events) == (True, 7, 2)
@@ -73,7 +73,7 @@ def test_an_edge_of_before_the_longer_reports_is_shown_with_what_it_says() -> No
 
 
 def test_rates_are_differences_by_the_edges_own_clock() -> None:
-    book = EdgeBook()
+    book = EdgeTracker()
     for step in range(4):
         stored, freed = 1_000 + 500 * step, 1_000 + 1_000 * step - 3_000
         payload = presence("oslo-1", time_ms=NOW_MS + 5_000 * step, stored=stored, freed=max(0, freed), devices=2)
@@ -85,7 +85,7 @@ def test_rates_are_differences_by_the_edges_own_clock() -> None:
 
 
 def test_a_backlog_is_gone_when_it_shrinks_and_never_when_it_grows() -> None:
-    draining, growing = EdgeBook(), EdgeBook()
+    draining, growing = EdgeTracker(), EdgeTracker()
     for step in range(3):
         time_ms = NOW_MS + 5_000 * step
         _add(draining, presence("a", time_ms=time_ms, stored=10_000 + 500 * step, freed=1_000 * step))
@@ -96,7 +96,7 @@ def test_a_backlog_is_gone_when_it_shrinks_and_never_when_it_grows() -> None:
 
 
 def test_an_edge_that_died_is_shown_with_its_last_report_and_an_estimate_of_what_it_holds() -> None:
-    book = EdgeBook()
+    book = EdgeTracker()
     _add(book, presence("oslo-3", time_ms=NOW_MS, stored=1_000, freed=900, devices=3), NOW_MS)
     _add(book, presence("oslo-3", time_ms=NOW_MS + 5_000, stored=1_250, freed=1_240, devices=3), NOW_MS + 5_000)
     _add(book, last_will("oslo-3"), NOW_MS + 9_000)
@@ -109,7 +109,7 @@ def test_an_edge_that_died_is_shown_with_its_last_report_and_an_estimate_of_what
 
 
 def test_an_edge_that_was_stopped_holds_what_it_said_and_no_more() -> None:
-    book = EdgeBook()
+    book = EdgeTracker()
     for step in range(2):
         _add(book, presence("a", time_ms=NOW_MS + 5_000 * step, stored=1_000 + 500 * step, freed=1_000))
     _add(book, presence("a", time_ms=NOW_MS + 6_000, stored=1_600, freed=1_000, online=False), NOW_MS + 6_000)
@@ -118,7 +118,7 @@ def test_an_edge_that_was_stopped_holds_what_it_said_and_no_more() -> None:
 
 
 def test_an_edge_that_came_back_is_offline_no_more() -> None:
-    book = EdgeBook()
+    book = EdgeTracker()
     _add(book, presence("a"))
     _add(book, last_will("a"), NOW_MS + 1_000)
     _add(book, presence("a", time_ms=NOW_MS + 2_000), NOW_MS + 2_000)
@@ -127,14 +127,14 @@ def test_an_edge_that_came_back_is_offline_no_more() -> None:
 
 
 def test_an_edge_that_says_nothing_any_more_is_a_warning() -> None:
-    book = EdgeBook()
+    book = EdgeTracker()
     _add(book, presence("a"))
     assert _only(book, NOW_MS + SILENT_AFTER_MS).health is Health.OK
     assert _only(book, NOW_MS + SILENT_AFTER_MS + 1).health is Health.WARNING
 
 
 def test_views_of_edges_without_news_are_the_same_objects() -> None:
-    book = EdgeBook()
+    book = EdgeTracker()
     for name in ("a", "b"):
         _add(book, presence(name))
     before = book.views(NOW_MS)
@@ -148,7 +148,7 @@ def test_views_of_edges_without_news_are_the_same_objects() -> None:
 
 
 def test_edges_and_bridges_are_only_so_many() -> None:
-    book, bridges = EdgeBook(), BridgeBook()
+    book, bridges = EdgeTracker(), BridgeTracker()
     for number in range(EDGES_MAX + 5):
         _add(book, last_will(f"edge-{number}"))
     assert len(book.views(NOW_MS)) == EDGES_MAX
@@ -162,7 +162,7 @@ def test_edges_and_bridges_are_only_so_many() -> None:
 
 
 def test_a_bridge_is_down_once_it_missed_its_reports_and_forgotten_after_a_day() -> None:
-    book = BridgeBook()
+    book = BridgeTracker()
     for step in range(3):
         fields = {"bridge": "b", "time_ms": NOW_MS + 5_000 * step, "events": 1_000 * step, "interval_ms": 5_000}
         report = decode_bridge("b", json.dumps(fields | {"edges_online": 3}).encode(), NOW_MS + 5_000 * step)
@@ -190,7 +190,7 @@ def test_a_message_that_was_too_large_to_get_a_sequence_is_a_loss() -> None:
 
 
 def test_a_report_from_before_the_monitor_looked_does_not_flatten_the_rate() -> None:
-    book = EdgeBook()
+    book = EdgeTracker()
     for time_ms, stored in ((NOW_MS - 3_600_000, 0), (NOW_MS, 100), (NOW_MS + 5_000, 600)):
         _add(book, presence("a", time_ms=time_ms, stored=stored, freed=stored))
     assert _only(book).rate_in_per_s == pytest.approx(100)

@@ -11,7 +11,7 @@ from tests.tui.fake_feed import FakeFeed
 from tests.tui.pictures import NOW_MS
 from tidegate.errors import UnknownStreamError
 from tidegate.event import Event
-from tidegate_tui.model import Picture, TailFrom, Trace, TraceStep
+from tidegate_tui.model import Snapshot, TailFrom, Trace, TraceStep
 from tidegate_wire.errors import TidegateError
 
 STREAM = "events"
@@ -100,7 +100,7 @@ HOSTILE = (
 class ScriptedFeed(FakeFeed):
     """A tail hands out what the test gives; streams that the picture does not have are refused."""
 
-    def __init__(self, picture: Picture) -> None:
+    def __init__(self, picture: Snapshot) -> None:
         super().__init__(picture)
         self.tails: list[tuple[str, TailFrom]] = []
         """Each tail that was begun."""
@@ -122,7 +122,7 @@ class ScriptedFeed(FakeFeed):
 
     async def tail(self, stream: str, start: TailFrom) -> AsyncIterator[Sequence[Event]]:
         self.tails.append((stream, start))
-        names = [known.name for known in self.picture.streams]
+        names = [known.name for known in self.snapshot.streams]
         if stream not in names:
             raise UnknownStreamError(f"the core has no stream {stream!r}", hint=f"it has: {', '.join(names)}")
         self.open_tails += 1

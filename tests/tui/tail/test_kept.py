@@ -9,11 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tui.tail.scripted import event, readings
-from tidegate_tui.events.fields import VALUES_MAX, Difference, LastPayloads, difference, difference_lines
+from tidegate_tui.events.difference import VALUES_MAX, Difference, LastPayloads, difference, difference_lines
 from tidegate_tui.events.filter import EventFilter
-from tidegate_tui.events.plot import SLOTS_MAX, FieldSeries, Point, plot_lines
+from tidegate_tui.events.plot import plot_lines
+from tidegate_tui.events.sensors import SensorKey
+from tidegate_tui.events.series import SLOTS_MAX, Point, SensorSeries
 from tidegate_tui.events.tail_state import ROW_BYTES, EventBuffer, Row, TailState
 from tidegate_tui.text import plain
+
+KEY = SensorKey("oslo-3", "oslo-3/pump-1", "plant/oslo/pump-1/state", "pressure.bar")
 
 
 def row(number: int, payload_bytes: int = 10, before: bytes | None = None) -> Row:
@@ -87,17 +91,17 @@ def test_the_difference_names_what_changed_came_and_went() -> None:
         "~ ok      true > false",
         "+ a.new   []",
         "- a.gone  2",
-        "2 values are as before",
+        "2 values are unchanged",
     ]
 
 
 @pytest.mark.parametrize(
     ("before", "after", "said"),
     [
-        (None, b"{}", "nothing was seen"),
+        (None, b"{}", "no earlier payload"),
         (None, b'"' + b"A" * 1_000_000 + b'"', "too large to be compared"),
         (b"{}", b"\xff", "not JSON"),
-        (b"\xff", b"{}", "before it was not JSON"),
+        (b"\xff", b"{}", "previous payload was not JSON"),
         (b'{"a": 1}', b'{"a": 1.0}', "the same"),
         (b'{"a": NaN}', b'{"a": NaN}', "the same"),
         (b'{"a": 1}', b'{"a": true}', "~ a"),
@@ -170,7 +174,7 @@ def test_memory_does_not_grow_with_what_passes() -> None:
 
 @given(st.lists(st.tuples(st.integers(-(10**13), 10**13), st.floats(-1e9, 1e9)), max_size=60))
 def test_a_series_is_bounded_whatever_the_clocks_say(values: list[tuple[int, float]]) -> None:
-    series = FieldSeries("t", None)
+    series = SensorSeries(KEY)
     for time_ms, value in values:
         series.add_value(time_ms, value)
     points = series.points()
@@ -180,7 +184,7 @@ def test_a_series_is_bounded_whatever_the_clocks_say(values: list[tuple[int, flo
 
 
 def test_a_series_keeps_lows_and_highs_when_its_slots_widen() -> None:
-    series = FieldSeries("t", None)
+    series = SensorSeries(KEY)
     chance = random.Random(7)
     values = [chance.uniform(-5, 5) for _ in range(4_000)]
     for number, value in enumerate(values):
@@ -192,22 +196,20 @@ def test_a_series_keeps_lows_and_highs_when_its_slots_widen() -> None:
 
 
 def test_a_series_goes_on_for_ever_in_the_same_room() -> None:
-    series = FieldSeries("t", None)
+    series = SensorSeries(KEY)
     for number in range(20_000):
         series.add_value(1_000_000 + 1_000 * number, float(number))
     assert len(series) <= 2 * SLOTS_MAX
     assert series.points()[0].last == 20_000 - SLOTS_MAX
 
 
-def test_a_series_takes_the_field_of_its_device() -> None:
-    series = FieldSeries("pressure.bar", "oslo-3/pump-1")
-    for one in readings(64):
-        series.add(one)
-    assert series.values == 8
-    everyone = FieldSeries("temperature", None)
-    for one in readings(64):
-        everyone.add(one)
-    assert everyone.values == 32
+def test_devices_of_one_name_at_two_sites_are_neither_plotted_nor_compared_together() -> None:
+    state = TailState()
+    state.plot(SensorSeries(KEY))
+    sent = [("oslo-3", 21), ("bergen-1", 81), ("oslo-3", 22)]
+    state.take([event({"pressure": {"bar": bar}}, edge=edge, number=n) for n, (edge, bar) in enumerate(sent)])
+    assert [point.last for point in state.series.points()] == [21, 22]
+    assert [one.before for one in state.followed.copy()] == [None, None, b'{"pressure": {"bar": 21}}']
 
 
 @pytest.mark.parametrize("ascii_only", [True, False])
@@ -224,7 +226,7 @@ def test_a_plot_fits_its_view(
     for time_ms in times:
         low, high = sorted((chance.uniform(-1e6, 1e6), chance.uniform(-1e6, 1e6)))
         points.append(Point(time_ms=time_ms, lowest=low, highest=high, last=chance.choice((low, high))))
-    lines = [plain(line) for line in plot_lines(points, width, height, ascii_only=ascii_only)]
+    lines = [plain(line) for line in plot_lines([points], width, height, ascii_only=ascii_only)]
     assert len(lines) <= height
     assert all(len(line) <= max(width, 40) for line in lines)
     if ascii_only:
@@ -233,7 +235,7 @@ def test_a_plot_fits_its_view(
 
 def test_a_flat_line_is_drawn_in_the_middle() -> None:
     points = [Point(time_ms=1_000 * number, lowest=5, highest=5, last=5) for number in range(20)]
-    lines = [plain(line) for line in plot_lines(points, 60, 8, ascii_only=True)]
+    lines = [plain(line) for line in plot_lines([points], 60, 8, ascii_only=True)]
     drawn = [number for number, line in enumerate(lines[:-1]) if "*" in line]
     assert drawn in ([3], [4])
 
@@ -241,5 +243,5 @@ def test_a_flat_line_is_drawn_in_the_middle() -> None:
 def test_nothing_is_drawn_where_nothing_was_measured() -> None:
     times = [*range(0, 10_000, 1_000), *range(90_000, 100_000, 1_000)]
     points = [Point(time_ms=time_ms, lowest=1, highest=1, last=1) for time_ms in times]
-    line = next(line for line in (plain(one) for one in plot_lines(points, 80, 6, ascii_only=True)) if "*" in line)
+    line = next(line for line in (plain(one) for one in plot_lines([points], 80, 6, ascii_only=True)) if "*" in line)
     assert "*" not in line[30:60]

@@ -24,7 +24,7 @@ from tidegate_tui.events.payload import (
     one_line,
     payload_text,
 )
-from tidegate_tui.text import Ink, plain, safe_text
+from tidegate_tui.text import TextRole, plain, safe_text
 
 DIRECTIONS_AND_INVISIBLES = (
     "\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069\u200b\u200c\u200d\u200e\u200f\ufeff\u061c"
@@ -98,7 +98,12 @@ def test_keys_strings_numbers_and_words_have_inks_of_their_own() -> None:
     inks = {
         piece.text: piece.ink for line in payload_text(b'{"k": "s", "n": 1, "t": true}', 80).lines for piece in line
     }
-    assert (inks['"k"'], inks['"s"'], inks["1"], inks["true"]) == (Ink.KEY, Ink.STRING, Ink.NUMBER, Ink.WORD)
+    assert (inks['"k"'], inks['"s"'], inks["1"], inks["true"]) == (
+        TextRole.KEY,
+        TextRole.STRING,
+        TextRole.NUMBER,
+        TextRole.WORD,
+    )
 
 
 JSON_VALUES = st.recursive(
@@ -162,7 +167,7 @@ def test_json_of_too_many_lines_is_cut_and_said() -> None:
 
 
 def test_a_long_string_is_cut_with_its_rest_counted() -> None:
-    assert "98,002 characters more" in text_of(payload_text(json.dumps("z" * 100_000).encode(), 80))
+    assert "98,002 more characters" in text_of(payload_text(json.dumps("z" * 100_000).encode(), 80))
 
 
 @pytest.mark.parametrize("wrong", ['{"a": }', "{'a': 1}", '{"a": 1', "[1,]"])

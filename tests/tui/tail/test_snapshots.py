@@ -13,7 +13,7 @@ from tests.tui.pictures import CORE, NOW_MS, healthy_picture, now_ms, outage_pic
 from tests.tui.tail.scripted import HOSTILE, ScriptedFeed, event, readings, trace_of
 from tidegate.event import Event
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.model import LossView, Picture
+from tidegate_tui.model import LossView, Snapshot
 from tidegate_tui.screens.tail import TailScreen
 
 Snap = Callable[..., bool]
@@ -30,7 +30,7 @@ def looked_at(
     snap: Snap,
     *keys: str,
     first: str = "tail",
-    picture: Picture | None = None,
+    picture: Snapshot | None = None,
     events: Sequence[Event] = (),
     size: tuple[int, int] = (80, 24),
     **options: Any,

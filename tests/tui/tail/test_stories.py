@@ -16,7 +16,7 @@ from tests.tui.tail.scripted import HOSTILE, STREAM, ScriptedFeed, event, readin
 from tidegate.event import Event
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.events.tail_state import EVENTS_MAX
-from tidegate_tui.model import LossView, Picture, TailFrom
+from tidegate_tui.model import LossView, Snapshot, TailFrom
 from tidegate_tui.screens.tail import TailScreen
 from tidegate_tui.widgets.tail import EventList
 
@@ -75,7 +75,7 @@ class Stage:
 @asynccontextmanager
 async def stage(
     first: str = "tail",
-    picture: Picture | None = None,
+    picture: Snapshot | None = None,
     *,
     size: tuple[int, int] = (80, 24),
     ascii_only: bool = False,
@@ -106,7 +106,7 @@ async def test_space_freezes_and_lets_go_on() -> None:
         await on.press("space")
         frozen = on.text
         await on.give(*readings(300, first=100))
-        await on.until("frozen, 300 came since")
+        await on.until("frozen, 300 new")
         assert "09:18:39" not in on.text
         assert frozen.splitlines()[5] == on.text.splitlines()[5]
         await on.press("space")
@@ -151,7 +151,7 @@ async def test_a_wrong_filter_is_refused_with_a_caret_below_the_place() -> None:
         await on.give(*readings(20))
         await on.press("slash")
         await on.type("x = 1 and y =")
-        await on.until("a value should stand after")
+        await on.until("expected a value after")
         lines = on.text.splitlines()
         typed = next(number for number, line in enumerate(lines) if "filter /" in line)
         assert lines[typed + 1].rstrip().endswith("^")
@@ -206,10 +206,10 @@ async def test_the_selected_event_is_traced_until_nothing_is_outstanding() -> No
         one = readings(20)[-1]
         on.feed.traces = [trace_of(one, group_done=False), trace_of(one, group_done=True)]
         await on.press("t")
-        await on.until("1 step is outstanding")
+        await on.until("1 step is pending")
         assert "(clocks differ)" in on.text
         assert "+120 ms" in on.text
-        await on.until("all of its way is done")
+        await on.until("All steps are complete")
         traced = on.feed.traced
         await on.press("escape")
         await on.until("20 seen")
@@ -224,7 +224,7 @@ async def test_a_trace_that_is_refused_says_why_and_tries_again() -> None:
         await on.press("t")
         await on.until("the core does not answer; trying again")
         on.feed.trace_refusal = ""
-        await on.until("all of its way is done")
+        await on.until("All steps are complete")
 
 
 async def test_the_trace_screen_without_an_event_says_how_to_choose_one() -> None:
@@ -319,7 +319,7 @@ async def test_while_the_core_is_lost_the_events_stay_and_it_says_so() -> None:
 async def test_a_full_buffer_says_how_many_it_let_go() -> None:
     async with stage() as on:
         await on.give(*readings(EVENTS_MAX + 500))
-        await on.until("500 let go")
+        await on.until("500 scrolled out")
         assert "10,000 kept" in on.text
 
 
@@ -358,7 +358,7 @@ async def test_a_wide_terminal_has_list_detail_and_plot_side_by_side() -> None:
     async with stage(size=(150, 40)) as on:
         await on.give(*readings(60))
         await on.press("p", "enter")
-        await on.until("values")
+        await on.until("last 81.4")
         first = next(line for line in on.text.splitlines() if "Time (UTC)" in line)
         assert "Payload" in first
 
@@ -409,7 +409,7 @@ async def test_integrity_names_what_is_missing_and_what_was_dropped_and_why() ->
     )  # fmt: skip
     async with stage("integrity", replace(well, integrity=rows, losses=(loss,)), size=(120, 36)) as on:
         await on.until("17 acknowledged events are not accounted for: bergen-1/events")
-        assert "11 events written down as dropped" in on.text
+        assert "11 events were dropped" in on.text
         assert "buffer full: \\x1b[2J" in on.text
         export = on.app.monitor_screen.export() if on.app.monitor_screen else None
         assert export is not None
@@ -418,4 +418,4 @@ async def test_integrity_names_what_is_missing_and_what_was_dropped_and_why() ->
 
 async def test_integrity_calls_nothing_good_while_the_core_is_lost() -> None:
     async with stage("integrity", lost_core_picture(), size=(120, 36)) as on:
-        await on.until("when the edges and the streams were last heard")
+        await on.until("was accounted for at the last update")

@@ -14,16 +14,15 @@ from tests.tui.pictures import NOW_MS, healthy_picture, outage_picture, stream
 from tests.tui.tail.scripted import HOSTILE, event, trace_of
 from tidegate.damage import Damage
 from tidegate.event import Event
-from tidegate_tui import signs
+from tidegate_tui import symbols
 from tidegate_tui.events.event_text import columns_for, event_lines, header_line, row_line
-from tidegate_tui.events.fields import numeric_paths, parsed
 from tidegate_tui.events.tail_state import COLUMNS, Row, export_rows
 from tidegate_tui.events.timeline import CLOCK_WENT_BACK, CLOCKS_DIFFER, clock_spans, stations, timeline_lines
 from tidegate_tui.export import event_command, tail_command
 from tidegate_tui.model import Freshness, Health, IntegrityRow, LossView, Source, TailFrom, Trace, TraceStep
 from tidegate_tui.screens.integrity import verdict
 from tidegate_tui.screens.tail import proposed_stream
-from tidegate_tui.text import Ink, Line, Piece, cut_line, plain
+from tidegate_tui.text import Line, Piece, TextRole, cut_line, plain
 
 EVENT = event({"temperature": 1})
 
@@ -62,19 +61,19 @@ def test_each_clock_says_how_long_it_saw_the_event() -> None:
 def test_the_timeline_says_what_is_outstanding(height: int) -> None:
     lines = [
         plain(line)
-        for line in timeline_lines(trace_of(EVENT, group_done=False), "", signs.UNICODE, width=78, height=height)
+        for line in timeline_lines(trace_of(EVENT, group_done=False), "", symbols.UNICODE, width=78, height=height)
     ]
     waiting = next(line for line in lines if "dashboards" in line)
-    assert "outstanding" in waiting
+    assert "pending" in waiting
     assert "12 events before it" in waiting
-    assert any("1 step is outstanding" in line for line in lines)
+    assert any("1 step is pending" in line for line in lines)
     if height == 5:
         assert all(cell_len(line) <= 78 for line in lines)
 
 
 def test_a_refused_trace_says_why_beside_what_was_known() -> None:
     lines = [
-        plain(line) for line in timeline_lines(trace_of(EVENT), "\x1b[2J no answer", signs.ASCII, width=78, height=40)
+        plain(line) for line in timeline_lines(trace_of(EVENT), "\x1b[2J no answer", symbols.ASCII, width=78, height=40)
     ]
     assert "\\x1b[2J no answer; trying again" in lines[0]
     assert any("on a majority of disks" in line for line in lines)
@@ -95,13 +94,13 @@ LOSS = LossView(
         (ROW, (), Health.OK, "Every acknowledged event is accounted for"),
         (replace(ROW, compared=False, read_to=50), (), Health.UNKNOWN, "Not compared yet: oslo-3/events; the last 40"),
         (replace(ROW, read=0, read_to=None), (), Health.UNKNOWN, "Not compared yet"),
-        (replace(ROW, restored=True, resent=50), (), Health.WARNING, "50 came again from a backup"),
+        (replace(ROW, restored=True, resent=50), (), Health.WARNING, "50 were sent again from a restored backup"),
         (replace(ROW, gaps=3), (), Health.DOWN, "3 acknowledged events are not accounted for: oslo-3/events"),
         (replace(ROW, gaps=1), (), Health.DOWN, "1 acknowledged event is not accounted for"),
         (replace(ROW, buffered=4), (), Health.DOWN, "6 acknowledged events are not accounted for"),
-        (replace(ROW, doubles=2), (), Health.DOWN, "None is missing, but 2 came twice"),
+        (replace(ROW, doubles=2), (), Health.DOWN, "No event is missing, but 2 are duplicates"),
         (replace(ROW, out_of_order=2), (), Health.DOWN, "2 out of order"),
-        (replace(ROW, lost=5), (LOSS,), Health.WARNING, "5 of them are written down as lost"),
+        (replace(ROW, lost=5), (LOSS,), Health.WARNING, "5 of them were reported as lost"),
         (replace(ROW, edge="\x1b[31m", gaps=1), (), Health.DOWN, "\\x1b[31m"),
     ],
 )
@@ -116,7 +115,7 @@ def test_the_verdict_says_it_in_words(
 def test_nothing_is_called_good_on_old_numbers() -> None:
     found = verdict([ROW], [], stale=True)
     assert found.health is Health.UNKNOWN
-    assert "last heard" in found.text
+    assert "at the last update" in found.text
     assert verdict([replace(ROW, gaps=1)], [], stale=True).health is Health.DOWN
 
 
@@ -133,7 +132,7 @@ def test_without_reports_there_is_no_verdict() -> None:
 
 def test_what_was_not_read_is_said() -> None:
     found = verdict([replace(ROW, read=0, read_from=None, read_to=None)], [], stale=False)
-    assert any("read none" in detail for detail in found.details)
+    assert any("not read any" in detail for detail in found.details)
 
 
 def test_an_outage_loses_nothing() -> None:
@@ -175,7 +174,7 @@ def test_headers_show_our_own_first_and_a_devices_copies_of_them_apart() -> None
 def test_a_record_that_no_edge_wrote_is_shown() -> None:
     bare = Event(stream="s", partition=0, offset=5, device="", event_time_ms=2**62, payload=b"")
     text = "\n".join(plain(line) for line in event_lines(bare))
-    assert "no edge wrote this record" in text
+    assert "not written by an edge" in text
     assert "ms since 1970" in text
 
 
@@ -194,18 +193,11 @@ def test_exported_rows_have_every_column_and_bytes_in_base64() -> None:
     assert rows[1][-2:] == (None, "/wA=")
 
 
-def test_numeric_paths_are_those_that_can_be_plotted() -> None:
-    value = parsed(b'{"a": 1, "b": "x", "c": {"d": [true, null, 2.5]}, "e": NaN, "f": 1e999}')
-    assert numeric_paths(value) == ["a", "c.d.0", "c.d.2"]
-    assert numeric_paths(parsed(b"21.5")) == ["."]
-    assert numeric_paths(parsed(b"not json")) == []
-
-
 def test_inks_are_told_apart_by_more_than_colour() -> None:
-    lines = timeline_lines(trace_of(EVENT, group_done=False), "", signs.ASCII, width=78, height=40)
-    signs_of = {piece.text for line in lines for piece in line if piece.ink in (Ink.GOOD, Ink.WARNING)}
-    assert f"{signs.ASCII.healths[Health.OK]} " in signs_of
-    assert f"{signs.ASCII.healths[Health.UNKNOWN]} " in signs_of
+    lines = timeline_lines(trace_of(EVENT, group_done=False), "", symbols.ASCII, width=78, height=40)
+    signs_of = {piece.text for line in lines for piece in line if piece.ink in (TextRole.GOOD, TextRole.WARNING)}
+    assert f"{symbols.ASCII.healths[Health.OK]} " in signs_of
+    assert f"{symbols.ASCII.healths[Health.UNKNOWN]} " in signs_of
 
 
 def test_a_tail_begins_with_the_busiest_stream_once_that_is_known() -> None:

@@ -1,1 +1,1 @@
-"""Events in the monitor: kept within bounds, filtered, compared, plotted, shown safely. No I/O, no Textual."""
+"""Buffers, filters, compares, plots and formats events. These modules use neither I/O nor Textual."""

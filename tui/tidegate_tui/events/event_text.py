@@ -1,4 +1,4 @@
-"""An event as text: on one line of a list, or in full."""
+"""Formats an event as one row of a list, or as its full metadata and headers."""
 
 from __future__ import annotations
 
@@ -6,23 +6,22 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from rich.cells import cell_len
-
 from tidegate.event import Event
+from tidegate_tui.events.fields import WHOLE_PAYLOAD, measurements_first, payload_fields, value_text
 from tidegate_tui.events.payload import one_line
 from tidegate_tui.events.timeline import time_of_day
-from tidegate_tui.text import Ink, Line, Piece, cut_line, fitted, safe_text
+from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
 
 # An event on one line of a list: which columns there is room for, and what stands in them.
 
 
 class Column(NamedTuple):
-    """A column, `width` cells wide."""
+    """Describes one column of the event list."""
 
     title: str
     width: int
-    ink: Ink
+    ink: TextRole
     text: Callable[[Event], str]
     keep_end: bool = False
     """Cut at the front: names of devices and topics differ at their ends."""
@@ -34,24 +33,23 @@ _GAP: Final = " "
 
 def columns_for(width: int) -> tuple[Column, ...]:
     """The columns before the payload, for a list of `width` cells."""
-    wide, wider = width >= 100, width >= 130
-    device, topic = (20, 30) if wider else (18, 24) if wide else (16, 22) if width >= 86 else (14, 15)
+    site, device, topic = (16, 20, 30) if width >= 130 else (12, 16, 24) if width >= 100 else (10, 13, 14)
     columns = [
-        Column("Time (UTC)", 12, Ink.MUTED, lambda event: time_of_day(event.event_time_ms)),
-        Column("Device", device, Ink.KEY, lambda event: event.device, keep_end=True),
-        Column("Topic", topic, Ink.PLAIN, lambda event: event.topic, keep_end=True),
+        Column("Time (UTC)", 12, TextRole.MUTED, lambda event: time_of_day(event.event_time_ms)),
+        Column("Site", site, TextRole.PLAIN, lambda event: event.edge, keep_end=True),
+        Column("Device", device, TextRole.KEY, lambda event: event.device, keep_end=True),
+        Column("Topic", topic, TextRole.PLAIN, lambda event: event.topic, keep_end=True),
     ]
-    if wider:
-        columns.insert(1, Column("EDGE", 12, Ink.PLAIN, lambda event: event.edge, keep_end=True))
-    if wide:
-        columns.insert(1, Column("At", 11, Ink.MUTED, lambda event: f"{event.partition}:{event.offset}", right=True))
+    if width >= 130:
+        columns.append(Column("Partition", 9, TextRole.MUTED, lambda event: str(event.partition), right=True))
+        columns.append(Column("Offset", 10, TextRole.MUTED, lambda event: str(event.offset), right=True))
     return tuple(columns)
 
 
 def header_line(columns: Sequence[Column]) -> Line:
     """The titles over the columns."""
     titles = [fitted(column.title, column.width, right=column.right) + _GAP for column in columns]
-    return (Piece("  " + "".join(titles) + "Payload", Ink.MUTED),)
+    return (Piece("  " + "".join(titles) + "Payload", TextRole.MUTED),)
 
 
 def row_line(event: Event, columns: Sequence[Column], width: int, *, ellipsis: str) -> Line:
@@ -63,25 +61,28 @@ def row_line(event: Event, columns: Sequence[Column], width: int, *, ellipsis: s
         left -= column.width + len(_GAP)
     if left <= 0:
         return tuple(pieces)
-    payload = one_line(event.payload, left + 1)
-    pieces.extend(cut_line(payload, left, ellipsis))
+    pieces.extend(cut_line(_payload_line(event, left + 1), left, ellipsis))
+    return tuple(pieces)
+
+
+def _payload_line(event: Event, chars_max: int) -> Line:
+    """Return the payload's fields with the measurements first, or else the payload's beginning."""
+    fields = payload_fields(event)
+    if not fields or WHOLE_PAYLOAD in fields:
+        return one_line(event.payload, chars_max)
+    pieces: list[Piece] = []
+    for path, value in measurements_first(fields).items():
+        name, text = f"{' ' if pieces else ''}{safe_text(path, 60)}=", value_text(value)
+        pieces += Piece(name, TextRole.MUTED), Piece(text)
+        chars_max -= len(name) + len(text)
+        if chars_max <= 0:
+            break
     return tuple(pieces)
 
 
 def _cell(column: Column, event: Event, ellipsis: str) -> str:
     text = safe_text(column.text(event), 200)
-    if column.keep_end and cell_len(text) > column.width:
-        return fitted(ellipsis + _end_of(text, column.width - 1), column.width)
-    return fitted(text, column.width, right=column.right, ellipsis=ellipsis)
-
-
-def _end_of(text: str, width: int) -> str:
-    """The last characters that fit into `width` cells."""
-    start = len(text)
-    left = width
-    while start > 0 and (left := left - cell_len(text[start - 1])) >= 0:
-        start -= 1
-    return text[start:]
+    return fitted(text, column.width, right=column.right, keep_end=column.keep_end, ellipsis=ellipsis)
 
 
 # One event in full, in lines: where it stands, its times, its headers.
@@ -104,13 +105,13 @@ def event_lines(event: Event) -> list[Line]:
             f"{safe_text(event.stream, _VALUE_CHARS_MAX)}  partition {event.partition}, offset {event.offset:,}",
             "",
         ),
-        ("sequence", sequence, "the edge's number for it in the stream"),
-        ("happened", full_time(event.event_time_ms), "the device's clock, or the edge's where it sent none"),
+        ("sequence", sequence, "assigned by the edge, per stream"),
+        ("time", full_time(event.event_time_ms), "the device's timestamp, or else the edge's"),
         ("received", full_time(event.receive_time_ms), "the edge's clock"),
     ]
     lines = [_fact(name, value, note) for name, value, note in facts if value]
     if not event.edge:
-        lines.append((Piece("no edge wrote this record: it is shown as it is", Ink.NOTE),))
+        lines.append((Piece("This record was not written by an edge.", TextRole.NOTE),))
     return lines + _header_lines(event)
 
 
@@ -125,26 +126,26 @@ def _header_lines(event: Event) -> list[Line]:
             others.append((key, value))
     if not others:
         return []
-    lines: list[Line] = [(), (Piece("headers (MQTT 5 user properties)", Ink.NOTE),)]
+    lines: list[Line] = [(), (Piece("headers (MQTT 5 user properties)", TextRole.NOTE),)]
     lines += [
-        (Piece(safe_text(key, 60), Ink.KEY), Piece(" = ", Ink.MUTED), _header_value(value))
+        (Piece(safe_text(key, 60), TextRole.KEY), Piece(" = ", TextRole.MUTED), _header_value(value))
         for key, value in others[:HEADERS_MAX]
     ]
     if len(others) > HEADERS_MAX:
-        lines.append((Piece(f"{len(others) - HEADERS_MAX:,} headers more", Ink.NOTE),))
+        lines.append((Piece(f"{len(others) - HEADERS_MAX:,} more headers", TextRole.NOTE),))
     return lines
 
 
 def _header_value(value: bytes | None) -> Piece:
     if value is None:
-        return Piece("null", Ink.WORD)
+        return Piece("null", TextRole.WORD)
     return Piece(
-        safe_text(value[: 4 * _VALUE_CHARS_MAX].decode(errors="backslashreplace"), _VALUE_CHARS_MAX), Ink.STRING
+        safe_text(value[: 4 * _VALUE_CHARS_MAX].decode(errors="backslashreplace"), _VALUE_CHARS_MAX), TextRole.STRING
     )
 
 
 def _fact(name: str, value: str, note: str) -> Line:
-    return (Piece(f"{name:<10}", Ink.KEY), Piece(value), Piece(f"  {note}" if note else "", Ink.NOTE))
+    return (Piece(f"{name:<10}", TextRole.KEY), Piece(value), Piece(f"  {note}" if note else "", TextRole.NOTE))
 
 
 def full_time(time_ms: int | None) -> str:

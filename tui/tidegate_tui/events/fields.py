@@ -1,25 +1,32 @@
-"""Fields of JSON payloads, by path (`temperature`, `a.b`, `list.0`), and which changed since the event before."""
+"""Turns payloads into fields that are named by their path, such as `temperature`, `a.b` or `list.0`."""
 
 from __future__ import annotations
 
 import json
-import math
-from collections import OrderedDict
-from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from tidegate.event import Event
-from tidegate_tui.text import Ink, Line, Piece, safe_text
+from tidegate_tui.text import safe_text
 
 PARSED_BYTES_MAX: Final = 64 * 1024
 """A larger payload has no fields here: reading it for each event would hold up the screen."""
 PATHS_MAX: Final = 200
+TEXT_CHARS_MAX: Final = 80
+"""The longest text that is shown as a value."""
+WHOLE_PAYLOAD: Final = "."
+"""The path of a payload that is a single value."""
 _LEVELS_MAX: Final = 8
+_METADATA: Final = frozenset(
+    {"boot", "device", "device_id", "deviceId", "id", "last_seen", "quantity", "seq", "sequence", "time", "Time",
+     "time_ms", "timestamp", "ts", "unit"}
+)  # fmt: skip
+"""Top-level fields that describe a message and not a measurement."""
+
+Value: TypeAlias = str | int | float | bool | None
 
 
 class _Missing:
-    """The field is not there (null is a value)."""
+    """Marks a field that is absent, as opposed to one that is null."""
 
     def __repr__(self) -> str:
         return "MISSING"
@@ -66,211 +73,58 @@ def number(value: Any) -> float | None:
     return None
 
 
-def numeric_paths(value: Any) -> list[str]:
-    """The paths of a payload's numbers, in the order they stand in; `.` for a payload that is one."""
-    if number(value) is not None:
-        return ["."]
-    found: list[str] = []
-    for path, _ in _leaves(value, (), number):
-        found.append(".".join(path))
-        if len(found) >= PATHS_MAX:
-            break
-    return found
+def payload_fields(event: Event) -> dict[str, Value]:
+    """Return the fields of an event's payload by path, in the order of the payload.
+
+    The sensor list, the plots and Tail's rows all get their fields here. A payload that is a single JSON value or a
+    short text has one field, `WHOLE_PAYLOAD`. A binary payload has none.
+    """
+    value = parsed(event.payload)
+    if value is MISSING:
+        text = _short_text(event.payload)
+        return {WHOLE_PAYLOAD: text} if text else {}
+    if not isinstance(value, (dict, list)):
+        return {WHOLE_PAYLOAD: value}
+    fields: dict[str, Value] = {}
+    _flatten(value, "", 1, fields)
+    return fields
 
 
-def _leaves(value: Any, path: tuple[str, ...], wanted: Any) -> Iterator[tuple[tuple[str, ...], Any]]:
-    if len(path) > _LEVELS_MAX:
-        return
-    if isinstance(value, dict):
-        for name, inner in value.items():
-            yield from _leaves(inner, (*path, name), wanted)
-    elif isinstance(value, list):
-        for index, inner in enumerate(value):
-            yield from _leaves(inner, (*path, str(index)), wanted)
-    elif wanted(value) is not None:
-        yield path, value
+def measurements(fields: dict[str, Value]) -> dict[str, Value]:
+    """Return the fields without timestamps, counters and names, unless the payload has nothing else."""
+    return {path: value for path, value in fields.items() if path not in _METADATA} or fields
 
 
-# What changed from one JSON payload of a device to its next.
-
-DEVICES_MAX: Final = 10_000
-"""Devices whose last payload is remembered; the least recently heard is forgotten first."""
-REMEMBERED_BYTES_MAX: Final = 16 * 1024 * 1024
-PAYLOAD_BYTES_MAX: Final = 64 * 1024
-"""A larger payload is not compared."""
-VALUES_MAX: Final = 1_000
-"""Values of one payload that are compared."""
-_COMPARED_LEVELS_MAX: Final = 16
-_VALUE_CHARS_MAX: Final = 120
-_PATH_CHARS_MAX: Final = 60
+def measurements_first(fields: dict[str, Value]) -> dict[str, Value]:
+    """Return all fields, with timestamps, counters and names at the end."""
+    return measurements(fields) | fields
 
 
-class LastPayloads:
-    """The last payload of each device, within bounds."""
-
-    def __init__(self, devices_max: int = DEVICES_MAX, bytes_max: int = REMEMBERED_BYTES_MAX) -> None:
-        self._devices_max = devices_max
-        self._bytes_max = bytes_max
-        self._payloads: OrderedDict[str, bytes] = OrderedDict()
-        self.held_bytes = 0
-
-    def __len__(self) -> int:
-        return len(self._payloads)
-
-    def exchange(self, event: Event) -> bytes | None:
-        """The payload that this device sent before, and remember this one; None: it is not known.
-
-        Events without a device (records with no key) have nothing before them.
-        """
-        device = event.device
-        if not device:
-            return None
-        payloads = self._payloads
-        before = payloads.get(device)
-        if len(event.payload) > PAYLOAD_BYTES_MAX:
-            if before is not None:
-                del payloads[device]
-                self.held_bytes -= len(before)
-            return before
-        payloads[device] = event.payload
-        if before is None:
-            self.held_bytes += len(event.payload)
-            self._forget()
-        else:
-            payloads.move_to_end(device)
-            self.held_bytes += len(event.payload) - len(before)
-            if self.held_bytes > self._bytes_max:
-                self._forget()
-        return before
-
-    def clear(self) -> None:
-        """Forget all of them."""
-        self._payloads.clear()
-        self.held_bytes = 0
-
-    def _forget(self) -> None:
-        while len(self._payloads) > self._devices_max or self.held_bytes > self._bytes_max:
-            _, payload = self._payloads.popitem(last=False)
-            self.held_bytes -= len(payload)
+def value_text(value: Value) -> str:
+    """Format a value briefly. The result is safe to draw."""
+    if isinstance(value, str):
+        return safe_text(value, TEXT_CHARS_MAX)
+    if isinstance(value, float):
+        return f"{value:.8g}"
+    return safe_text(json.dumps(value), TEXT_CHARS_MAX)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Change:
-    """One value that is not what it was; `MISSING` where it is not there."""
-
-    path: str
-    before: Any
-    after: Any
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Difference:
-    """What changed, and how much did not."""
-
-    changes: tuple[Change, ...]
-    same: int
-    """Values that are as they were."""
-    complete: bool
-    """False: the payloads have more values than are compared."""
+def _flatten(container: dict[str, Any] | list[Any], prefix: str, level: int, fields: dict[str, Value]) -> None:
+    for name, inner in container.items() if isinstance(container, dict) else enumerate(container):
+        if len(fields) >= PATHS_MAX:
+            return
+        path = f"{prefix}{name}"
+        if not isinstance(inner, (dict, list)):
+            fields[path] = inner
+        elif level < _LEVELS_MAX:
+            _flatten(inner, f"{path}.", level + 1, fields)
 
 
-def difference(before: bytes | None, after: bytes) -> Difference | str:
-    """What changed from one payload to the next, or why that can't be said."""
-    new = parsed(after)
-    if new is MISSING:
-        return "the payload is not JSON, or too large to be compared"
-    if before is None:
-        return "nothing was seen of this device before that it could be compared with"
-    old = parsed(before)
-    if old is MISSING:
-        return "the payload before it was not JSON"
-    old_values, old_complete = _values(old)
-    new_values, new_complete = _values(new)
-    changes: list[Change] = []
-    for path, value in new_values.items():
-        was = old_values.get(path, MISSING)
-        if was is MISSING or not _same(was, value):
-            changes.append(Change(path=path, before=was, after=value))
-    changes += [
-        Change(path=path, before=old_values[path], after=MISSING) for path in old_values if path not in new_values
-    ]
-    kept = len(new_values) - sum(change.after is not MISSING for change in changes)
-    return Difference(changes=tuple(changes), same=kept, complete=old_complete and new_complete)
-
-
-def difference_lines(result: Difference | str, *, arrow: str) -> list[Line]:
-    """The difference in lines: a sign (`+` new, `-` gone, `~` changed), the path, before and after."""
-    if isinstance(result, str):
-        return [(Piece(result, Ink.NOTE),)]
-    width = min(28, max((len(change.path) for change in result.changes), default=0))
-    lines = [_change_line(change, width, arrow) for change in result.changes]
-    if not result.changes:
-        lines.append((Piece("the same as the payload before it", Ink.NOTE),))
-    elif result.same:
-        lines.append(
-            (Piece(f"{result.same:,} {'value is' if result.same == 1 else 'values are'} as before", Ink.NOTE),)
-        )
-    if not result.complete:
-        lines.append((Piece(f"only the first {VALUES_MAX:,} values are compared", Ink.NOTE),))
-    return lines
-
-
-def _change_line(change: Change, width: int, arrow: str) -> Line:
-    path = safe_text(change.path, _PATH_CHARS_MAX).ljust(width)
-    if change.before is MISSING:
-        return (Piece("+ ", Ink.GOOD), Piece(path, Ink.KEY), Piece("  "), _value_piece(change.after, Ink.GOOD))
-    if change.after is MISSING:
-        return (Piece("- ", Ink.BAD), Piece(path, Ink.KEY), Piece("  "), _value_piece(change.before, Ink.BAD))
-    return (
-        Piece("~ ", Ink.WARNING),
-        Piece(path, Ink.KEY),
-        Piece("  "),
-        _value_piece(change.before, Ink.MUTED),
-        Piece(f" {arrow} ", Ink.MUTED),
-        _value_piece(change.after, Ink.STRONG),
-        *_step(change),
-    )
-
-
-def _step(change: Change) -> Line:
-    """How far a number moved."""
-    if isinstance(change.before, bool) or isinstance(change.after, bool):
-        return ()
-    before, after = number(change.before), number(change.after)
-    return () if before is None or after is None else (Piece(f"  ({after - before:+.6g})", Ink.NOTE),)
-
-
-def _value_piece(value: Any, ink: Ink) -> Piece:
-    if isinstance(value, (dict, list)):
-        return Piece("{}" if isinstance(value, dict) else "[]", ink)
+def _short_text(payload: bytes) -> str:
+    if len(payload) > TEXT_CHARS_MAX:
+        return ""
     try:
-        text = json.dumps(value, ensure_ascii=False)
-    except ValueError:  # Python writes no integer of more than 4,300 digits
-        text = "a very long number"
-    return Piece(safe_text(text, _VALUE_CHARS_MAX), ink)
-
-
-def _same(before: Any, after: Any) -> bool:
-    """Equal in JSON's sense: true is not 1, and a NaN is as the one before it."""
-    if isinstance(before, bool) is not isinstance(after, bool):
-        return False
-    if isinstance(before, float) and isinstance(after, float) and math.isnan(before):
-        return math.isnan(after)
-    return bool(before == after)
-
-
-def _values(root: Any) -> tuple[dict[str, Any], bool]:
-    """The values by their paths, empty containers too; False: there are more than are compared."""
-    values: dict[str, Any] = {}
-    waiting: list[tuple[str, Any, int]] = [("", root, 0)]
-    while waiting:
-        path, value, level = waiting.pop()
-        if len(values) >= VALUES_MAX:
-            return values, False
-        if isinstance(value, (dict, list)) and value and level < _COMPARED_LEVELS_MAX:
-            inner = value.items() if isinstance(value, dict) else enumerate(value)
-            below = [(f"{path}.{name}" if path else str(name), item, level + 1) for name, item in inner]
-            waiting.extend(reversed(below))
-        else:
-            values[path or "."] = value
-    return values, True
+        text = payload.decode().strip()
+    except UnicodeDecodeError:
+        return ""
+    return text if text.isprintable() else ""

@@ -1,4 +1,4 @@
-"""The filter line: what it may say, where it goes wrong, and which events it lets through.
+"""Parses the filter of the Tail screen, and matches events against it.
 
     filter     = term { ["and"] term }
     term       = "/" regular expression "/" | word | string            (payload or names contain it)
@@ -8,11 +8,10 @@
     name       = device | edge | topic | partition | offset | sequence | a payload's field: temperature, a.b, list.0;
                  a dot before it (.device) always means the payload's
 
-A string stands in double quotes, with backslash before a quote or a backslash in it.
+A string is written in double quotes. A backslash escapes a quote or a backslash in it.
 
-Regular expressions are RE2's: its time grows with the length of the text and never with its combinations, so that no
-pattern, and no payload made for one, can hold up the monitor. That costs look-around and back-references. The text
-searched is cut all the same: a payload of 10 MB is read in part.
+Regular expressions use RE2, which runs in linear time, so that no pattern or payload can block the monitor. RE2 has no
+look-around and no back-references. Only the beginning of a large payload is searched.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from tidegate_wire.mqtt.topics import check_topic_filter
 
 
 class FilterError(ConfigError):
-    """A filter line that can't be understood; `position` is the character (from 0) where that began."""
+    """Reports a filter that can't be parsed. `position` is the index of the character where the error begins."""
 
     def __init__(self, message: str, *, text: str, position: int, hint: str = "") -> None:
         super().__init__(message, hint=hint)
@@ -59,7 +58,7 @@ EXAMPLES: Final = 'temperature > 70 and topic = plant/+/temp,  status = "ok",  /
 
 
 class Operator(StrEnum):
-    """How a value is compared."""
+    """Names the comparison operators."""
 
     EQUAL = "="
     NOT_EQUAL = "!="
@@ -72,7 +71,7 @@ class Operator(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Value:
-    """What a name is compared with."""
+    """Holds the right side of a comparison."""
 
     text: str
     quoted: bool
@@ -82,7 +81,7 @@ class Value:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """`name operator value`."""
+    """Holds a term of the form `name operator value`."""
 
     name: str
     operator: Operator
@@ -92,7 +91,7 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contains:
-    """A word or a string alone."""
+    """Holds a term that is a single word or string."""
 
     text: str
     position: int
@@ -100,7 +99,7 @@ class Contains:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Matches:
-    """A regular expression alone."""
+    """Holds a term that is a regular expression."""
 
     pattern: str
     position: int
@@ -127,7 +126,9 @@ def parse(text: str) -> tuple[Term, ...]:
     """
     if len(text) > FILTER_CHARS_MAX:
         raise FilterError(
-            f"a filter of {len(text):,} characters; at most {FILTER_CHARS_MAX:,} are taken", text=text, position=0
+            f"the filter has {len(text):,} characters, but at most {FILTER_CHARS_MAX:,} are allowed",
+            text=text,
+            position=0,
         )
     return _Parser(text).terms()
 
@@ -156,7 +157,7 @@ class _Parser:
         start, self._position = self._position, word.end()
         self._skip_space()
         if self._at_end():
-            raise self._error("nothing stands after 'and'", start)
+            raise self._error("expected a term after 'and'", start)
 
     def _term(self) -> Term:
         start = self._position
@@ -167,17 +168,19 @@ class _Parser:
             return Contains(text=self._string(), position=start)
         name = _NAME.match(self._text, start)
         if name is None:
-            raise self._error(f"a name or a word should stand before {self._operator_here()!r}")
+            raise self._error(f"expected a name or a word before {self._operator_here()!r}")
         if name[0].lower() in ("and", "&&"):
-            raise self._error("a term should stand before 'and'")
+            raise self._error("expected a term before 'and'")
         if name[0].lower() in ("or", "||"):
-            raise self._error("'or' is not known here", hint="terms are joined with and; /one|other/ finds either")
+            raise self._error(
+                "'or' is not supported", hint="join terms with and, or use /one|other/ to find either word"
+            )
         self._position = name.end()
         self._skip_space()
         operator = _OPERATOR.match(self._text, self._position)
         if operator is None:
             if self._text.startswith("!", self._position):
-                raise self._error("'!' is no operator", hint="write != for 'is not'")
+                raise self._error("'!' is not an operator", hint="write != for 'is not'")
             return Contains(text=name[0], position=start)
         self._position = operator.end()
         self._skip_space()
@@ -187,7 +190,7 @@ class _Parser:
     def _value(self, name: str, operator: Operator) -> Value:
         start = self._position
         if self._at_end():
-            raise self._error(f"a value should stand after '{name} {operator}'")
+            raise self._error(f"expected a value after '{name} {operator}'")
         if self._text[start] == '"':
             return Value(text=self._string(), quoted=True, position=start)
         if operator is Operator.MATCHES and self._text[start] == "/":
@@ -195,7 +198,7 @@ class _Parser:
         word = _VALUE.match(self._text, start)
         assert word is not None, self._text[start:]
         if _OPERATOR.match(word[0]):
-            raise self._error(f"a value should stand after '{name} {operator}', not another operator")
+            raise self._error(f"expected a value after '{name} {operator}', not another operator")
         self._position = word.end()
         return Value(text=word[0], quoted=False, position=start)
 
@@ -269,10 +272,10 @@ _NUMBERS: Final[dict[str, Callable[[Event], int | None]]] = {
 
 
 class EventFilter:
-    """A filter line, made ready: all of its terms must hold.
+    """Matches events against a filter. All of its terms must hold.
 
     Raises:
-        FilterError: (when made) the line can't be understood; the error says where.
+        FilterError: The filter can't be parsed.
     """
 
     def __init__(self, text: str) -> None:
@@ -330,13 +333,13 @@ def topic_matches(pattern: list[str], topic: str) -> bool:
 
 
 def _contains(text: str) -> _Test:
-    """Case does not count; looked for in the device, the topic and the payload."""
+    """Case does not count; looked for in the site, the device, the topic and the payload."""
     wanted = text.lower()
     wanted_bytes = wanted.encode()
     is_ascii = wanted.isascii()
 
     def test(event: Event) -> bool:
-        if wanted in event.device.lower() or wanted in event.topic.lower():
+        if wanted in event.device.lower() or wanted in event.topic.lower() or wanted in event.edge.lower():
             return True
         payload = event.payload[:SEARCHED_BYTES_MAX]
         if is_ascii:
@@ -483,7 +486,7 @@ def _literal(value: Value) -> Any:
 def _only_equality(term: Comparison, text: str) -> None:
     if term.operator not in (Operator.EQUAL, Operator.NOT_EQUAL):
         raise FilterError(
-            f"{term.name} is compared with = or != or ~",
+            f"{term.name} can only be compared with =, != or ~",
             text=text,
             position=term.position,
             hint=f"{term.name} = {term.value.text}",

@@ -1,8 +1,7 @@
-"""A payload as lines that are safe to draw: JSON laid out, text, or a hex dump; never interpreted, always bounded.
+"""Formats a payload as indented JSON, text or a hex dump that is safe to draw.
 
-`examine` reads the text with `json` first, so the tokens always follow each other rightly: laying out can't fail.
-
-However large the payload is, only its first part is looked at: 10 MB take as long as a few hundred KiB.
+Only the first part of a large payload is formatted, so the cost is bounded. `examine` validates JSON first, so that
+formatting it can't fail.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from tidegate_tui.text import Ink, Line, Piece, safe_text
+from tidegate_tui.text import Line, Piece, TextRole, safe_text
 
 # Bytes that are no text: a hex dump, and a guess at what they are.
 
@@ -109,7 +108,12 @@ def _dump_line(chunk: bytes, start: int, per_line: int) -> Line:
     pairs = [f"{byte:02x}" for byte in chunk] + ["  "] * (per_line - len(chunk))
     groups = "  ".join(" ".join(pairs[first : first + 8]) for first in range(0, per_line, 8))
     text = "".join(chr(byte) if 0x20 <= byte < 0x7F else "." for byte in chunk)
-    return (Piece(f"{start:06x}  ", Ink.MUTED), Piece(groups, Ink.NUMBER), Piece("  "), Piece(text, Ink.STRING))
+    return (
+        Piece(f"{start:06x}  ", TextRole.MUTED),
+        Piece(groups, TextRole.NUMBER),
+        Piece("  "),
+        Piece(text, TextRole.STRING),
+    )
 
 
 # JSON laid out and coloured from its own characters, so that it shows what was sent: numbers as they were written,
@@ -129,7 +133,7 @@ _WORDS: Final = frozenset(("true", "false", "null", "NaN", "Infinity", "-Infinit
 
 
 class JsonFacts(NamedTuple):
-    """What a person should know of a JSON text beside its values."""
+    """Lists the oddities of a JSON text."""
 
     duplicate_keys: tuple[str, ...]
     beyond_standard: tuple[str, ...]
@@ -137,7 +141,7 @@ class JsonFacts(NamedTuple):
 
 
 class NotJsonError(ValueError):
-    """The text is not JSON, or nested deeper than can be read."""
+    """Reports text that is not JSON, or is nested too deeply."""
 
 
 def examine(text: str) -> JsonFacts:
@@ -160,27 +164,27 @@ def examine(text: str) -> JsonFacts:
     try:  # numbers are not needed, and Python refuses to make very long ones: their length does
         json.loads(text, object_pairs_hook=look_at_keys, parse_constant=note_word, parse_int=len, parse_float=len)
     except RecursionError as error:
-        raise NotJsonError("it is nested deeper than can be read") from error
+        raise NotJsonError("it is nested too deeply") from error
     except ValueError as error:
         raise NotJsonError(str(error)) from error
     return JsonFacts(tuple(duplicates), tuple(beyond))
 
 
-class LaidOut(NamedTuple):
-    """JSON as lines; `complete` is False where there were more than could be laid out."""
+class FormattedJson(NamedTuple):
+    """Holds formatted JSON. `complete` is False if lines were left out."""
 
     lines: list[Line]
     complete: bool
 
 
-def lay_out(text: str) -> LaidOut:
+def lay_out(text: str) -> FormattedJson:
     """A text that `examine` found to be JSON, a value a line."""
     layout = _Layout(_TOKEN.findall(text))
-    return LaidOut(layout.lines, layout.complete)
+    return FormattedJson(layout.lines, layout.complete)
 
 
 class _Layout:
-    """Walks over the tokens once; never recursive, however deep the values are nested."""
+    """Indents JSON tokens in one pass without recursion, so any depth is safe."""
 
     def __init__(self, tokens: Sequence[str]) -> None:
         self.lines: list[Line] = []
@@ -203,30 +207,30 @@ class _Layout:
             self._end_line()
             self._depth -= 1
             self._indent()
-            self._line.append(Piece(token, Ink.MUTED))
+            self._line.append(Piece(token, TextRole.MUTED))
         elif token == ",":
-            self._line.append(Piece(",", Ink.MUTED))
+            self._line.append(Piece(",", TextRole.MUTED))
             self._end_line()
             self._indent()
         elif token == ":":
-            self._line.append(Piece(": ", Ink.MUTED))
+            self._line.append(Piece(": ", TextRole.MUTED))
         else:
             is_key = position + 1 < len(self._tokens) and self._tokens[position + 1] == ":"
-            self._line.extend(_value(token, Ink.KEY if is_key else Ink.STRING))
+            self._line.extend(_value(token, TextRole.KEY if is_key else TextRole.STRING))
         return position + 1
 
     def _open(self, position: int) -> int:
         token = self._tokens[position]
         if self._tokens[position + 1] in ("}", "]"):
-            self._line.append(Piece(token + self._tokens[position + 1], Ink.MUTED))
+            self._line.append(Piece(token + self._tokens[position + 1], TextRole.MUTED))
             return position + 2
         if token == "[" and (end := self._end_of_row(position)) is not None:
             for inner in self._tokens[position:end]:
                 self._line.extend(
-                    (Piece(", " if inner == "," else inner, Ink.MUTED),) if inner in "[,]" else _value(inner)
+                    (Piece(", " if inner == "," else inner, TextRole.MUTED),) if inner in "[,]" else _value(inner)
                 )
             return end
-        self._line.append(Piece(token, Ink.MUTED))
+        self._line.append(Piece(token, TextRole.MUTED))
         self._end_line()
         self._depth += 1
         self._indent()
@@ -249,29 +253,29 @@ class _Layout:
         if levels:
             self._line.append(Piece("  " * levels))
         if self._depth > INDENT_LEVELS_MAX:
-            self._line.append(Piece(f"({self._depth}) ", Ink.NOTE))
+            self._line.append(Piece(f"({self._depth}) ", TextRole.NOTE))
 
     def _end_line(self) -> None:
         self.lines.append(tuple(self._line))
         self._line = []
 
 
-def _value(token: str, string_ink: Ink = Ink.STRING) -> tuple[Piece, ...]:
+def _value(token: str, string_ink: TextRole = TextRole.STRING) -> tuple[Piece, ...]:
     if not token.startswith('"'):
-        ink = Ink.WORD if token in _WORDS else Ink.NUMBER
+        ink = TextRole.WORD if token in _WORDS else TextRole.NUMBER
         return _cut(token, ink)
     if "\\" in token:
         token = json.dumps(json.loads(token), ensure_ascii=False)  # \u00b0 as the sign it means, quotes still escaped
     return _cut(token, string_ink)
 
 
-def _cut(text: str, ink: Ink) -> tuple[Piece, ...]:
+def _cut(text: str, ink: TextRole) -> tuple[Piece, ...]:
     if len(text) <= STRING_CHARS_MAX:
         return (Piece(safe_text(text, STRING_CHARS_MAX), ink),)
     more = len(text) - STRING_CHARS_MAX
     return (
         Piece(safe_text(text[:STRING_CHARS_MAX], STRING_CHARS_MAX), ink),
-        Piece(f" {more:,} characters more", Ink.NOTE),
+        Piece(f" {more:,} more characters", TextRole.NOTE),
     )
 
 
@@ -287,7 +291,7 @@ ONE_LINE_BYTES_MAX: Final = 512
 
 
 class PayloadKind(StrEnum):
-    """What a payload is."""
+    """Names the kinds of payload."""
 
     EMPTY = "empty"
     JSON = "JSON"
@@ -297,7 +301,7 @@ class PayloadKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PayloadText:
-    """A payload as it is shown."""
+    """Holds a formatted payload and notes about it."""
 
     kind: PayloadKind
     lines: tuple[Line, ...]
@@ -310,24 +314,24 @@ class PayloadText:
 def payload_text(payload: bytes, columns: int) -> PayloadText:
     """What to show of a payload in a view that is `columns` wide."""
     if not payload:
-        return PayloadText(kind=PayloadKind.EMPTY, lines=((Piece("no payload", Ink.NOTE),),))
+        return PayloadText(kind=PayloadKind.EMPTY, lines=((Piece("no payload", TextRole.NOTE),),))
     text = _text_of(payload)
     if text is None:
         return _binary(payload, columns)
     if len(payload) <= JSON_BYTES_MAX and text.lstrip()[:1] in _JSON_STARTS:
         return _json(payload, text)
-    notes = ("too large to be laid out as JSON",) if len(payload) > JSON_BYTES_MAX and text[:1] in ("{", "[") else ()
+    notes = ("too large to be formatted as JSON",) if len(payload) > JSON_BYTES_MAX and text[:1] in ("{", "[") else ()
     return _plain_text(payload, text, notes)
 
 
 def one_line(payload: bytes, chars_max: int) -> Line:
     """The beginning of a payload for one row of a list."""
     if not payload:
-        return (Piece("no payload", Ink.NOTE),)
+        return (Piece("no payload", TextRole.NOTE),)
     head = payload[:ONE_LINE_BYTES_MAX]
     text = _decoded(head, cut=len(payload) > len(head))
     if text is None:
-        return (Piece(f"{len(payload):,} B ", Ink.NOTE), Piece(head[:32].hex(" "), Ink.MUTED))
+        return (Piece(f"{len(payload):,} B ", TextRole.NOTE), Piece(head[:32].hex(" "), TextRole.MUTED))
     return (Piece(safe_text(text.strip("\r\n"), chars_max)),)
 
 
@@ -372,10 +376,10 @@ def _json(payload: bytes, text: str) -> PayloadText:
         looks_like_it = text.lstrip()[:1] in ("{", "[")
         return _plain_text(payload, text, (f"not JSON: {safe_text(str(error), 120)}",) if looks_like_it else ())
     laid_out = lay_out(text)
-    notes = [f"key {safe_text(key, 40)!r} is there more than once" for key in facts.duplicate_keys[:3]]
-    notes += [f"{word} is not JSON by the standard" for word in facts.beyond_standard]
+    notes = [f"key {safe_text(key, 40)!r} occurs more than once" for key in facts.duplicate_keys[:3]]
+    notes += [f"{word} is not standard JSON" for word in facts.beyond_standard]
     if not laid_out.complete:
-        notes.append(f"only the first {LINES_MAX:,} lines are laid out")
+        notes.append(f"only the first {LINES_MAX:,} lines are shown")
     return PayloadText(kind=PayloadKind.JSON, lines=tuple(laid_out.lines), notes=tuple(notes))
 
 
@@ -396,7 +400,7 @@ def _text_line(line: str) -> Line:
     if more <= 0:
         return (Piece(safe_text(text, TEXT_LINE_CHARS_MAX)),)
     head = safe_text(text[:TEXT_LINE_CHARS_MAX], TEXT_LINE_CHARS_MAX)
-    return (Piece(head), Piece(f" {more:,} characters more", Ink.NOTE))
+    return (Piece(head), Piece(f" {more:,} more characters", TextRole.NOTE))
 
 
 def _binary(payload: bytes, columns: int) -> PayloadText:

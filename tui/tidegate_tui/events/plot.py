@@ -1,177 +1,95 @@
-"""One numeric field over time: its values in a fixed number of slots, and their line in characters."""
+"""Draws lines of values over time with text characters: braille dots, or ASCII marks."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Final
 
-from tidegate.event import Event
 from tidegate_tui import units
-from tidegate_tui.events.fields import field, number, parsed, split_path
-from tidegate_tui.text import Ink, Line, Piece
+from tidegate_tui.events.series import Point
+from tidegate_tui.text import Line, Piece, TextRole
 
-# The values of one numeric field over time, in a fixed number of slots, however many events come.
-
-SLOTS_MAX: Final = 600
-"""Slots of time that are kept; a wide terminal draws about 400."""
-SLOT_WIDTHS_MS: Final = (100, 200, 1_000)
-"""Slots get wider as time goes on; at the last width the oldest go: ten minutes are seen."""
-
-
-@dataclass(slots=True)
-class Slot:
-    """What was measured within one slot of time."""
-
-    lowest: float
-    highest: float
-    last: float
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Point:
-    """A slot, for drawing."""
-
-    time_ms: int
-    lowest: float
-    highest: float
-    last: float
-
-
-class FieldSeries:
-    """One field, of one device or of all (`device` None).
-
-    The time is when the edge took the event in: one clock for all its devices, whose own may be anything. Records that
-    no edge wrote have their timestamp.
-    """
-
-    def __init__(self, path: str, device: str | None) -> None:
-        self.path = path
-        self.device = device
-        self.values = 0
-        """Values that were taken in."""
-        self.too_old = 0
-        """Values from before the time that is kept."""
-        self._names = split_path(path)
-        self._slots: dict[int, Slot] = {}
-        self._widths_ms = list(SLOT_WIDTHS_MS)
-        self._oldest: int | None = None
-        self._newest: int | None = None
-
-    def __len__(self) -> int:
-        return len(self._slots)
-
-    def add(self, event: Event) -> None:
-        """Take an event's value in; events of other devices, and without the field, are passed over."""
-        if self.device is not None and event.device != self.device:
-            return
-        value = number(field(parsed(event.payload), self._names))
-        if value is not None:
-            received_ms = event.receive_time_ms
-            self.add_value(event.event_time_ms if received_ms is None else received_ms, value)
-
-    def add_value(self, time_ms: int, value: float) -> None:
-        """Take a value in."""
-        place = time_ms // self._widths_ms[0]
-        if self._newest is not None and place <= self._newest - SLOTS_MAX:
-            self.too_old += 1
-            return
-        self.values += 1
-        slot = self._slots.get(place)
-        if slot is not None:
-            slot.lowest = min(slot.lowest, value)
-            slot.highest = max(slot.highest, value)
-            slot.last = value
-            return
-        self._slots[place] = Slot(value, value, value)
-        self._newest = place if self._newest is None else max(self._newest, place)
-        self._oldest = place if self._oldest is None else min(self._oldest, place)
-        self._fit()
-
-    def points(self) -> list[Point]:
-        """What was measured, oldest first."""
-        width_ms = self._widths_ms[0]
-        return [
-            Point(time_ms=place * width_ms, lowest=slot.lowest, highest=slot.highest, last=slot.last)
-            for place, slot in sorted(self._kept())
-        ]
-
-    def _kept(self) -> list[tuple[int, Slot]]:
-        if self._newest is None:
-            return []
-        beyond = self._newest - SLOTS_MAX
-        return [(place, slot) for place, slot in self._slots.items() if place > beyond]
-
-    def _fit(self) -> None:
-        """Widen the slots while that helps; then forget the oldest, many at a time."""
-        assert self._newest is not None
-        assert self._oldest is not None
-        while len(self._widths_ms) > 1 and self._oldest <= self._newest - SLOTS_MAX:
-            self._widen()
-        if len(self._slots) > 2 * SLOTS_MAX:
-            self._slots = dict(self._kept())
-            self._oldest = min(self._slots)
-
-    def _widen(self) -> None:
-        factor = self._widths_ms[1] // self._widths_ms[0]
-        merged: dict[int, Slot] = {}
-        for place, slot in sorted(self._slots.items()):
-            into = merged.get(place // factor)
-            if into is None:
-                merged[place // factor] = slot
-            else:
-                into.lowest = min(into.lowest, slot.lowest)
-                into.highest = max(into.highest, slot.highest)
-                into.last = slot.last
-        self._slots = merged
-        del self._widths_ms[0]
-        self._oldest, self._newest = min(merged), max(merged)
-
-
-# A line of values over time in characters: braille dots, two across and four down in each cell, or ASCII.
+LINE_ROLES: Final = (TextRole.NUMBER, TextRole.KEY, TextRole.BAD, TextRole.WORD, TextRole.PLAIN, TextRole.GOOD)
+"""The colours of a plot's lines, and so their highest number. Each line also ends in its number."""
+GAP_SLOTS: Final = 3.0
+"""Points that are further apart than this many usual distances are not joined, because nothing was measured there."""
 
 _BRAILLE_BASE: Final = 0x2800
 _BRAILLE_DOTS: Final = ((0x01, 0x08), (0x02, 0x10), (0x04, 0x20), (0x40, 0x80))
-"""The bit of each dot: by row from the top, then by column."""
-GAP_SLOTS: Final = 3.0
-"""Points further apart than this many usual distances are not joined: nothing was measured between them."""
+"""The bit of each dot in a cell: by row from the top, then by column."""
+_DATED_FROM_MS: Final = 12 * 3_600_000
+"""A time axis that spans this much shows dates."""
+_VALUE_MAX: Final = 1e300
+"""Larger values are drawn at this height, so that the distance between two values stays finite."""
 
 
-def plot_lines(points: Sequence[Point], width: int, height: int, *, ascii_only: bool) -> list[Line]:
-    """The plot in `height` lines of at most `width` cells: the highest and lowest value at the left, times below."""
-    if not points or width < 20 or height < 3:
-        return [(Piece("no numeric value yet", Ink.NOTE),)] if not points else []
-    low = min(point.lowest for point in points)
-    high = max(point.highest for point in points)
-    if low == high:
-        margin = abs(low) * 0.05 or 1.0
-        low, high = low - margin, high + margin
-    rows = height - 1
-    labels = _labels(low, high, rows)
+def plot_lines(
+    lines: Sequence[Sequence[Point]],
+    width: int,
+    height: int,
+    *,
+    ascii_only: bool,
+    span_ms: tuple[int, int] | None = None,
+    own_scales: bool = False,
+) -> list[Line]:
+    """Draw a plot in `height` rows of at most `width` cells, with values at the left and times below.
+
+    Args:
+        lines: The points of each line, oldest first.
+        width: The cells that are available.
+        height: The rows that are available.
+        ascii_only: Whether to draw without braille.
+        span_ms: The first and last time of the axis. By default the axis fits the points.
+        own_scales: Whether each line fills the height, for values of different units.
+    """
+    points = [point for line in lines for point in line]
+    if not points:
+        return [(Piece("There are no numeric values to plot yet.", TextRole.NOTE),)]
+    rows, shared = height - 1, _bounds(points)
+    if width < 20 or rows < 2:
+        return []
+    labels = ["max", *[""] * (rows - 2), "min"] if own_scales else _labels(*shared, rows)
     label_width = max(len(label) for label in labels)
-    columns = width - label_width - 2
-    canvas = (_AsciiCanvas if ascii_only else _BrailleCanvas)(columns, rows)
-    _draw(canvas, points, low, high)
-    axis = "|" if ascii_only else "┤"
-    side = "|" if ascii_only else "│"
-    lines: list[Line] = [
-        (
-            Piece(label.rjust(label_width), Ink.NOTE),
-            Piece(f" {axis if label else side}", Ink.MUTED),
-            Piece(text, Ink.NUMBER),
-        )
-        for label, text in zip(labels, canvas.texts(), strict=True)
+    columns = max(1, width - label_width - 2)
+    begin_ms, end_ms = span_ms or (min(point.time_ms for point in points), max(point.time_ms for point in points))
+    canvas = _Canvas(columns, rows, ascii_only=ascii_only, is_numbered=len(lines) > 1)
+    for index, line in enumerate(lines):
+        if line:
+            canvas.draw(index, line, (begin_ms, end_ms), _bounds(line) if own_scales else shared)
+    axis, side = ("|", "|") if ascii_only else ("┤", "│")
+    drawn: list[Line] = [
+        (Piece(label.rjust(label_width), TextRole.NOTE), Piece(f" {axis if label else side}", TextRole.MUTED), *row)
+        for label, row in zip(labels, canvas.rows(), strict=True)
     ]
-    begin, end = units.clock(points[0].time_ms), units.clock(points[-1].time_ms)
-    lines.append((Piece(" " * (label_width + 2) + begin + end.rjust(max(1, columns - len(begin))), Ink.NOTE),))
-    return lines
+    layout = "%b %d %H:%M" if end_ms - begin_ms >= _DATED_FROM_MS else "%H:%M:%S"
+    begin, end = units.utc(begin_ms, layout), f"{units.utc(end_ms, layout)} UTC"
+    drawn.append((Piece(" " * (label_width + 2) + begin + end.rjust(max(1, columns - len(begin))), TextRole.NOTE),))
+    return drawn
+
+
+def curve(values: Sequence[float], top: float, columns: int, rows: int, *, ascii_only: bool) -> list[str]:
+    """Draw evenly spaced values between 0 and `top` as one line without axes."""
+    canvas = _Canvas(columns, rows, ascii_only=ascii_only, is_numbered=False)
+    points = [Point(time_ms=index, lowest=value, highest=value, last=value) for index, value in enumerate(values)]
+    canvas.draw(0, points, (0, len(points) - 1), (0.0, top))
+    return ["".join(piece.text for piece in row) for row in canvas.rows()]
+
+
+def _bounds(points: Sequence[Point]) -> tuple[float, float]:
+    low, high = _finite(min(point.lowest for point in points)), _finite(max(point.highest for point in points))
+    margin = (abs(low) * 0.05 or 1.0) if low == high else 0.0
+    return low - margin, high + margin
+
+
+def _finite(value: float) -> float:
+    return max(-_VALUE_MAX, min(_VALUE_MAX, value))
 
 
 def _labels(low: float, high: float, rows: int) -> list[str]:
-    """Values beside the first, the middle and the last row."""
-    digits = max(0, min(6, 2 - math.floor(math.log10(high - low)))) if high > low else 2
+    """Return the values that stand beside the first, the middle and the last row."""
+    digits = max(0, min(6, 2 - math.floor(math.log10(high - low))))
     labels = [""] * rows
     labels[0], labels[-1] = _label(high, digits), _label(low, digits)
     if rows >= 7:
@@ -183,68 +101,75 @@ def _label(value: float, digits: int) -> str:
     return f"{value:.4g}" if abs(value) >= 1e7 else f"{value:,.{digits}f}"
 
 
-class _BrailleCanvas:
-    """Dots in cells of two by four."""
+class _Canvas:
+    """Holds the dots of a plot. A braille cell has two by four dots, and an ASCII cell has one."""
 
-    across, down = 2, 4
+    def __init__(self, columns: int, rows: int, *, ascii_only: bool, is_numbered: bool) -> None:
+        self._ascii_only = ascii_only
+        self._is_numbered = is_numbered
+        self._across, self._down = (1, 1) if ascii_only else (2, 4)
+        self._columns, self._rows = columns, rows
+        self._dots: dict[tuple[int, int], tuple[int, int]] = {}
+        """By row and column: the cell's dots, and the line that drew there last."""
+        self._line_ends: dict[tuple[int, int], int] = {}
 
-    def __init__(self, columns: int, rows: int) -> None:
-        self.width, self.height = columns * self.across, rows * self.down
-        self._cells = [[0] * columns for _ in range(rows)]
+    def draw(self, line: int, points: Sequence[Point], span_ms: tuple[int, int], bounds: tuple[float, float]) -> None:
+        """Draw one line, with the range between the lowest and highest value of each point."""
+        (begin_ms, end_ms), (low, high) = span_ms, bounds
+        x_max, y_max = self._columns * self._across - 1, self._rows * self._down - 1
 
-    def dot(self, x: int, y: int) -> None:
-        self._cells[y >> 2][x >> 1] |= _BRAILLE_DOTS[y & 3][x & 1]
+        def y_of(value: float) -> int:
+            return min(y_max, max(0, round((high - _finite(value)) / (high - low) * y_max)))
 
-    def texts(self) -> list[str]:
-        return ["".join(chr(_BRAILLE_BASE + cell) if cell else " " for cell in row) for row in self._cells]
+        gap_ms = _usual_distance_ms(points) * GAP_SLOTS
+        x = y = 0
+        before_ms: int | None = None
+        for point in points:
+            before = x, y
+            x, y = min(x_max, max(0, (point.time_ms - begin_ms) * x_max // max(1, end_ms - begin_ms))), y_of(point.last)
+            for between in range(y_of(point.highest), y_of(point.lowest) + 1):
+                self._dot(line, x, between)
+            if before_ms is not None and point.time_ms - before_ms <= gap_ms:
+                self._join(line, before, (x, y))
+            before_ms = point.time_ms
+        if self._is_numbered:
+            cell = y // self._down, x // self._across
+            while cell in self._line_ends:  # two lines end in one cell
+                cell = cell[0], cell[1] - 1
+            self._line_ends[cell] = line
 
+    def rows(self) -> list[Line]:
+        """Return the rows from the top, in the colours of the lines."""
+        return [
+            tuple(
+                Piece("".join(char for char, _ in run), LINE_ROLES[line])
+                for line, run in groupby((self._cell(row, x) for x in range(self._columns)), key=lambda cell: cell[1])
+            )
+            for row in range(self._rows)
+        ]
 
-class _AsciiCanvas:
-    """One mark a cell."""
+    def _cell(self, row: int, column: int) -> tuple[str, int]:
+        if (ending := self._line_ends.get((row, column))) is not None:
+            return str(ending + 1), ending
+        dots, line = self._dots.get((row, column), (0, 0))
+        if not dots:
+            return " ", 0
+        if self._ascii_only:
+            return str(line + 1) if self._is_numbered else "*", line
+        return chr(_BRAILLE_BASE + dots), line
 
-    across, down = 1, 1
+    def _dot(self, line: int, x: int, y: int) -> None:
+        cell = y // self._down, x // self._across
+        dots, _ = self._dots.get(cell, (0, 0))
+        self._dots[cell] = dots | _BRAILLE_DOTS[y % self._down][x % self._across], line
 
-    def __init__(self, columns: int, rows: int) -> None:
-        self.width, self.height = columns, rows
-        self._cells = [[" "] * columns for _ in range(rows)]
-
-    def dot(self, x: int, y: int) -> None:
-        self._cells[y][x] = "*"
-
-    def texts(self) -> list[str]:
-        return ["".join(row) for row in self._cells]
-
-
-def _draw(canvas: _BrailleCanvas | _AsciiCanvas, points: Sequence[Point], low: float, high: float) -> None:
-    begin_ms = points[0].time_ms
-    span_ms = max(1, points[-1].time_ms - begin_ms)
-    gap_ms = _usual_distance_ms(points) * GAP_SLOTS
-    before: tuple[int, int] | None = None
-    before_ms = begin_ms
-    for point in points:
-        x = (point.time_ms - begin_ms) * (canvas.width - 1) // span_ms
-        top, bottom = _y(point.highest, low, high, canvas.height), _y(point.lowest, low, high, canvas.height)
-        for y in range(top, bottom + 1):
-            canvas.dot(x, y)
-        here = (x, _y(point.last, low, high, canvas.height))
-        if before is not None and point.time_ms - before_ms <= gap_ms:
-            _join(canvas, before, here)
-        before, before_ms = here, point.time_ms
-
-
-def _y(value: float, low: float, high: float, height: int) -> int:
-    return min(height - 1, max(0, round((high - value) / (high - low) * (height - 1))))
+    def _join(self, line: int, start: tuple[int, int], end: tuple[int, int]) -> None:
+        across, down = end[0] - start[0], end[1] - start[1]
+        steps = max(abs(across), abs(down))
+        for step in range(1, steps):
+            self._dot(line, start[0] + round(across * step / steps), start[1] + round(down * step / steps))
 
 
 def _usual_distance_ms(points: Sequence[Point]) -> float:
     distances = sorted(later.time_ms - earlier.time_ms for earlier, later in pairwise(points))
     return distances[len(distances) * 3 // 4] if distances else 1.0
-
-
-def _join(canvas: _BrailleCanvas | _AsciiCanvas, start: tuple[int, int], end: tuple[int, int]) -> None:
-    """A straight line of dots."""
-    steps = max(abs(end[0] - start[0]), abs(end[1] - start[1]))
-    for step in range(1, steps):
-        x = start[0] + round((end[0] - start[0]) * step / steps)
-        y = start[1] + round((end[1] - start[1]) * step / steps)
-        canvas.dot(x, y)

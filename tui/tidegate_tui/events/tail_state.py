@@ -1,4 +1,4 @@
-"""What a tail has seen, keeps and shows: the newest events, those that pass the filter, and the counts of both."""
+"""Holds the state of the Tail screen: the newest events, those that match the filter, and their counts."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from tidegate.event import Event
-from tidegate_tui.events.fields import LastPayloads
+from tidegate_tui.events.difference import LastPayloads
 from tidegate_tui.events.filter import EventFilter
-from tidegate_tui.events.plot import FieldSeries
+from tidegate_tui.events.series import SensorSeries
 
 # The last events of a tail, within bounds of number and bytes.
 
@@ -24,7 +24,7 @@ _HEADERS_COUNTED: Final = 5
 
 
 class Row(NamedTuple):
-    """An event in the buffer."""
+    """Holds an event in the buffer, with the previous payload of its device."""
 
     number: int
     """Counted from 1 as they came; never used again while the tail runs."""
@@ -43,7 +43,7 @@ class Row(NamedTuple):
 
 
 class EventBuffer:
-    """A ring of rows: a new one lets the oldest go when there is no more room."""
+    """Keeps the newest rows, within limits on their number and size."""
 
     def __init__(self, events_max: int = EVENTS_MAX, bytes_max: int = BYTES_MAX) -> None:
         assert events_max > 0, events_max
@@ -93,8 +93,10 @@ class EventBuffer:
 
 
 class TailState:
-    """One tail. Two buffers of the same bounds: the newest events, and the newest ones that pass the filter, so that a
-    rare match stays while thousands of others pass, and an ended filter shows at once what came last.
+    """Keeps two buffers: the newest events, and the newest events that match the filter.
+
+    A rare match thus stays visible while thousands of other events pass, and clearing the filter shows the newest
+    events at once.
     """
 
     def __init__(self, events_max: int = EVENTS_MAX, bytes_max: int = BYTES_MAX) -> None:
@@ -104,7 +106,7 @@ class TailState:
         self._held: list[Row] | None = None
         self._let_go_before = 0
         self.filter = EventFilter("")
-        self.series: FieldSeries | None = None
+        self.series: SensorSeries | None = None
         self.seen = 0
         """Events that came since the tail began."""
         self.matching = 0
@@ -185,7 +187,7 @@ class TailState:
         self._held = None
         self.came_while_frozen = 0
 
-    def plot(self, series: FieldSeries | None) -> None:
+    def plot(self, series: SensorSeries | None) -> None:
         """Collect the values of a field, from what is kept on; None: no more."""
         self.series = series
         if series is not None:

@@ -1,4 +1,4 @@
-"""A trace as a timeline: each station with its time, and how long it took since the one before by the same clock."""
+"""Formats a trace as a timeline, with the duration between steps that used the same clock."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Final
 
 from tidegate_tui import units
 from tidegate_tui.model import Health, Trace, TraceStep
-from tidegate_tui.signs import Signs
-from tidegate_tui.text import Ink, Line, Piece, cut_line, fitted, safe_text
+from tidegate_tui.symbols import Symbols
+from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
 
 CLOCKS_DIFFER: Final = "(clocks differ)"
 CLOCK_WENT_BACK: Final = "(clock set back)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Station:
-    """One step, ready to be drawn."""
+class TimelineStep:
+    """Holds one step of a trace with its formatted times."""
 
     step: TraceStep
     time: str
@@ -30,7 +30,7 @@ class Station:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockSpan:
-    """From the first to the last step that one clock timed."""
+    """Holds the duration between the first and the last step that one clock timed."""
 
     clock: str
     begin: str
@@ -38,13 +38,13 @@ class ClockSpan:
     duration_ms: int
 
 
-def stations(trace: Trace) -> tuple[Station, ...]:
+def stations(trace: Trace) -> tuple[TimelineStep, ...]:
     """The steps in their order. Times of different clocks are never subtracted."""
-    found: list[Station] = []
+    found: list[TimelineStep] = []
     before: TraceStep | None = None
     for step in trace.steps:
         words, duration_ms = _since(before, step)
-        found.append(Station(step=step, time=time_of_day(step.at_ms), since_before=words, duration_ms=duration_ms))
+        found.append(TimelineStep(step=step, time=time_of_day(step.at_ms), since_before=words, duration_ms=duration_ms))
         if step.at_ms is not None:
             before = step
     return tuple(found)
@@ -102,66 +102,71 @@ _CLOCK_WIDTH: Final = 7
 _HOP_WIDTH_MAX: Final = 24
 _SINCE_WIDTH: Final = 15
 _NOT_KNOWN: Final = "unknown"
-_OUTSTANDING: Final = "outstanding"
+_OUTSTANDING: Final = "pending"
 
 
-def timeline_lines(trace: Trace | None, refusal: str, signs: Signs, *, width: int, height: int) -> list[Line]:
+def timeline_lines(trace: Trace | None, refusal: str, symbols: Symbols, *, width: int, height: int) -> list[Line]:
     """The timeline, each line cut at `width`; where `height` is too low for lines between stations it is closer."""
     lines: list[Line] = []
     if refusal:
-        warning = signs.healths[Health.WARNING]
-        lines += [(Piece(f"{warning} {safe_text(refusal, 300)}; trying again", Ink.WARNING),), ()]
+        warning = symbols.healths[Health.WARNING]
+        lines += [(Piece(f"{warning} {safe_text(refusal, 300)}; trying again", TextRole.WARNING),), ()]
     if trace is None:
-        return lines or [(Piece("reading its way", Ink.NOTE),)]
+        return lines or [(Piece("Reading the trace ...", TextRole.NOTE),)]
     found = stations(trace)
     ending = _summary(trace)
     roomy = 2 * len(found) + len(ending) + len(lines) <= height
     hop_width = min(_HOP_WIDTH_MAX, max((len(station.step.hop) for station in found), default=0))
     for place, station in enumerate(found):
         if place and roomy:
-            lines.append(_between(station, signs))
-        lines.append(cut_line(_station(station, signs, hop_width, roomy=roomy), width, signs.ellipsis))
+            lines.append(_between(station, symbols))
+        lines.append(cut_line(_station(station, symbols, hop_width, roomy=roomy), width, symbols.ellipsis))
     return [*lines, (), *ending]
 
 
-def _station(station: Station, signs: Signs, hop_width: int, *, roomy: bool) -> Line:
+def _station(station: TimelineStep, symbols: Symbols, hop_width: int, *, roomy: bool) -> Line:
     step = station.step
     time = station.time or (_NOT_KNOWN if step.done else _OUTSTANDING)
-    time_ink = Ink.PLAIN if station.time else Ink.NOTE if step.done else Ink.WARNING
+    time_ink = TextRole.PLAIN if station.time else TextRole.NOTE if step.done else TextRole.WARNING
     pieces = [
         Piece(f"{time:>{_TIME_WIDTH}} ", time_ink),
-        Piece(fitted(safe_text(step.clock, 40) if station.time else "", _CLOCK_WIDTH) + " ", Ink.MUTED),
-        Piece(f"{signs.healths[Health.OK if step.done else Health.UNKNOWN]} ", Ink.GOOD if step.done else Ink.WARNING),
-        Piece(fitted(safe_text(step.hop, 80), hop_width, ellipsis=signs.ellipsis) + " ", Ink.KEY),
+        Piece(fitted(safe_text(step.clock, 40) if station.time else "", _CLOCK_WIDTH) + " ", TextRole.MUTED),
+        Piece(
+            f"{symbols.healths[Health.OK if step.done else Health.UNKNOWN]} ",
+            TextRole.GOOD if step.done else TextRole.WARNING,
+        ),
+        Piece(fitted(safe_text(step.hop, 80), hop_width, ellipsis=symbols.ellipsis) + " ", TextRole.KEY),
     ]
     if not roomy:
         pieces.append(Piece(f"{station.since_before:<{_SINCE_WIDTH}} ", _since_ink(station)))
     what = step.detail if step.detail and not step.done and not roomy else step.what  # why it is still to come
-    pieces.append(Piece(safe_text(what, 80), Ink.PLAIN if step.done else Ink.WARNING))
+    pieces.append(Piece(safe_text(what, 80), TextRole.PLAIN if step.done else TextRole.WARNING))
     if step.detail and what is not step.detail:
-        pieces.append(Piece(f"  {safe_text(step.detail, 200)}", Ink.NOTE))
+        pieces.append(Piece(f"  {safe_text(step.detail, 200)}", TextRole.NOTE))
     return tuple(pieces)
 
 
-def _between(station: Station, signs: Signs) -> Line:
-    side = "|" if signs.ascii_only else "│"
+def _between(station: TimelineStep, symbols: Symbols) -> Line:
+    side = "|" if symbols.ascii_only else "│"
     indent = " " * (_TIME_WIDTH + _CLOCK_WIDTH + 2)
-    return (Piece(f"{indent}{side} ", Ink.MUTED), Piece(station.since_before, _since_ink(station)))
+    return (Piece(f"{indent}{side} ", TextRole.MUTED), Piece(station.since_before, _since_ink(station)))
 
 
-def _since_ink(station: Station) -> Ink:
-    return Ink.NOTE if station.duration_ms is None else Ink.STRONG
+def _since_ink(station: TimelineStep) -> TextRole:
+    return TextRole.NOTE if station.duration_ms is None else TextRole.STRONG
 
 
 def _summary(trace: Trace) -> list[Line]:
     lines: list[Line] = []
     for span in clock_spans(trace):
         words = safe_text(f"from {span.begin} to {span.end}, by the clock of the {span.clock}", 200)
-        lines.append((Piece(f"{duration(span.duration_ms):>{_TIME_WIDTH}} ", Ink.STRONG), Piece(words, Ink.NOTE)))
+        lines.append(
+            (Piece(f"{duration(span.duration_ms):>{_TIME_WIDTH}} ", TextRole.STRONG), Piece(words, TextRole.NOTE))
+        )
     waiting = outstanding(trace)
     if waiting:
         steps = "step is" if waiting == 1 else "steps are"
-        lines.append((Piece(f"{waiting} {steps} outstanding; read anew while you look", Ink.WARNING),))
+        lines.append((Piece(f"{waiting} {steps} pending. The trace refreshes automatically.", TextRole.WARNING),))
     else:
-        lines.append((Piece("all of its way is done", Ink.GOOD),))
+        lines.append((Piece("All steps are complete.", TextRole.GOOD),))
     return lines

@@ -1,20 +1,22 @@
-"""Reads a cluster through the Kafka protocol and the `tidegate.*` streams, and makes a `Picture` of it.
+"""Reads a cluster through the Kafka protocol and the `tidegate.*` streams, and builds a `Snapshot` of it.
 
-Without I/O, clocks given in:
+These modules do no I/O:
 
-    reports.py edges.py     what edges and bridges say, and the views of it
-    cluster.py groups.py    what the cluster answers, and the views of it
-    rates.py                counters to rates and histories
-    integrity.py            gaps, doubles and disorder in what was read
-    alerts.py               what a person should know
-    world.py                all of it, and the picture
+    reports.py edges.py     decode and track the status reports of edges and bridges
+    cluster.py groups.py    track streams, nodes and consumer groups
+    commands.py             tracks commands and their outcomes
+    integrity.py            finds gaps, duplicates and events out of order
+    watches.py              decides which edges to ask for frequent reports
+    rates.py hops.py        compute rates and the sums of the overview
+    alerts.py               derives the alerts
+    state.py                combines all of it into a snapshot
 
-And around them:
+These modules talk to the cluster:
 
-    poller.py               asks the cluster, each subject at its own pace
-    readers.py tracing.py   read the gateway's own streams, a tail, one event's way
-    auditor.py              reads everything, in a thread
-    kafka_feed.py           `KafkaFeed`, which runs them
+    poller.py               polls metadata, offsets, groups and disks
+    readers.py tracing.py   follow streams, and trace one event
+    auditor.py              reads all events for the integrity check, in a thread
+    kafka_feed.py           runs the others
 """
 
 from __future__ import annotations

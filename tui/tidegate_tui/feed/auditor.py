@@ -1,8 +1,8 @@
-"""Reads every stream of devices' events in a thread of its own, and keeps the books of `integrity`.
+"""Reads all streams of device events in a separate thread, and passes their sequence numbers to `integrity`.
 
-In a thread, because looking at each event of a busy cluster would hold up the event loop that draws. The thread takes
-at most half of the time, so that a long read from the beginning leaves the interpreter to others; the books belong to
-it alone, and what it finds is handed over about twice a second.
+Checking every event of a busy cluster on the event loop would block drawing. The thread sleeps as long as it works, so
+that it leaves the interpreter to the screens. Only the thread touches the integrity state. It hands over its findings
+about twice a second.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Topic
 from tidegate.kafka_admin import Place
 from tidegate.kafka_settings import login_settings
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_tui.feed.cluster import StreamBook
-from tidegate_tui.feed.integrity import Audited, Integrity
+from tidegate_tui.feed.cluster import StreamTracker
+from tidegate_tui.feed.integrity import AuditResult, Integrity
 from tidegate_tui.model import TailFrom
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE
 from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
@@ -36,9 +36,9 @@ GONE_AFTER_S: Final = 60.0
 
 
 class AuditScope:
-    """Knows what is read already."""
+    """Decides which partitions the audit reads and from which offsets, as streams come and go."""
 
-    def __init__(self, streams: StreamBook, start: TailFrom) -> None:
+    def __init__(self, streams: StreamTracker, start: TailFrom) -> None:
         self._streams = streams
         self._start = start
         self._followed: dict[str, set[int]] = {}
@@ -86,6 +86,8 @@ BATCH_EVENTS_MAX: Final = 500
 """Looked at in one go: some 5 ms, as long as Python lets a thread run before another's turn."""
 
 HAND_OVER_S: Final = 0.5
+HAND_OVER_CPU_SHARE: Final = 0.05
+"""With thousands of edges, the findings are handed over less often."""
 POLL_S: Final = 0.2
 
 BUFFERED_KBYTES_MAX: Final = 8 * 1024
@@ -96,12 +98,12 @@ PARTITION_FETCH_BYTES_MAX: Final = 256 * 1024
 _OFFSETS_TIMEOUT_S: Final = 2.0
 _DIGITS_MAX: Final = 19
 
-Found = Callable[[tuple[Audited, ...]], None]
+Found = Callable[[tuple[AuditResult, ...]], None]
 _Command = Callable[["_Audit"], None]
 
 
 class Auditor:
-    """The event loop's side; `found` is called on it."""
+    """Controls the audit's thread from the event loop, and calls `found` on that loop."""
 
     def __init__(self, core: str, found: Found, *, login: Login | None = None) -> None:
         self._core = core
@@ -132,7 +134,7 @@ class Auditor:
         """Read until cancelled."""
         loop = asyncio.get_running_loop()
 
-        def hand_over(findings: tuple[Audited, ...]) -> None:
+        def hand_over(findings: tuple[AuditResult, ...]) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed: the monitor ends
                 loop.call_soon_threadsafe(self._found, findings)
 
@@ -148,7 +150,7 @@ class Auditor:
 
 
 class _Audit:
-    """The thread's side."""
+    """Does the reading and checking, in the audit's thread."""
 
     def __init__(
         self,
@@ -189,7 +191,7 @@ class _Audit:
         )
 
     def run(self) -> None:
-        handed_over_s = 0.0
+        hand_over_at_s = 0.0
         try:
             while not self._stop.is_set():
                 self._obey()
@@ -197,10 +199,11 @@ class _Audit:
                 began_s = time.monotonic()
                 self._look_at(messages)
                 now_s = time.monotonic()
-                if now_s - handed_over_s >= HAND_OVER_S:
-                    handed_over_s = now_s
+                if now_s >= hand_over_at_s:
+                    began_cpu_s = time.thread_time()
                     self.integrity.settle(now_s)
                     self._hand_over(self.integrity.findings())
+                    hand_over_at_s = now_s + max(HAND_OVER_S, (time.thread_time() - began_cpu_s) / HAND_OVER_CPU_SHARE)
                     self._resume_displaced()
                 self._stop.wait(now_s - began_s)
         finally:

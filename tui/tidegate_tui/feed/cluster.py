@@ -1,4 +1,4 @@
-"""Streams, partitions, elections and nodes, from what the cluster answers. Without I/O: the clock is given in."""
+"""Tracks streams, partitions, elections and nodes from the cluster's responses. It does no I/O."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ ELECTIONS_MAX: Final = 200
 """That are kept; a node's death is one for each partition that it led."""
 
 
-class ElectionWatch:
-    """Knows who led each partition when it was looked at last."""
+class ElectionDetector:
+    """Detects elections by comparing each partition's leader and epoch with the previous ones."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, int], tuple[int, int | None]] = {}
@@ -80,13 +80,13 @@ class _Stream:
     view: StreamView | None = None
 
 
-class StreamBook:
-    """All streams; give it answers, take views."""
+class StreamTracker:
+    """Tracks the partitions, offsets, sizes and rates of all streams."""
 
     def __init__(self) -> None:
         self._streams: dict[str, _Stream] = {}
         self._views: tuple[StreamView, ...] | None = None
-        self.elections = ElectionWatch()
+        self.elections = ElectionDetector()
 
     def describe(self, cluster: ClusterInfo, now_ms: int) -> None:
         """A Metadata answer."""
@@ -275,8 +275,8 @@ class _Node:
     damage: tuple[Damage, ...] = ()
 
 
-class NodeBook:
-    """All nodes; give it answers, take views."""
+class NodeTracker:
+    """Tracks the reachability, latency and disk of all nodes."""
 
     def __init__(self) -> None:
         self._nodes: dict[int, _Node] = {}

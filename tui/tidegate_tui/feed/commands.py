@@ -1,6 +1,6 @@
-"""What is on its way down, and how it ended. Without I/O.
+"""Tracks pending commands and their outcomes. It does no I/O.
 
-Commands and outcomes are in different streams, and come in any order, and more than once.
+Commands and outcomes are in different streams, so they can arrive in any order, and more than once.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ def is_of_commands(stream: str) -> bool:
     return stream in (COMMANDS_STREAM, OUTCOMES_STREAM) or stream.startswith(f"{COMMANDS_STREAM}.")
 
 
-class CommandBook:
-    """Give it records, take views."""
+class CommandTracker:
+    """Joins the records of commands with their outcomes."""
 
     def __init__(self) -> None:
         self.has_overflowed = False

@@ -1,26 +1,38 @@
-"""Edges, from what they report. Without I/O.
+"""Tracks the edges from their status reports. It does no I/O.
 
-Rates are differences between two reports of an edge, by its own clock: the reports may be read all at once. An edge
-that died leaves a last will, which says nothing but that: its last own report is shown beside it.
+A rate is the difference between two reports by the edge's own clock, so old reports can be read all at once. The last
+will of an edge holds no figures, so the figures of its last full report are shown with it.
 
-Edges keep quiet unless somebody looks, so an old report means nothing by itself. An edge is silent when the report that
-it promised is overdue, or when it does not answer the monitor's request for reports.
+An edge reports rarely unless it is watched, so an old report is not a problem by itself. An edge is silent when the
+report that it promised is overdue, or when it does not answer the monitor's request for reports.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from typing import Final
 
+from tidegate.complete_times import CompleteTimes
 from tidegate_tui.feed.rates import CounterRate
 from tidegate_tui.feed.reports import EdgeReport
-from tidegate_tui.model import SEVERITY, DeviceView, EdgeStreamView, EdgeView, Health, Trouble
+from tidegate_tui.model import (
+    BACKLOG_EVENTS_MIN,
+    SEVERITY,
+    WEAR_KNOWN_AFTER_MS,
+    DeviceView,
+    EdgeProblem,
+    EdgeStreamView,
+    EdgeView,
+    Health,
+)
 from tidegate_tui.units import clock, count, size, span, when
 from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport
 
-EDGES_MAX: Final = 10_000
-"""As many as a bridge holds presences of; whoever comes later is not shown."""
+EDGES_MAX: Final = 20_000
+"""Edges beyond this number are not shown."""
 
 SILENT_AFTER_MS: Final = 9_000
 """Of an edge that reports every 5 seconds, so that a cut shows within 10; longer in step for one that reports less."""
@@ -31,17 +43,14 @@ ANSWER_MS_MAX: Final = 15_000
 CLOCK_DIFFERENCE_MS: Final = 5_000
 """Event times further apart than this put events of two edges in the wrong order in any table."""
 
-NOT_DRAINING_EVENTS: Final = 1_000
-"""A backlog below this comes and goes with every batch."""
-
 CERTIFICATE_WARNING_MS: Final = 30 * 86_400_000
 CERTIFICATE_URGENT_MS: Final = 7 * 86_400_000
 
 WEAR_TOLERANCE: Final = 1.25
 """An edge that gathers commits to keep its budget writes just about that much."""
 
-WEAR_KNOWN_AFTER_MS: Final = 3_600_000
-"""What an edge wrote in its first minutes says little of its days."""
+ESTIMATES_AT_ONCE: Final = 200
+"""How many offline edges get a new estimate for one snapshot. After a large outage they take turns."""
 
 EVENT_BYTES_ASSUMED: Final = 200
 """On an edge's disk, where it reported no backlog to measure it by."""
@@ -75,24 +84,27 @@ class _Edge:
     history: tuple[float, ...] = ()
     view: EdgeView = field(init=False)
     viewed_ms: int = 0
+    estimated_ms: int = 0
 
 
-class EdgeBook:
-    """All edges; give it reports, take views."""
+class EdgeTracker:
+    """Keeps the last status report of every edge, and derives rates, problems and estimates from the reports."""
 
     def __init__(self) -> None:
-        self.asked_since_ms: int | None = None
-        """Since when edges are asked for reports without a break; None: they are not."""
+        self.asked_since_ms: dict[str, int] = {}
+        """The edges that are being asked for frequent reports, each with the time at which that began."""
         self.removed: dict[str, None] = {}
         """Taken away for good, the oldest first."""
         self._edges: dict[str, _Edge] = {}
         self._views: tuple[EdgeView, ...] = ()
         self._streams: dict[tuple[str, str], EdgeStreamView] | None = None
         self._changed = False
+        self._complete = CompleteTimes(None)
+        self._complete_ms: Mapping[str, int | None] | None = None
 
     def add(self, report: EdgeReport, heard_ms: int | None = None) -> None:
         """A report, in the order of writing. One that was seen to arrive has `heard_ms`: then no clocks must agree."""
-        name, online = report.presence.edge, report.presence.online
+        name, online = report.status.edge, report.status.online
         edge = self._edges.get(name)
         if edge is None:
             if len(self._edges) >= EDGES_MAX or (name in self.removed and not online):
@@ -100,7 +112,9 @@ class EdgeBook:
             self.removed.pop(name, None)
             edge = self._edges[name] = _Edge(newest=report)
         self._changed = True
-        self._streams = None
+        self._streams = self._complete_ms = None
+        self._complete.note(report.status, report.written_ms)
+        edge.estimated_ms = 0
         edge.newest, edge.heard_ms = report, heard_ms or report.written_ms
         if online:
             edge.offline_since_ms = None
@@ -119,30 +133,44 @@ class EdgeBook:
             del self.removed[next(iter(self.removed))]
         self.removed[name] = None
         self._edges.pop(name, None)
+        self._complete.remove(name)
         self._changed = True
-        self._streams = None
+        self._streams = self._complete_ms = None
+
+    def complete_up_to_ms(self) -> Mapping[str, int | None]:
+        """Return for each edge the time up to which all its events are in the core."""
+        if self._complete_ms is None:
+            self._complete_ms = self._complete.in_core()
+        return self._complete_ms
 
     def views(self, now_ms: int) -> tuple[EdgeView, ...]:
         """By name; those of edges that are heard and have no news are the same objects as before."""
+        unheard: list[_Edge] = []
         for edge in self._edges.values():
             before, silent = edge.view, self._is_silent(edge, now_ms)
             if silent != before.silent or now_ms - edge.viewed_ms > _VIEW_AGE_MS_MAX:
                 edge.view, edge.viewed_ms = _view(edge, now_ms, silent=silent), now_ms
+                edge.estimated_ms, self._changed = 0, True
             if silent or not before.online:
-                edge.view = _estimated(edge, now_ms)
+                unheard.append(edge)
+        for edge in heapq.nsmallest(ESTIMATES_AT_ONCE, unheard, key=attrgetter("estimated_ms")):
+            before = edge.view
+            edge.view, edge.estimated_ms = _estimated(edge, now_ms), now_ms
             self._changed |= edge.view is not before
         if self._changed:
-            self._views = tuple(edge.view for _, edge in sorted(self._edges.items()))
+            self._views = tuple(self._edges[name].view for name in sorted(self._edges))
             self._changed = False
         return self._views
 
     def _is_silent(self, edge: _Edge, now_ms: int) -> bool:
-        presence = edge.newest.presence
-        if not presence.online:
+        status = edge.newest.status
+        if not status.online:
             return False
-        if presence.watched is False and self.asked_since_ms is not None:
-            return now_ms - max(self.asked_since_ms, edge.heard_ms) > ANSWER_MS_MAX
-        return now_ms - edge.heard_ms > SILENT_AFTER_MS * max(1, (presence.interval_ms or 0) / _USUAL_INTERVAL_MS)
+        if status.watched is False:
+            asked_ms = self.asked_since_ms.get(status.edge)
+            if edge.view.silent or (asked_ms is not None and now_ms - max(asked_ms, edge.heard_ms) > ANSWER_MS_MAX):
+                return True  # until its next report, whether or not it stays on the screen
+        return now_ms - edge.heard_ms > SILENT_AFTER_MS * max(1, (status.interval_ms or 0) / _USUAL_INTERVAL_MS)
 
     def reported_streams(self, name: str) -> tuple[EdgeStreamView, ...]:
         """The streams in an edge's newest report, if it wrote that itself."""
@@ -159,20 +187,20 @@ class EdgeBook:
 
 
 def _take(edge: _Edge, report: EdgeReport) -> None:
-    presence = report.presence
+    status = report.status
     edge.own = report
-    now_s = presence.time_ms / 1000
-    edge.rate_in.read(sum(stream.stored for stream in presence.streams), now_s)
-    edge.rate_out.read(sum(stream.freed for stream in presence.streams), now_s)
+    now_s = status.time_ms / 1000
+    edge.rate_in.read(sum(stream.stored for stream in status.streams), now_s)
+    edge.rate_out.read(sum(stream.freed for stream in status.streams), now_s)
     edge.history = (*edge.history, edge.rate_in.per_s)[-HISTORY_REPORTS:]
-    rates = {device.name: edge.devices.get(device.name) or CounterRate(_RATE_WINDOW_S) for device in presence.devices}
-    for device in presence.devices:
+    rates = {device.name: edge.devices.get(device.name) or CounterRate(_RATE_WINDOW_S) for device in status.devices}
+    for device in status.devices:
         rates[device.name].read(device.events, now_s)
     edge.devices = rates
 
 
 def _view(edge: _Edge, now_ms: int, *, silent: bool) -> EdgeView:
-    newest, own = edge.newest.presence, (edge.own or edge.newest).presence
+    newest, own = edge.newest.status, (edge.own or edge.newest).status
     streams = tuple(
         EdgeStreamView(stream=stream.name, stored=stream.stored, freed=stream.freed)
         for stream in own.streams
@@ -273,7 +301,7 @@ def _lasts_s(own: StatusReport, events_per_s: float) -> float | None:
     rooms += [own.backlog_bytes_max - own.backlog_bytes] if own.backlog_bytes_max else []
     if not rooms or events_per_s <= 0:
         return None
-    if own.backlog_events >= NOT_DRAINING_EVENTS and own.backlog_bytes:
+    if own.backlog_events >= BACKLOG_EVENTS_MIN and own.backlog_bytes:
         bytes_per_s = events_per_s * own.backlog_bytes / own.backlog_events
     else:
         bytes_per_s = max(events_per_s * EVENT_BYTES_ASSUMED, (own.link_sent_bytes_day or 0) / 86_400)
@@ -283,30 +311,32 @@ def _lasts_s(own: StatusReport, events_per_s: float) -> float | None:
 # What needs a person.
 
 
-def _certificate_troubles(own: StatusReport, now_ms: int) -> Iterator[Trouble]:
+def _certificate_troubles(own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:
     ends_ms = own.certificate_ends_ms
     if ends_ms is not None and ends_ms - now_ms < CERTIFICATE_WARNING_MS:
-        text = f"its certificate {'ends' if ends_ms > now_ms else 'ended'} {when(ends_ms, now_ms)}; renew it"
-        yield Trouble("cert ends", text, Health.DOWN if ends_ms - now_ms < CERTIFICATE_URGENT_MS else Health.WARNING)
+        text = f"its certificate {'expires' if ends_ms > now_ms else 'expired'} {when(ends_ms, now_ms)}. Renew it."
+        yield EdgeProblem(
+            "cert expiry", text, Health.DOWN if ends_ms - now_ms < CERTIFICATE_URGENT_MS else Health.WARNING
+        )
 
 
-def _twin(own: StatusReport) -> Trouble:
+def _twin(own: StatusReport) -> EdgeProblem:
     addresses = " and ".join(sorted(filter(None, (own.address, own.twin_address))))
-    return Trouble("same id", f"another edge has this id ({addresses}); give one of them its own", Health.DOWN)
+    return EdgeProblem("same id", f"two edges use this id ({addresses}). Give one of them another id.", Health.DOWN)
 
 
-def _uplink_troubles(report: EdgeReport) -> Iterator[Trouble]:
-    own = report.presence
+def _uplink_troubles(report: EdgeReport) -> Iterator[EdgeProblem]:
+    own = report.status
     if own.twin_address:
         yield _twin(own)
     if own.hears_bridge is False:
-        yield Trouble(
+        yield EdgeProblem(
             "no bridge",
-            "it is connected, but hears no bridge; see the broker's rules and the bridge's log",
+            "it is connected, but no bridge answers. Check the broker's ACL and the bridge's log.",
             Health.DOWN,
         )
     if own.settings_trouble:
-        yield Trouble("settings", f"wanted settings were not applied: {own.settings_trouble}")
+        yield EdgeProblem("config", f"its desired configuration was not applied: {own.settings_trouble}")
     ahead_ms = own.clock_offset_ms
     if ahead_ms is None:  # an older edge; a bridge that starts finds retained reports, as old as their interval
         ahead_ms = own.time_ms - report.written_ms if report.is_full else 0
@@ -314,27 +344,29 @@ def _uplink_troubles(report: EdgeReport) -> Iterator[Trouble]:
     if abs(ahead_ms) > CLOCK_DIFFERENCE_MS:
         by = span(abs(ahead_ms) / 1000)
         side = f"{by} ahead of" if ahead_ms > 0 else f"at least {by} behind"
-        yield Trouble("clock", f"its clock is {side} the bridge's")
+        yield EdgeProblem("clock", f"its clock is {side} the bridge's.")
 
 
-def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[Trouble]:
+def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:
     limit = own.backlog_bytes_max
     if limit and own.backlog_bytes > NEARLY_FULL * limit:
         share = 100 * own.backlog_bytes // limit
-        yield Trouble("near full", f"backlog {share} % full, {size(own.backlog_bytes)} of {size(limit)}")
+        yield EdgeProblem(
+            "near full", f"its backlog is at {share} % of the limit ({size(own.backlog_bytes)} of {size(limit)})."
+        )
     oldest_ms = own.oldest_event_time_ms
     lingers = own.linger_ms and oldest_ms is not None and own.time_ms - oldest_ms <= own.linger_ms + _USUAL_INTERVAL_MS
     drains = _drain_s(own.backlog_events, edge.rate_in.per_s, edge.rate_out.per_s) is not None
-    if own.backlog_events >= NOT_DRAINING_EVENTS and not drains and not lingers:
-        oldest = "" if oldest_ms is None else f", oldest {clock(oldest_ms, now_ms)}"
-        yield Trouble("backlog", f"backlog of {count(own.backlog_events)} events does not drain{oldest}")
+    if own.backlog_events >= BACKLOG_EVENTS_MIN and not drains and not lingers:
+        oldest = "" if oldest_ms is None else f" The oldest is from {clock(oldest_ms, now_ms)} UTC."
+        yield EdgeProblem("backlog", f"its backlog of {count(own.backlog_events)} events is not draining.{oldest}")
     if own.disk_total_bytes and own.disk_free_bytes is not None:
         used = 1 - own.disk_free_bytes / own.disk_total_bytes
         if used > NEARLY_FULL:
-            yield Trouble("disk", f"disk {100 * used:.0f} % full, {size(own.disk_free_bytes)} free")
+            yield EdgeProblem("disk", f"its disk is {100 * used:.0f} % full, with {size(own.disk_free_bytes)} free.")
     written, budget = own.disk_written_bytes_day, own.disk_write_budget_bytes_day
     is_known = own.time_ms - (own.started_ms or 0) >= WEAR_KNOWN_AFTER_MS
     if written and budget and is_known and written > WEAR_TOLERANCE * budget:
-        yield Trouble(
-            "card wear", f"its card wears too fast: {size(written)} written a day, the budget is {size(budget)}"
+        yield EdgeProblem(
+            "card wear", f"it writes {size(written)} a day to its SD card, over the budget of {size(budget)}."
         )

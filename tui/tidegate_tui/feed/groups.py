@@ -1,4 +1,4 @@
-"""Consumer groups, from what their coordinators answer. Without I/O: the clock is given in."""
+"""Tracks consumer groups from their coordinators' responses. It does no I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tidegate.kafka_admin import GroupInfo, GroupListing, MemberInfo, Place
-from tidegate_tui.feed.cluster import StreamBook
+from tidegate_tui.feed.cluster import StreamTracker
 from tidegate_tui.feed.rates import CounterRate, RateHistory
 from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView
 
@@ -46,10 +46,10 @@ class _Group:
     lags: deque[int] = field(default_factory=lambda: deque(maxlen=_LAG_SAMPLES))
 
 
-class GroupBook:
-    """All groups; give it answers, take views."""
+class GroupTracker:
+    """Tracks the members, committed offsets and lag of all consumer groups."""
 
-    def __init__(self, streams: StreamBook) -> None:
+    def __init__(self, streams: StreamTracker) -> None:
         self._streams = streams
         self._groups: dict[str, _Group] = {}
         self._times: dict[tuple[Place, int], int] = {}

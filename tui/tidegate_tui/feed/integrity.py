@@ -1,20 +1,19 @@
-"""Whether every event of an edge came, once, and in order: from the sequences that the edge gave them. Without I/O.
+"""Checks by sequence number that each edge's events arrived once and in order. It does no I/O.
 
-An edge numbers the events of a stream from 1 and uses no number twice, so a number that is missing between two that
-were read is an event that was lost, unless a loss record of the edge accounts for it. Only what lies between the first
-and the last number that was read can be judged, and only some time after it was read:
+An edge numbers the events of a stream from 1 and never reuses a number. A number that is missing between two others is
+therefore a lost event, unless a loss record covers it. Only the range between the first and the last number that was
+read is checked, with these allowances:
 
-- A stream's partitions are read side by side, and a loss record comes on its own way, so a gap counts once the numbers
-  behind it were read at least `GAP_SETTLES_S` ago.
-- A stream that an edge spreads over partitions (by device) may have one partition stand still for long, while others
-  go on: there only so many missing numbers count as are more than the edge says it still holds.
-- Where reading began in the middle of partitions, what came before is not known: judged is what lies after the first
-  number that was read in each of them.
+Partitions and loss records are read independently, so a gap counts only `GAP_SETTLES_S` after later numbers were read.
+If an edge spreads a stream over partitions, one partition can stall while others advance, so only the missing numbers
+that exceed the edge's backlog count. If reading began in the middle of a stream, only numbers after the first one of
+each partition are checked.
 
-Until then, and while the edge says that the core has more than was read, a finding is not `compared`.
+A finding is not `compared` while a gap may still close, or while the edge reports more committed events than were
+read.
 
-An edge whose log was put back from a backup may use numbers again. That shows in an old number on an event that was
-received later than all before it; the books of that edge begin anew there.
+An edge that was restored from a backup may reuse numbers. That shows as an old number on an event with a newer receive
+time than all before it. The check of that edge then starts again.
 """
 
 from __future__ import annotations
@@ -38,16 +37,16 @@ which a megabyte each is read in turn need some thousands."""
 RANGES_TOTAL_MAX: Final = 500_000
 """Of all edges and streams together: some 40 MB."""
 
-PAIRS_MAX: Final = 20_000
-"""Edges and streams that are followed: 500 edges with 40 streams; each takes about a kilobyte."""
+PAIRS_MAX: Final = 50_000
+"""Edges and streams that are followed: 10,000 edges with 5 streams; each takes about a kilobyte."""
 
 LOSSES_MAX: Final = 1_000
 """Loss records that are kept for one edge and stream; then neighbours are taken together."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Audited:
-    """What was found of one edge's events in one stream."""
+class AuditResult:
+    """Holds the result of the check for one edge and stream."""
 
     edge: str
     stream: str
@@ -117,7 +116,7 @@ class _Pair:
 
 
 class Integrity:
-    """The audit's books; give it what was read, take findings."""
+    """Records the sequence numbers that were read, and finds gaps, duplicates and events out of order."""
 
     def __init__(self) -> None:
         self._pairs: dict[tuple[str, str], _Pair] = {}
@@ -267,7 +266,7 @@ class Integrity:
                 pair.proven, pair.claimed = pair.claimed, (pair.claim_to, pair.claim_backlog)
                 pair.claim_to, pair.claim_backlog = pair.stored, None
 
-    def findings(self) -> tuple[Audited, ...]:
+    def findings(self) -> tuple[AuditResult, ...]:
         """What was found so far, of pairs of which something was read; by edge and stream."""
         return tuple(
             _finding(edge, stream, pair, live=stream in self._live)
@@ -297,7 +296,7 @@ def _has_open_gap(pair: _Pair, judged_to: int) -> bool:
     )
 
 
-def _finding(edge: str, stream: str, pair: _Pair, *, live: bool) -> Audited:
+def _finding(edge: str, stream: str, pair: _Pair, *, live: bool) -> AuditResult:
     gaps = lost = 0
     spread = len(pair.highest) > 1
     limit = pair.settled_to
@@ -312,7 +311,7 @@ def _finding(edge: str, stream: str, pair: _Pair, *, live: bool) -> Audited:
     if spread:
         gaps = max(0, gaps - pair.proven[1])
     gaps, lost = gaps + pair.judged_gaps, lost + pair.judged_lost
-    return Audited(
+    return AuditResult(
         edge=edge,
         stream=stream,
         read=pair.read,

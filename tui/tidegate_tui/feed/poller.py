@@ -1,12 +1,11 @@
-"""Asks the cluster what it has to be asked for: each subject at its own pace, into the `World`."""
+"""Polls the cluster for metadata, offsets, groups and disks, and asks edges for status reports."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 from tidegate.damage import read_damage
@@ -14,12 +13,13 @@ from tidegate.errors import TidegateError
 from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, DiskUsage, KafkaAdmin, Place
 from tidegate.kafka_admin.requests import METADATA_TOPIC
 from tidegate.watches import write_watch
-from tidegate_tui.feed.world import World, own_streams_missing
+from tidegate_tui.feed.state import FeedState, own_streams_missing
+from tidegate_tui.feed.watches import WatchSchedule
 from tidegate_tui.model import LinkState, Source
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records.errors import BatchError
 from tidegate_wire.records.header import BatchHeader
-from tidegate_wire.uplink.status_report import WATCH_MS, WATCH_RENEWAL_MS, Watch
+from tidegate_wire.uplink.status_report import Watch
 
 CLUSTER_INTERVAL_S: Final = 1.0
 GROUPS_INTERVAL_S: Final = 2.0
@@ -38,15 +38,18 @@ def wall_ms() -> int:
 
 
 class Poller:
-    """A loop for each subject; each goes on whatever becomes of the others."""
+    """Runs one polling loop for each kind of data. A failure in one loop does not stop the others."""
 
-    def __init__(self, admin: KafkaAdmin, world: World, changed: Callable[[], None]) -> None:
+    def __init__(
+        self, admin: KafkaAdmin, state: FeedState, changed: Callable[[], None], on_screen: Callable[[], Collection[str]]
+    ) -> None:
         self._admin = admin
-        self._world = world
+        self._state = state
         self._changed = changed
         self._rounds = 0
         self._has_quorum = True
-        self._asked_s = -math.inf
+        self._on_screen = on_screen
+        self._watches = WatchSchedule()
 
     async def run(self) -> None:
         """Ask until cancelled."""
@@ -63,7 +66,7 @@ class Poller:
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
-            if when_connected and self._world.link.state is not LinkState.CONNECTED:
+            if when_connected and self._state.link.state is not LinkState.CONNECTED:
                 await asyncio.sleep(CLUSTER_INTERVAL_S / 4)
                 continue
             await ask()
@@ -73,20 +76,20 @@ class Poller:
     # --- cluster and streams
 
     async def _cluster(self) -> None:
-        world = self._world
+        state = self._state
         try:
             cluster = await self._admin.describe_cluster()
         except TidegateError as error:
-            world.disconnected(str(error), wall_ms())
+            state.disconnected(str(error), wall_ms())
             for source in (Source.CLUSTER, Source.STREAMS, Source.GROUPS, Source.DISKS):
-                world.failed(source, str(error))
+                state.failed(source, str(error))
             return
         missing = await self._missing_streams(own_streams_missing(cluster.topics))
         now_ms = wall_ms()
-        world.connected(cluster.cluster_id, missing, now_ms)
-        world.streams.describe(cluster, now_ms)
-        world.nodes.describe(cluster)
-        world.fresh(Source.CLUSTER, now_ms)
+        state.connected(cluster.cluster_id, missing, now_ms)
+        state.streams.describe(cluster, now_ms)
+        state.nodes.describe(cluster)
+        state.fresh(Source.CLUSTER, now_ms)
         await asyncio.gather(self._offsets(), self._quorum())
 
     async def _missing_streams(self, unseen: tuple[str, ...]) -> tuple[str, ...]:
@@ -95,22 +98,22 @@ class Poller:
         if unseen:
             with contextlib.suppress(TidegateError):  # as good as none, until the next round
                 hidden = frozenset((await self._admin.allowed(unseen)).topics)
-        self._world.hidden_streams = hidden
+        self._state.hidden_streams = hidden
         return tuple(stream for stream in unseen if stream not in hidden)
 
     async def _offsets(self) -> None:
-        world = self._world
-        places = world.streams.places()
-        with_starts = self._rounds % STARTS_EVERY == 0 or any(world.streams.bounds(place) is None for place in places)
+        state = self._state
+        places = state.streams.places()
+        with_starts = self._rounds % STARTS_EVERY == 0 or any(state.streams.bounds(place) is None for place in places)
         self._rounds += 1
         try:
             starts = await self._offsets_at(places, EARLIEST) if with_starts else None
             ends = await self._offsets_at(places, LATEST)
         except TidegateError as error:
-            world.failed(Source.STREAMS, str(error))
+            state.failed(Source.STREAMS, str(error))
             return
-        world.streams.read(ends, starts, time.monotonic(), wall_ms())
-        world.fresh(Source.STREAMS, wall_ms())
+        state.streams.read(ends, starts, time.monotonic(), wall_ms())
+        state.fresh(Source.STREAMS, wall_ms())
 
     async def _offsets_at(self, places: list[Place], when: int) -> dict[Place, int]:
         found = await self._admin.list_offsets(places, when)
@@ -127,10 +130,10 @@ class Poller:
         except TidegateError:
             return  # nobody leads just now; Metadata says so too
         else:
-            world, leader = self._world, quorum.leader
+            state, leader = self._state, quorum.leader
             if self._admin.cluster is not None and leader in self._admin.cluster.nodes:
-                world.nodes.controller = leader
-            world.streams.elections.look([(METADATA_TOPIC, 0, quorum.leader_epoch, leader)], wall_ms())
+                state.nodes.controller = leader
+            state.streams.elections.look([(METADATA_TOPIC, 0, quorum.leader_epoch, leader)], wall_ms())
 
     async def _probe(self) -> None:
         cluster = self._admin.cluster
@@ -142,43 +145,41 @@ class Poller:
             answer_ms: float | None = await self._admin.probe(node)
         except TidegateError:
             answer_ms = None
-        self._world.nodes.probed(node, answer_ms)
+        self._state.nodes.probed(node, answer_ms)
 
     # --- edges
 
     async def _ask_edges(self) -> None:
-        """Tell edges, through their bridges, that somebody looks; they fall quiet again when that is not renewed."""
-        age_ms = 1000 * (time.monotonic() - self._asked_s)
-        if age_ms > WATCH_MS:
-            self._world.edges.asked_since_ms = None
-        if age_ms < WATCH_RENEWAL_MS:
-            return
-        try:
-            refusal = await write_watch(self._admin, Watch(), "monitor")
-        except TidegateError as error:
-            refusal = str(error)
-        if not refusal:
-            self._asked_s = time.monotonic()
-        self._world.asked_edges(refusal, wall_ms())
+        """Ask the edges on the screen for frequent status reports."""
+        refusal = self._state.link.cannot_ask
+        if edges := self._watches.due(self._on_screen(), time.monotonic()):  # a watch without names means all edges
+            try:
+                refusal = await write_watch(self._admin, Watch(edges=edges), "monitor")
+            except TidegateError as error:
+                refusal = str(error)
+            if not refusal:
+                self._watches.asked(edges, time.monotonic())
+        self._state.asked_edges(self._watches.watched, refusal, wall_ms())
 
     # --- groups
 
     async def read_groups(self) -> None:
         """What groups there are, who is in them, and how far each is."""
-        world = self._world
+        state = self._state
         try:
-            coordinators = world.groups.take_list(await self._admin.list_groups())
+            coordinators = state.groups.take_list(await self._admin.list_groups())
             if coordinators:
                 infos, offsets = await asyncio.gather(
                     self._admin.describe_groups(coordinators), self._admin.committed_offsets(coordinators)
                 )
-                world.groups.describe(infos)
-                world.groups.commit(offsets, time.monotonic())
-                await asyncio.gather(*(self._event_time(*wanted) for wanted in world.groups.events_wanted()))
+                await self._offsets()  # an older end offset could lie before what a group has committed since
+                state.groups.describe(infos)
+                state.groups.commit(offsets, time.monotonic())
+                await asyncio.gather(*(self._event_time(*wanted) for wanted in state.groups.events_wanted()))
         except TidegateError as error:
-            world.failed(Source.GROUPS, str(error))
+            state.failed(Source.GROUPS, str(error))
         else:
-            world.fresh(Source.GROUPS, wall_ms())
+            state.fresh(Source.GROUPS, wall_ms())
 
     async def _event_time(self, place: Place, offset: int) -> None:
         """The time in the header of the batch that has the event: its first event's, which is near enough."""
@@ -188,12 +189,12 @@ class Poller:
         except (TidegateError, BatchError):
             return  # the next round tries again
         if header.base_timestamp_ms >= 0:
-            self._world.groups.event_written(place, offset, header.base_timestamp_ms)
+            self._state.groups.event_written(place, offset, header.base_timestamp_ms)
 
     # --- disks
 
     async def _disks(self) -> None:
-        world, cluster = self._world, self._admin.cluster
+        state, cluster = self._state, self._admin.cluster
         if cluster is None:
             return
         nodes = list(cluster.nodes)
@@ -203,13 +204,13 @@ class Poller:
         for node, answer in zip(nodes, answers, strict=True):
             if isinstance(answer, DiskUsage):
                 disks[node] = answer
-                world.nodes.measured(node, answer, await read_damage(self._admin, [node]))
+                state.nodes.measured(node, answer, await read_damage(self._admin, [node]))
             elif isinstance(answer, TidegateError):
                 failure = str(answer)
             else:
                 raise answer
-        world.streams.measure(disks)
+        state.streams.measure(disks)
         if disks:
-            world.fresh(Source.DISKS, wall_ms())
+            state.fresh(Source.DISKS, wall_ms())
         else:
-            world.failed(Source.DISKS, failure)
+            state.failed(Source.DISKS, failure)

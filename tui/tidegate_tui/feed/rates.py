@@ -1,4 +1,4 @@
-"""Counters over time: their rates, and when they stood where. Without I/O: clocks are given in."""
+"""Turns counters into rates and histories. It does no I/O."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _READINGS_MAX: Final = 16
 
 
 class CounterRate:
-    """How fast a counter grows, from what it stood at and when."""
+    """Computes the rate of a counter from its recent readings."""
 
     __slots__ = ("_readings", "_window_s", "per_s")
 
@@ -54,7 +54,7 @@ class CounterRate:
 
 
 class RateHistory:
-    """A rate's last two minutes, one value for each second of the monotonic clock."""
+    """Keeps a rate's last two minutes, one value for each second of the monotonic clock."""
 
     __slots__ = ("_second", "_values", "values")
 
@@ -90,7 +90,7 @@ MARKS_MAX: Final = 120
 
 
 class WatermarkHistory:
-    """Of one partition."""
+    """Estimates when a partition's events were written, from samples of its high watermark."""
 
     __slots__ = ("_ends", "_newest", "_times")
 

@@ -1,7 +1,6 @@
-"""What edges and bridges say of themselves in `tidegate.edges`, `tidegate.bridges` and `tidegate.losses`.
+"""Decodes the records of `tidegate.edges`, `tidegate.bridges` and `tidegate.losses`, and tracks the bridges.
 
-Without I/O. A payload that can't be read says nothing; of a bridge, a field that is missing or of another type is not
-known.
+It does no I/O. An unreadable record is ignored. In a bridge's report, a missing or mistyped field counts as unknown.
 """
 
 from __future__ import annotations
@@ -23,20 +22,20 @@ _NUMBER_MAX: Final = 2**63
 
 
 class EdgeReport(NamedTuple):
-    """An edge's presence, and when the bridge wrote it down."""
+    """Holds an edge's status report, and the time at which the bridge wrote it to the core."""
 
-    presence: StatusReport
+    status: StatusReport
     written_ms: int
 
     @property
     def is_full(self) -> bool:
         """Whether the edge itself spoke; a last will has no time."""
-        return self.presence.time_ms > 0
+        return self.status.time_ms > 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BridgeReport:
-    """A bridge's word on itself; None is not known."""
+    """Holds a bridge's status report. None means unknown."""
 
     bridge: str
     online: bool
@@ -53,18 +52,18 @@ class BridgeReport:
 
 
 def decode_edge(payload: bytes, written_ms: int) -> EdgeReport | None:
-    """A presence; None: it is none, or of no edge, or its numbers are nobody's."""
+    """A status; None: it is none, or of no edge, or its numbers are nobody's."""
     try:
-        presence = StatusReport.decode(payload)
+        status = StatusReport.decode(payload)
     except UplinkMessageError:
         return None
-    numbers = [presence.time_ms, presence.backlog_events, presence.backlog_bytes, presence.lost_events]
-    numbers += [number for stream in presence.streams for number in (stream.stored, stream.freed)]
-    numbers += [device.events for device in presence.devices]
-    numbers += [abs(value) for name in StatusReport.__slots__ if isinstance(value := getattr(presence, name), int)]
-    if not is_edge_id(presence.edge) or min(numbers) < 0 or max(numbers) >= _NUMBER_MAX:
+    numbers = [status.time_ms, status.backlog_events, status.backlog_bytes, status.lost_events]
+    numbers += [number for stream in status.streams for number in (stream.stored, stream.freed)]
+    numbers += [device.events for device in status.devices]
+    numbers += [abs(value) for name in StatusReport.__slots__ if isinstance(value := getattr(status, name), int)]
+    if not is_edge_id(status.edge) or min(numbers) < 0 or max(numbers) >= _NUMBER_MAX:
         return None
-    return EdgeReport(presence, written_ms)
+    return EdgeReport(status, written_ms)
 
 
 def decode_bridge(key: str, payload: bytes, written_ms: int) -> BridgeReport | None:
@@ -154,8 +153,8 @@ class _Bridge:
     rate: CounterRate = field(default_factory=lambda: CounterRate(_RATE_WINDOW_S))
 
 
-class BridgeBook:
-    """All bridges; give it reports, take views."""
+class BridgeTracker:
+    """Keeps the last status report and the rate of every bridge."""
 
     def __init__(self) -> None:
         self._bridges: dict[str, _Bridge] = {}

@@ -1,7 +1,7 @@
-"""One event's way through every hop, put together from what each of them left behind.
+"""Reconstructs when one event passed each hop.
 
-The event's headers have the device's and the edge's times; `tidegate.batches` has the journey of its batch, for an
-hour; the core knows that it is committed, and which groups have passed it.
+The event's headers hold the device's and the edge's times. `tidegate.batches` holds the trace of its batch for an
+hour. The core's offsets show whether it is committed, and which consumer groups have passed it.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ CLOCK_MARGIN: Final = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Journey:
-    """A batch's way, as its bridge wrote it down; times in ms since the Unix epoch, None where it had none."""
+class BatchTrace:
+    """Holds a bridge's trace of one batch. Times are in ms since the Unix epoch, or None if unknown."""
 
     count: int
     base_offset: int
@@ -40,7 +40,7 @@ class Journey:
     bridge: str
 
 
-def decode_journey(payload: bytes, event: Event) -> Journey | None:
+def decode_batch_trace(payload: bytes, event: Event) -> BatchTrace | None:
     """A record of `tidegate.batches`, if it is of the batch that `event` came in."""
     try:
         fields: Any = json.loads(payload)
@@ -57,7 +57,7 @@ def decode_journey(payload: bytes, event: Event) -> Journey | None:
         return value if type(value) is int and value > 0 else None
 
     bridge = fields.get("bridge")
-    return Journey(
+    return BatchTrace(
         count=events,
         base_offset=base_offset,
         sent_ms=time_ms("sent_ms"),
@@ -68,7 +68,7 @@ def decode_journey(payload: bytes, event: Event) -> Journey | None:
     )
 
 
-async def find_journey(core: str, event: Event, *, login: Login | None = None) -> Journey | None:
+async def find_batch_trace(core: str, event: Event, *, login: Login | None = None) -> BatchTrace | None:
     """Search `tidegate.batches` from about the time at which the edge took the event in.
 
     Raises:
@@ -90,22 +90,22 @@ async def find_journey(core: str, event: Event, *, login: Login | None = None) -
         ):
             async for records in consumer.batches():
                 for record in records:
-                    journey = decode_journey(record.payload, event)
-                    if journey is not None:
-                        return journey
+                    batch_trace = decode_batch_trace(record.payload, event)
+                    if batch_trace is not None:
+                        return batch_trace
     except TimeoutError:
         return None
     return None
 
 
 def trace_of(
-    event: Event, journey: Journey | None, why_none: str, high_watermark: int | None, groups: Iterable[GroupView]
+    event: Event, batch_trace: BatchTrace | None, why_none: str, high_watermark: int | None, groups: Iterable[GroupView]
 ) -> Trace:
     """The steps, in the order of the way."""
     steps: list[TraceStep] = []
     if event.sequence is not None:
-        steps += [*_at_the_edge(event), *_on_the_uplink(journey, why_none)]
-    steps.append(_in_the_core(event, journey, high_watermark))
+        steps += [*_at_the_edge(event), *_on_the_uplink(batch_trace, why_none)]
+    steps.append(_in_the_core(event, batch_trace, high_watermark))
     steps += [step for group in groups for step in _in_a_group(event, group)]
     return Trace(event=event, steps=tuple(steps))
 
@@ -116,11 +116,11 @@ def _at_the_edge(event: Event) -> list[TraceStep]:
     return [
         TraceStep(
             hop="device",
-            what="happened",
+            what="published",
             at_ms=event.event_time_ms if has_own_time else None,
             clock="device",
             done=True,
-            detail=f"device {event.device}" if has_own_time else f"device {event.device} does not say when",
+            detail=f"device {event.device}" if has_own_time else f"device {event.device} sent no timestamp",
         ),
         TraceStep(
             hop="edge",
@@ -133,28 +133,32 @@ def _at_the_edge(event: Event) -> list[TraceStep]:
     ]
 
 
-def _on_the_uplink(journey: Journey | None, why_none: str) -> list[TraceStep]:
-    if journey is None:
+def _on_the_uplink(batch_trace: BatchTrace | None, why_none: str) -> list[TraceStep]:
+    if batch_trace is None:
         return [
             TraceStep(hop="uplink", what="sent", at_ms=None, clock="edge", done=True, detail=why_none),
             TraceStep(hop="bridge", what="produced", at_ms=None, clock="bridge", done=True, detail=why_none),
         ]
-    events = f"in a batch of {count(journey.count)} event{'s' if journey.count != 1 else ''}"
-    bridge = f"bridge {journey.bridge}" if journey.bridge else ""
+    events = f"in a batch of {count(batch_trace.count)} event{'s' if batch_trace.count != 1 else ''}"
+    bridge = f"id: {batch_trace.bridge}" if batch_trace.bridge else ""
     return [
-        TraceStep(hop="uplink", what="sent", at_ms=journey.sent_ms, clock="edge", done=True, detail=events),
-        TraceStep(hop="bridge", what="received", at_ms=journey.received_ms, clock="bridge", done=True, detail=bridge),
-        TraceStep(hop="bridge", what="produced", at_ms=journey.produced_ms, clock="bridge", done=True, detail=bridge),
+        TraceStep(hop="uplink", what="sent", at_ms=batch_trace.sent_ms, clock="edge", done=True, detail=events),
+        TraceStep(
+            hop="bridge", what="received", at_ms=batch_trace.received_ms, clock="bridge", done=True, detail=bridge
+        ),
+        TraceStep(
+            hop="bridge", what="produced", at_ms=batch_trace.produced_ms, clock="bridge", done=True, detail=bridge
+        ),
     ]
 
 
-def _in_the_core(event: Event, journey: Journey | None, high_watermark: int | None) -> TraceStep:
+def _in_the_core(event: Event, batch_trace: BatchTrace | None, high_watermark: int | None) -> TraceStep:
     committed = high_watermark is not None and event.offset < high_watermark
     return TraceStep(
         hop="core",
         what="committed",
-        at_ms=None if journey is None else journey.acked_ms,
-        clock="bridge" if journey is not None else "core",
+        at_ms=None if batch_trace is None else batch_trace.acked_ms,
+        clock="bridge" if batch_trace is not None else "core",
         done=committed,
         detail=f"{event.stream}[{event.partition}] offset {count(event.offset)}",
     )
@@ -167,30 +171,30 @@ def _in_a_group(event: Event, group: GroupView) -> list[TraceStep]:
             continue
         passed = place.committed is not None and place.committed > event.offset
         if place.committed is None:
-            detail = "it has committed nothing here"
+            detail = "the group has no committed offset in this partition"
         elif passed:
             detail = f"committed up to offset {count(place.committed)}"
         else:
-            detail = f"{count(event.offset + 1 - place.committed)} events before it is done with this one"
+            detail = f"{count(event.offset + 1 - place.committed)} events to go until this one is committed"
         return [
             TraceStep(hop=f"group {group.name}", what="handled", at_ms=None, clock="core", done=passed, detail=detail)
         ]
     return []
 
 
-async def journey_or_reason(
+async def batch_trace_or_reason(
     core: str, event: Event, *, has_batches: bool, login: Login | None = None
-) -> tuple[Journey | None, str]:
-    """The journey, or why there is none, in words."""
+) -> tuple[BatchTrace | None, str]:
+    """The batch_trace, or why there is none, in words."""
     if not has_batches:
         return None, f"this cluster has no stream {BATCHES_STREAM}"
     try:
-        journey = await find_journey(core, event, login=login)
+        batch_trace = await find_batch_trace(core, event, login=login)
     except TidegateError as error:
         return None, str(error)
     return (
-        journey,
+        batch_trace,
         ""
-        if journey is not None
-        else "its bridge has no record of it: they are kept for an hour, and a busy bridge writes down some of them",
+        if batch_trace is not None
+        else "no batch trace was found (traces are kept for an hour, and a busy bridge records only a sample)",
     )

@@ -1,14 +1,14 @@
-"""What all screens of the monitor share: header, banners, freshness, key bar, and the actions that every screen has.
+"""Provides what all screens share: the header, banners, data ages, the key bar, help, copying and exports.
 
-A screen says what it draws (`compose_body`, `show`) and what is selected (`selection_text`, `selection_command`,
-`export`); the rest is here. Pictures come through `receive`: the app hands them to the screen that is looked at, and a
-frozen screen keeps the one it has.
+A screen defines its widgets (`compose_body`), draws a snapshot (`show`) and describes its selection (`selection_text`,
+`selection_command`, `export`). The app passes new snapshots to `receive`. A frozen screen keeps the snapshot that it
+has.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import ClassVar, Final, cast
@@ -25,7 +25,7 @@ from textual.widgets import Static
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ExportDialog, HelpDialog
 from tidegate_tui.export import Export
-from tidegate_tui.model import LinkState, Picture, Source
+from tidegate_tui.model import LinkState, Snapshot, Source
 from tidegate_tui.navigation import SCREENS, open_screen
 from tidegate_tui.text import safe_text
 from tidegate_tui.units import number_of
@@ -37,20 +37,20 @@ WIDTH_MIN = 80
 HEIGHT_MIN = 24
 """What a terminal has since the VT100; below it tables lose the columns that matter."""
 
-HEIGHT_ROOMY = 30
-"""From this height on pictures may be large."""
+HEIGHT_ROOMY = 32
+"""From this height on snapshots may be large."""
 
 COPIED_SHOWN_CHARS: Final = 160
 """Of what was copied: enough to know it by, without covering a small terminal."""
 
 _UNHELPFUL_KEYS: Final = frozenset(
-    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"123456789"}
+    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"1234567890"}
 )
 """Textual's own, which nobody needs to be told about here."""
 
 
 class MonitorScreen(Screen[None]):
-    """One screen of the monitor; made by `navigation.SCREENS` with the app's context."""
+    """The base class of all screens."""
 
     title_word: ClassVar[str] = ""
     """Its name in the header and the help."""
@@ -64,9 +64,15 @@ class MonitorScreen(Screen[None]):
     AUTO_FOCUS = "#body LiveTable, #body *"
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("question_mark", "help", "Help", key_display="?"),
-        Binding("space", "freeze", "Freeze", key_display="Space", tooltip="Keep what is shown; again: go on"),
-        Binding("c", "copy", "Copy", tooltip="Copy what is selected to the clipboard"),
-        Binding("C", "copy_command", "Copy as command", show=False, tooltip="Copy a command that shows the same"),
+        Binding("space", "freeze", "Freeze", key_display="Space", tooltip="Pause or resume live updates"),
+        Binding("c", "copy", "Copy", tooltip="Copy the selection to the clipboard"),
+        Binding(
+            "C",
+            "copy_command",
+            "Copy as command",
+            show=False,
+            tooltip="Copy a command that shows the selection in a shell",
+        ),
         Binding("e", "export", "Export", tooltip="Write the table to a file (JSONL or CSV)"),
         Binding("ctrl+p", "app.command_palette", "Palette", key_display="^p"),
     ]
@@ -74,8 +80,8 @@ class MonitorScreen(Screen[None]):
     def __init__(self, context: MonitorContext) -> None:
         super().__init__()
         self.context = context
-        self.shown: Picture = context.feed.picture
-        """The picture on the screen: the newest, or the one that was frozen."""
+        self.shown: Snapshot = context.feed.snapshot
+        """The snapshot on the screen: the newest, or the one that was frozen."""
         self.frozen = False
         self._banner_drawn = Content("")
         self._missing_drawn: list[str] = []
@@ -87,7 +93,7 @@ class MonitorScreen(Screen[None]):
         """The widgets between header and key bar."""
 
     @abstractmethod
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Draw it. Called a few times a second; change only what is new."""
 
     def selection_text(self) -> str | None:
@@ -102,8 +108,12 @@ class MonitorScreen(Screen[None]):
         """What `e` writes; None: this screen has nothing to write."""
         return None
 
+    def edges_on_screen(self) -> Collection[str]:
+        """Return the edges whose status is visible. Only these are asked for frequent status reports."""
+        return ()
+
     def freeze_changed(self) -> None:
-        """Called after `frozen` changed, for screens that have more to hold than the picture."""
+        """Called after `frozen` changed, for screens that have more to hold than the snapshot."""
 
     async def open_screen(self, name: str) -> MonitorScreen:
         """Switch to another screen (`SCREENS`' name) and return it, mounted."""
@@ -128,7 +138,7 @@ class MonitorScreen(Screen[None]):
 
     def on_mount(self) -> None:
         """Draw what is known at once."""
-        self.draw(self.context.feed.picture)
+        self.draw(self.context.feed.snapshot)
 
     @on(ScreenResume)
     def _keep_styles(self, event: ScreenResume) -> None:
@@ -136,21 +146,21 @@ class MonitorScreen(Screen[None]):
 
     def on_screen_resume(self) -> None:
         """It is looked at again: draw the newest, unless it is frozen."""
-        self.receive(self.context.feed.picture)
+        self.receive(self.context.feed.snapshot)
 
-    def receive(self, picture: Picture) -> None:
-        """A new picture; a frozen screen only shows how its link is."""
-        self.draw(self.shown if self.frozen else picture, newest=picture)
+    def receive(self, snapshot: Snapshot) -> None:
+        """A new snapshot; a frozen screen only shows how its link is."""
+        self.draw(self.shown if self.frozen else snapshot, newest=snapshot)
 
-    def draw(self, picture: Picture, newest: Picture | None = None) -> None:
-        """Draw the frame from the newest picture and the body from `picture`."""
+    def draw(self, snapshot: Snapshot, newest: Snapshot | None = None) -> None:
+        """Draw the frame from the newest snapshot and the body from `snapshot`."""
         if not self.is_mounted:
             return
-        self.shown = picture
-        self.draw_frame(newest or picture)
-        self.show(picture)
+        self.shown = snapshot
+        self.draw_frame(newest or snapshot)
+        self.show(snapshot)
 
-    def draw_frame(self, newest: Picture) -> None:
+    def draw_frame(self, newest: Snapshot) -> None:
         """Draw what is around the body: link, banner, ages."""
         if not self.is_mounted:
             return
@@ -165,8 +175,8 @@ class MonitorScreen(Screen[None]):
                 banner.update(words)
         self._show_what_is_missing(newest)
 
-    def _show_what_is_missing(self, picture: Picture) -> None:
-        missing = [stream for stream in self.needs if stream in picture.link.missing_streams]
+    def _show_what_is_missing(self, snapshot: Snapshot) -> None:
+        missing = [stream for stream in self.needs if stream in snapshot.link.missing_streams]
         self.set_class(bool(missing), "-missing")
         if missing and missing != self._missing_drawn:
             self._missing_drawn = missing
@@ -174,9 +184,9 @@ class MonitorScreen(Screen[None]):
             self.query_one("#missing", Static).update(
                 Content(
                     f"{self.title_word}: this cluster has no stream {names}.\n\n"
-                    "It is a Kafka cluster that no Tidegate bridge has written to yet. Streams, Groups, Tail and "
-                    "Cluster work with it as it is.\n\n"
-                    "To have edges report here, run a bridge that produces to it:\n\n"
+                    "No Tidegate bridge has written to this Kafka cluster yet. Streams, Groups, Tail, Sensors and "
+                    "Cluster work without one.\n\n"
+                    "To see edges here, start a bridge for this cluster:\n\n"
                     f"  tidegate bridge --listen 127.0.0.1:1884 --core {safe_text(self.context.core)}"
                 )
             )
@@ -204,7 +214,7 @@ class MonitorScreen(Screen[None]):
         """Keep what is shown, or go on with the newest."""
         self.frozen = not self.frozen
         self.freeze_changed()
-        self.receive(self.context.feed.picture)
+        self.receive(self.context.feed.snapshot)
 
     def action_help(self) -> None:
         """Show the screen's help text and all its keys."""
@@ -256,7 +266,7 @@ class MonitorScreen(Screen[None]):
 
 
 class TableScreen(MonitorScreen):
-    """What `EdgesScreen`, `StreamsScreen` and `GroupsScreen` have in common."""
+    """The base class of the screens that consist of one table."""
 
     noun: ClassVar[str]
     """What a row is, in the plural."""
@@ -270,7 +280,7 @@ class TableScreen(MonitorScreen):
 
     def compose_body(self) -> ComposeResult:
         """The table."""
-        yield TablePane(self.noun, self.columns, self.context.signs, sort=self.sort, empty=self.empty, id="rows")
+        yield TablePane(self.noun, self.columns, self.context.symbols, sort=self.sort, empty=self.empty, id="rows")
 
     @property
     def table(self) -> LiveTable:
@@ -278,16 +288,16 @@ class TableScreen(MonitorScreen):
         return self.query_one("#rows", TablePane).table
 
     @abstractmethod
-    def rows(self, picture: Picture) -> list[Row]:
+    def rows(self, snapshot: Snapshot) -> list[Row]:
         """A row for each thing."""
 
     @abstractmethod
-    def about(self, picture: Picture) -> Content:
+    def about(self, snapshot: Snapshot) -> Content:
         """What the title line says of all of them."""
 
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Draw the rows."""
-        self.query_one("#rows", TablePane).set_rows(self.rows(picture), self.about(picture))
+        self.query_one("#rows", TablePane).set_rows(self.rows(snapshot), self.about(snapshot))
 
     def selection_text(self) -> str | None:
         """The selected row."""
@@ -299,7 +309,7 @@ class TableScreen(MonitorScreen):
 
 
 class DetailScreen(MonitorScreen):
-    """A closer look at one thing; Esc goes back. It may have several tables: keys go to the one with the focus."""
+    """The base class of screens with several tables. Keys act on the table that has the focus."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape,backspace", "back", "Back", key_display="Esc"),

@@ -9,7 +9,7 @@ from textual.binding import Binding
 from textual.content import Content
 
 from tidegate_tui import units
-from tidegate_tui.dialogs import ChoiceScreen, CommandDialog, ConfirmDialog
+from tidegate_tui.dialogs import ChoiceDialog, CommandDialog, ConfirmDialog
 from tidegate_tui.model import GroupView, PartitionView, TailFrom
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.text import safe_text
@@ -32,7 +32,7 @@ def ask_to_reset(screen: MonitorScreen, group: GroupView) -> None:
     if group.members:
         screen.refuse(
             f"Group {safe_text(group.name, 60)} has {units.number_of(len(group.members), 'members')}. "
-            "Stop its consumers first: offsets move only while nobody reads."
+            "Stop its consumers first. Offsets can be reset only while the group is empty."
         )
         return
     screen.app.run_worker(_reset(screen, group), group="change", exclusive=True)
@@ -45,7 +45,7 @@ def ask_to_move_leader(screen: MonitorScreen, partition: PartitionView) -> None:
         return
     others = [node for node in partition.in_step if node != partition.leader]
     if not others:
-        screen.refuse(f"No other replica of {safe_text(name, 60)} is in step, so none may lead.")
+        screen.refuse(f"No other replica of {safe_text(name, 60)} is in sync, so the leader can't move.")
         return
     screen.app.run_worker(_move_leader(screen, partition, others), group="change", exclusive=True)
 
@@ -53,13 +53,13 @@ def ask_to_move_leader(screen: MonitorScreen, partition: PartitionView) -> None:
 def _may_write(screen: MonitorScreen, what: str) -> bool:
     if screen.context.write:
         return True
-    screen.refuse(f"This monitor only looks. To {what}, start it with --write.")
+    screen.refuse(f"This monitor is read-only. To {what}, start it with --write.")
     return False
 
 
 async def _command(screen: MonitorScreen, edge: str, device: str) -> None:
     draft = await screen.app.push_screen_wait(
-        CommandDialog({one.name for one in screen.context.feed.picture.edges}, edge, device)
+        CommandDialog({one.name for one in screen.context.feed.snapshot.edges}, edge, device)
     )
     if draft is None:
         return
@@ -67,7 +67,7 @@ async def _command(screen: MonitorScreen, edge: str, device: str) -> None:
     who, name = ("Every device", draft.edge) if draft.device == ALL else (f"Device {draft.device}", draft.device)
     what = (
         f"{safe_text(who)} at {draft.edge} will get {safe_text(payload)}\n"
-        f"It waits for up to {units.span(draft.expires_s)}, and can't be called back."
+        f"The command expires after {units.span(draft.expires_s)}. It can't be cancelled here."
     )
     if await screen.app.push_screen_wait(ConfirmDialog("Send a command", what, name)):
         await _report(screen, screen.context.feed.send_command(draft.edge, draft.device, payload, draft.expires_s))
@@ -84,10 +84,10 @@ async def _reset(screen: MonitorScreen, group: GroupView) -> None:
         TailFrom.LATEST: "end: it skips what it has not read",
     }
     chosen = await screen.app.push_screen_wait(
-        ChoiceScreen(
+        ChoiceDialog(
             "Reset offsets",
             [Content(f"{safe_text(stream, 60)} to its {words[to]}") for stream, to in choices],
-            "Enter chooses, Esc leaves everything as it is",
+            "You will be asked to confirm.",
         )
     )
     if chosen is None:
@@ -107,11 +107,11 @@ async def _reset(screen: MonitorScreen, group: GroupView) -> None:
 async def _move_leader(screen: MonitorScreen, partition: PartitionView, others: list[int]) -> None:
     name = f"{partition.stream}-{partition.partition}"
     chosen = await screen.app.push_screen_wait(
-        ChoiceScreen(
-            f"Who shall lead {safe_text(name, 40)}?",
+        ChoiceDialog(
+            f"New leader of {safe_text(name, 40)}",
             [Content(f"node {node}") for node in others],
-            f"Now: {'nobody' if partition.leader is None else f'node {partition.leader}'}. "
-            "Enter chooses, Esc leaves everything as it is",
+            f"Current leader: {'none' if partition.leader is None else f'node {partition.leader}'}. "
+            "You will be asked to confirm.",
         )
     )
     if chosen is None:
@@ -119,7 +119,7 @@ async def _move_leader(screen: MonitorScreen, partition: PartitionView, others: 
     agreed = await screen.app.push_screen_wait(
         ConfirmDialog(
             "Move the leader",
-            f"Node {others[chosen]} will lead {safe_text(name, 60)}. Producers find it by themselves.",
+            f"Node {others[chosen]} will lead {safe_text(name, 60)}. Clients switch automatically.",
             name,
         )
     )

@@ -1,4 +1,4 @@
-"""The cluster: nodes and their disks, the controller, bridges, and the elections seen so far."""
+"""Shows the Cluster screen: core nodes and their disks, bridges, and leader elections."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from textual.content import Content
 
 from tidegate_tui import units
 from tidegate_tui.export import cluster_command
-from tidegate_tui.model import BridgeView, Election, Health, NodeView, Picture, Source
+from tidegate_tui.model import BridgeView, Election, Health, NodeView, Snapshot, Source
 from tidegate_tui.screens.base import DetailScreen
-from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
+from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, Row
 from tidegate_tui.widgets.table import TablePane
@@ -22,8 +22,8 @@ _NODES: Final = (
     Column(name="address", title="Address", width=15, grows=1),
     Column(name="leads", title="Leads", width=6, right=True, descending=True),
     Column(name="replicas", title="Replicas", width=8, right=True, rank=3, descending=True),
-    Column(name="behind", title="Behind", width=7, right=True, descending=True),
-    Column(name="answer_ms", title="Answers in", width=10, right=True, rank=2, descending=True),
+    Column(name="behind", title="Lagging", width=7, right=True, descending=True),
+    Column(name="answer_ms", title="Latency", width=10, right=True, rank=2, descending=True),
     Column(name="disk_used_bytes", title="Log", width=9, right=True, rank=4, descending=True),
     Column(name="disk_free_bytes", title="Disk free", width=15, right=True, rank=1),
     Column(name="disk_part", title="Disk", width=14, rank=5, grows=1, descending=True),
@@ -35,8 +35,8 @@ _BRIDGES: Final = (
     Column(name="rate_per_s", title="Rate", width=9, right=True, descending=True),
     Column(name="batches_in_flight", title="In flight", width=9, right=True, rank=2, descending=True),
     Column(name="produce_p50_ms", title="Produce p50", width=11, right=True, rank=1, descending=True),
-    Column(name="refused_batches", title="Refused", width=8, right=True, descending=True),
-    Column(name="reported_ms", title="Heard", width=10, right=True, rank=3, descending=True),
+    Column(name="refused_batches", title="Rejected", width=8, right=True, descending=True),
+    Column(name="reported_ms", title="Report age", width=10, right=True, rank=3, descending=True),
 )
 _ELECTIONS: Final = (
     Column(name="at_ms", title="When", width=10, descending=True),
@@ -49,47 +49,53 @@ _ELECTIONS: Final = (
 
 
 class ClusterScreen(DetailScreen):
-    """Nodes, bridges, elections."""
+    """Shows a table each for nodes, bridges and elections."""
 
     title_word: ClassVar[str] = "Cluster"
     sources: ClassVar[tuple[Source, ...]] = (Source.CLUSTER, Source.DISKS, Source.BRIDGES)
     help_text: ClassVar[str] = (
-        "The core's nodes: which one is the controller, what each leads, whether its replicas are in step, its disk "
-        "and how fast it answers; the bridges that produce to it; and each change of a leader since the monitor "
-        "began to look. Tab goes from table to table."
+        "The first table lists the core's nodes. Leads is the number of partitions that a node leads, and Lagging is "
+        "the number of its replicas that are not in sync. The second table lists the bridges. The third lists every "
+        "change of leader since the monitor started. Press Tab to move between the tables."
     )
     AUTO_FOCUS = "#nodes-table"
 
     def compose_body(self) -> ComposeResult:
         """Three tables."""
-        signs = self.context.signs
-        yield TablePane("nodes", _NODES, signs, sort="node", empty="No node has answered yet.", id="nodes")
-        yield TablePane("bridges", _BRIDGES, signs, sort="bridge", empty="No bridge has reported.", id="bridges")
+        symbols = self.context.symbols
+        yield TablePane("nodes", _NODES, symbols, sort="node", empty="No node has answered yet.", id="nodes")
+        yield TablePane("bridges", _BRIDGES, symbols, sort="bridge", empty="No bridge has reported.", id="bridges")
         yield TablePane(
-            "elections", _ELECTIONS, signs, sort="-at_ms", empty="None since the monitor looks.", id="elections"
+            "elections",
+            _ELECTIONS,
+            symbols,
+            sort="-at_ms",
+            empty="No leader has changed since the monitor started.",
+            id="elections",
         )
 
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Draw the tables."""
-        signs, now_ms = self.context.signs, picture.now_ms
+        symbols, now_ms = self.context.symbols, snapshot.now_ms
         self.query_one("#nodes", TablePane).set_rows(
-            [_node_row(node, signs) for node in picture.nodes], self._about(picture)
+            [_node_row(node, symbols) for node in snapshot.nodes], self._about(snapshot)
         )
         self.query_one("#bridges", TablePane).set_rows(
-            [_bridge_row(bridge, now_ms, signs) for bridge in picture.bridges]
+            [_bridge_row(bridge, now_ms, symbols) for bridge in snapshot.bridges]
         )
         self.query_one("#elections", TablePane).set_rows(
-            [_election_row(election, now_ms, signs) for election in picture.elections]
+            [_election_row(election, now_ms, symbols) for election in snapshot.elections]
         )
 
-    def _about(self, picture: Picture) -> Content:
-        signs = self.context.signs
-        gone = sum(not node.reachable for node in picture.nodes)
+    def _about(self, snapshot: Snapshot) -> Content:
+        symbols = self.context.symbols
+        gone = sum(not node.reachable for node in snapshot.nodes)
         health = Health.DOWN if gone else Health.OK
-        controller = f"controller: node {picture.controller}" if picture.controller is not None else "no controller"
+        controller = f"controller: node {snapshot.controller}" if snapshot.controller is not None else "no controller"
         return Content.assemble(
-            (f"{signs.healths[health]} {f'{gone} not reachable' if gone else 'all reachable'}  ", _style(health)),
-            (controller, _style(Health.DOWN) if picture.controller is None else ""),
+            (f"{symbols.healths[health]} {f'{gone} not reachable' if gone else 'all reachable'}  ", _style(health)),
+            (controller, _style(Health.DOWN) if snapshot.controller is None else ""),
+            (f"  cluster id: {safe_text(snapshot.link.cluster_id, 40)}", tone_style(Tone.MUTED)),
         )
 
     def selection_command(self) -> str | None:
@@ -103,7 +109,7 @@ def _style(health: Health) -> str:
     return tone_style(health_tone(health))
 
 
-def _node_row(node: NodeView, signs: Signs) -> Row:
+def _node_row(node: NodeView, symbols: Symbols) -> Row:
     health = node.health if node.reachable else Health.DOWN
     word = "controller" if node.is_controller and node.reachable else "up" if node.reachable else "down"
     if node.reachable and node.damage:
@@ -119,33 +125,35 @@ def _node_row(node: NodeView, signs: Signs) -> Row:
         str(node.node_id),
         (
             Cell(str(node.node_id), node.node_id, Tone.STRONG),
-            Cell(f"{signs.healths[health]} {word}", word, health_tone(health)),
+            Cell(f"{symbols.healths[health]} {word}", word, health_tone(health)),
             Cell(safe_text(node.address, 80), node.address),
             Cell(str(node.leads), node.leads),
             Cell(str(node.replicas), node.replicas),
             Cell(
-                str(node.behind) if node.behind else signs.dot, node.behind, Tone.WARNING if node.behind else Tone.MUTED
+                str(node.behind) if node.behind else symbols.dot,
+                node.behind,
+                Tone.WARNING if node.behind else Tone.MUTED,
             ),
             Cell("" if node.answer_ms is None else f"{node.answer_ms:.1f} ms", node.answer_ms),
             Cell(units.size(node.disk_used_bytes), node.disk_used_bytes),
             Cell(free, node.disk_free_bytes, tone),
-            Cell("" if part is None else signs.bar(part, 14), part, Tone.ACCENT),
+            Cell("" if part is None else symbols.bar(part, 14), part, Tone.ACCENT),
         ),
     )
 
 
-def _bridge_row(bridge: BridgeView, now_ms: int, signs: Signs) -> Row:
+def _bridge_row(bridge: BridgeView, now_ms: int, symbols: Symbols) -> Row:
     return Row(
         bridge.name,
         (
             Cell(safe_text(bridge.name, 80), bridge.name, Tone.STRONG),
-            Cell(signs.health(bridge.health), bridge.health.value, health_tone(bridge.health)),
+            Cell(symbols.health(bridge.health), bridge.health.value, health_tone(bridge.health)),
             Cell(str(bridge.edges_online), bridge.edges_online),
             Cell(units.rate(bridge.rate_per_s), bridge.rate_per_s),
             Cell(str(bridge.batches_in_flight), bridge.batches_in_flight),
             Cell("" if bridge.produce_p50_ms is None else f"{bridge.produce_p50_ms:.1f} ms", bridge.produce_p50_ms),
             Cell(
-                str(bridge.refused_batches) if bridge.refused_batches else signs.dot,
+                str(bridge.refused_batches) if bridge.refused_batches else symbols.dot,
                 bridge.refused_batches,
                 Tone.WARNING if bridge.refused_batches else Tone.MUTED,
             ),
@@ -154,7 +162,7 @@ def _bridge_row(bridge: BridgeView, now_ms: int, signs: Signs) -> Row:
     )
 
 
-def _election_row(election: Election, now_ms: int, signs: Signs) -> Row:
+def _election_row(election: Election, now_ms: int, symbols: Symbols) -> Row:
     where = f"{election.stream}-{election.partition}"
     return Row(
         f"{where} {election.epoch} {election.at_ms}",
@@ -162,7 +170,7 @@ def _election_row(election: Election, now_ms: int, signs: Signs) -> Row:
             Cell(units.clock(election.at_ms), election.at_ms),
             Cell(safe_text(where, 80), where, Tone.STRONG),
             Cell(
-                f"{signs.healths[Health.DOWN]} none" if election.leader is None else f"node {election.leader}",
+                f"{symbols.healths[Health.DOWN]} none" if election.leader is None else f"node {election.leader}",
                 election.leader,
                 Tone.DOWN if election.leader is None else Tone.PLAIN,
             ),

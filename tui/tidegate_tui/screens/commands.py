@@ -1,4 +1,4 @@
-"""Commands and wanted settings: where each waits, and how the last ones ended."""
+"""Shows the Commands screen: where each pending command waits, and how recent commands ended."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from textual.content import Content
 
 from tidegate_tui import units
 from tidegate_tui.dialogs import HelpDialog
-from tidegate_tui.model import CommandView, Health, Picture, Source
+from tidegate_tui.model import CommandView, Health, Snapshot, Source
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.changes import SEND_COMMAND, ask_to_command
-from tidegate_tui.signs import Signs, Tone, health_tone
+from tidegate_tui.symbols import Symbols, Tone, health_tone
 from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.rows import Cell, Column, LateCells, Row
+from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 from tidegate_wire.uplink.commands import Status
 
 _COLUMNS: Final = (
@@ -33,35 +33,40 @@ _WHERE: Final = {None: "in the core", Status.SENT: "on the link", Status.DELIVER
 
 
 class CommandsScreen(TableScreen):
-    """A row per command."""
+    """Lists one row for each command or change of desired configuration."""
 
     title_word: ClassVar[str] = "Commands"
     sources: ClassVar[tuple[Source, ...]] = (Source.COMMANDS,)
     help_text: ClassVar[str] = (
-        "What is on its way down, the oldest first, then what ended last. In the core: no bridge has given it to its "
-        "edge yet. On the link: one has. At the edge: on its disk, until the device takes it or wanted settings have "
-        "had their trial. Unanswered: the device has it. Since: it was sent, or ended."
+        "Pending commands come first, the oldest at the top. The most recently finished ones follow. A command 'in "
+        "the core' has not been sent to its edge yet. A command 'on the link' was sent, but the edge has not "
+        "confirmed it. A command 'at the edge' is on the edge's disk and waits for the device. An 'unanswered' "
+        "command was delivered and waits for the device's response. Since is the time since the command was sent or "
+        "finished."
     )
     noun: ClassVar[str] = "commands"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
     sort: ClassVar[str] = "place"
-    empty: ClassVar[str] = "Nothing is known to be on its way down. m sends a command."
+    empty: ClassVar[str] = "No commands were found. Press m to send one."
     BINDINGS: ClassVar[list[BindingType]] = [SEND_COMMAND]
 
     def on_mount(self) -> None:
         """From now on the feed reads them."""
         self.context.feed.follow_commands()
 
-    def rows(self, picture: Picture) -> list[Row]:
+    def rows(self, snapshot: Snapshot) -> list[Row]:
         """A row per command."""
         return [
-            Row(" ".join(command.key), LateCells(_Seen(place, command, picture.now_ms, self.context.signs), _CELLS))
-            for place, command in enumerate(picture.commands, 1)
+            Row(
+                " ".join(command.key),
+                LazyCells(_RowData(place, command, snapshot.now_ms, self.context.symbols), _CELLS),
+            )
+            for place, command in enumerate(snapshot.commands, 1)
         ]
 
-    def about(self, picture: Picture) -> Content:
+    def about(self, snapshot: Snapshot) -> Content:
         """How many wait."""
-        return Content(f"{units.count(picture.commands_on_their_way)} on their way down")
+        return Content(f"{units.count(snapshot.commands_on_their_way)} pending")
 
     def on_live_table_opened(self) -> None:
         """All that is known of one."""
@@ -84,28 +89,28 @@ class CommandsScreen(TableScreen):
         return None if row is None else next((one for one in self.shown.commands if " ".join(one.key) == row.key), None)
 
 
-class _Seen(NamedTuple):
+class _RowData(NamedTuple):
     place: int
     command: CommandView
     now_ms: int
-    signs: Signs
+    symbols: Symbols
 
 
 def _word(command: CommandView) -> str:
     return str(command.status) if command.ended else _WHERE.get(command.status, "at the edge")
 
 
-def _state(seen: _Seen) -> Cell:
+def _state(seen: _RowData) -> Cell:
     command, word = seen.command, _word(seen.command)
     if not command.ended:
-        return Cell(f"{seen.signs.dot} {word}", word, Tone.ACCENT)
+        return Cell(f"{seen.symbols.dot} {word}", word, Tone.ACCENT)
     health = Health.OK if command.status in (Status.DELIVERED, Status.ANSWERED) else Health.DOWN
-    return Cell(f"{seen.signs.healths[health]} {word}", word, health_tone(health))
+    return Cell(f"{seen.symbols.healths[health]} {word}", word, health_tone(health))
 
 
-def _expires(seen: _Seen) -> Cell:
+def _expires(seen: _RowData) -> Cell:
     if seen.command.ended or seen.command.expires_ms is None:
-        return Cell(seen.signs.dot, None, Tone.MUTED)
+        return Cell(seen.symbols.dot, None, Tone.MUTED)
     left_ms = seen.command.expires_ms - seen.now_ms
     return Cell(units.span(left_ms / 1000), left_ms) if left_ms > 0 else Cell("overdue", left_ms, Tone.WARNING)
 
@@ -114,7 +119,7 @@ def _text(text: str, tone: Tone = Tone.PLAIN) -> Cell:
     return Cell(safe_text(text), text, tone)
 
 
-_CELLS: Final[tuple[Callable[[_Seen], Cell], ...]] = (
+_CELLS: Final[tuple[Callable[[_RowData], Cell], ...]] = (
     lambda seen: Cell(str(seen.place), seen.place, Tone.MUTED),
     lambda seen: _text(seen.command.edge, Tone.STRONG),
     lambda seen: _text(seen.command.device) if seen.command.device else Cell("the edge", "", Tone.MUTED),

@@ -1,4 +1,4 @@
-"""All consumer groups, and the members and partitions of one."""
+"""Shows the Groups screen: all consumer groups, and the members and partitions of one group."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from textual.widgets import Static
 from tidegate_tui import units
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import group_command
-from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView, Picture, Source
+from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView, Snapshot, Source
 from tidegate_tui.screens.base import DetailScreen, TableScreen
 from tidegate_tui.screens.changes import ask_to_reset
-from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
+from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.panels import HistoryChart, facts
 from tidegate_tui.widgets.rows import Cell, Column, Row
@@ -25,7 +25,7 @@ from tidegate_tui.widgets.table import LiveTable, TablePane
 _COLUMNS: Final = (
     Column(name="group", title="Group", width=16, grows=3),
     Column(name="health", title="State", width=10),
-    Column(name="kafka_state", title="Kafka's word", width=19, rank=2),
+    Column(name="kafka_state", title="Kafka state", width=19, rank=2),
     Column(name="members", title="Members", width=8, right=True, descending=True),
     Column(name="lag_events", title="Lag", width=11, right=True, descending=True),
     Column(name="lag_s", title="Lag in time", width=12, right=True, descending=True),
@@ -47,17 +47,18 @@ _PARTITIONS: Final = (
     Column(name="lag_events", title="Lag", width=10, right=True, descending=True),
     Column(name="member", title="Member", width=20, grows=1, rank=1),
 )
-_RESET = Binding("r", "reset", "Reset", tooltip="Have the group read from the start or the end (needs --write)")
+_RESET = Binding("r", "reset", "Reset", tooltip="Reset the group's offsets to the start or the end (needs --write)")
 
 
 class GroupsScreen(TableScreen):
-    """A row per group; Enter shows its members and partitions."""
+    """Lists one row for each consumer group. Enter opens the group's details."""
 
     title_word: ClassVar[str] = "Groups"
     sources: ClassVar[tuple[Source, ...]] = (Source.GROUPS, Source.STREAMS)
     help_text: ClassVar[str] = (
-        "A group of consumers shares the partitions of its streams. Lag: events between what it has committed and "
-        "the end. Lag in time: how long ago the event that it reads next was written; 0 at the end."
+        "The members of a consumer group share the partitions of its streams. Lag is the number of events between the "
+        "group's committed offsets and the end. Lag in time is the age of the oldest event that the group has not "
+        "committed."
     )
     noun: ClassVar[str] = "groups"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
@@ -65,14 +66,14 @@ class GroupsScreen(TableScreen):
     empty: ClassVar[str] = "No group has joined or committed yet."
     BINDINGS: ClassVar[list[BindingType]] = [_RESET]
 
-    def rows(self, picture: Picture) -> list[Row]:
+    def rows(self, snapshot: Snapshot) -> list[Row]:
         """A row per group."""
-        return [_group_row(group, self.context.signs) for group in picture.groups]
+        return [_group_row(group, self.context.symbols) for group in snapshot.groups]
 
-    def about(self, picture: Picture) -> Content:
+    def about(self, snapshot: Snapshot) -> Content:
         """How far all of them are behind."""
-        lag = sum(group.lag_events or 0 for group in picture.groups)
-        return Content.styled(f"{units.number_of(lag, 'events')} behind in all" if lag else "", "$foreground-muted")
+        lag = sum(group.lag_events or 0 for group in snapshot.groups)
+        return Content.styled(f"{units.number_of(lag, 'events')} of lag in total" if lag else "", "$foreground-muted")
 
     def on_live_table_opened(self, message: LiveTable.Opened) -> None:
         """Look closer at one group."""
@@ -95,13 +96,14 @@ class GroupsScreen(TableScreen):
 
 
 class GroupDetailScreen(DetailScreen):
-    """The members and partitions of one group."""
+    """Shows the members and partitions of one consumer group."""
 
     title_word: ClassVar[str] = "Groups"
     sources: ClassVar[tuple[Source, ...]] = GroupsScreen.sources
     help_text: ClassVar[str] = (
-        "One group. Committed: the offset that it reads next, as it has committed it. End: the partition's high "
-        "watermark. A partition without a member is read by nobody. Tab goes from table to table."
+        "This screen shows one consumer group. Committed is the offset at which the group would resume. End is the "
+        "partition's high watermark. A partition without a member is not being read. Press Tab to move between the "
+        "tables."
     )
     AUTO_FOCUS = "#partitions-table"
     BINDINGS: ClassVar[list[BindingType]] = [_RESET]
@@ -112,29 +114,34 @@ class GroupDetailScreen(DetailScreen):
 
     def compose_body(self) -> ComposeResult:
         """Title, facts, members, partitions."""
-        signs = self.context.signs
+        symbols = self.context.symbols
         yield Static(id="detail-title")
         with Horizontal(id="detail-top"):
             yield Static(id="detail-facts", classes="panel")
-            yield HistoryChart("Events read a second", signs)
-        yield TablePane("members", _MEMBERS, signs, sort="client_id", empty="It has no member now.", id="members")
+            yield HistoryChart("Events read per second", symbols)
+        yield TablePane("members", _MEMBERS, symbols, sort="client_id", empty="The group has no members.", id="members")
         yield TablePane(
-            "partitions", _PARTITIONS, signs, sort="-lag_events", empty="It has committed nothing.", id="partitions"
+            "partitions",
+            _PARTITIONS,
+            symbols,
+            sort="-lag_events",
+            empty="The group has committed no offsets.",
+            id="partitions",
         )
 
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Draw the group."""
-        group = self._find(picture)
+        group = self._find(snapshot)
         title = self.query_one("#detail-title", Static)
         name = safe_text(self._group, 60)
         if group is None:
-            title.update(Content(f" Group {name} is not there (any more)."))
+            title.update(Content(f" Group {name} no longer exists."))
             return
-        signs = self.context.signs
+        symbols = self.context.symbols
         title.update(
             Content.assemble(
                 (f" Group {name} ", "bold"),
-                (f" {signs.health(group.health)} ", tone_style(health_tone(group.health))),
+                (f" {symbols.health(group.health)} ", tone_style(health_tone(group.health))),
                 (f" {safe_text(group.state, 30)}", "$foreground-muted"),
             )
         )
@@ -142,11 +149,11 @@ class GroupDetailScreen(DetailScreen):
         self.query_one(HistoryChart).show(group.history)
         self.query_one("#members", TablePane).set_rows([_member_row(member) for member in group.members])
         self.query_one("#partitions", TablePane).set_rows(
-            [_partition_row(partition, signs) for partition in group.partitions]
+            [_partition_row(partition, symbols) for partition in group.partitions]
         )
 
-    def _find(self, picture: Picture) -> GroupView | None:
-        return next((group for group in picture.groups if group.name == self._group), None)
+    def _find(self, snapshot: Snapshot) -> GroupView | None:
+        return next((group for group in snapshot.groups if group.name == self._group), None)
 
     def action_reset(self) -> None:
         """Move the group's offsets."""
@@ -159,19 +166,19 @@ class GroupDetailScreen(DetailScreen):
         return group_command(self.context.core, self._group)
 
 
-def _group_row(group: GroupView, signs: Signs) -> Row:
+def _group_row(group: GroupView, symbols: Symbols) -> Row:
     tone = health_tone(group.health) if group.health in (Health.WARNING, Health.DOWN) else Tone.PLAIN
     return Row(
         group.name,
         (
             Cell(safe_text(group.name, 80), group.name, Tone.STRONG),
-            Cell(signs.health(group.health), group.health.value, health_tone(group.health)),
+            Cell(symbols.health(group.health), group.health.value, health_tone(group.health)),
             Cell(safe_text(group.state, 30), group.state, Tone.MUTED),
             Cell(str(len(group.members)), len(group.members)),
             Cell(units.count(group.lag_events), group.lag_events, tone),
             Cell(units.span(group.lag_s), group.lag_s, tone),
             Cell(units.rate(group.rate_per_s), group.rate_per_s),
-            Cell(signs.sparkline(group.history, 18), max(group.history, default=None), Tone.ACCENT),
+            Cell(symbols.sparkline(group.history, 18), max(group.history, default=None), Tone.ACCENT),
             Cell("" if group.coordinator is None else f"node {group.coordinator}", group.coordinator, Tone.MUTED),
         ),
     )
@@ -181,7 +188,7 @@ def _group_facts(group: GroupView) -> list[tuple[str, str, Tone]]:
     behind = health_tone(group.health) if group.health in (Health.WARNING, Health.DOWN) else Tone.PLAIN
     return [
         ("lag", f"{units.count(group.lag_events)} events", behind),
-        ("in time", units.span(group.lag_s), behind),
+        ("lag in time", units.span(group.lag_s), behind),
         ("reads", units.rate(group.rate_per_s), Tone.PLAIN),
         ("members", str(len(group.members)), Tone.PLAIN),
         ("partitions", str(len(group.partitions)), Tone.PLAIN),
@@ -206,7 +213,7 @@ def _member_row(member: MemberView) -> Row:
     )
 
 
-def _partition_row(partition: GroupPartitionView, signs: Signs) -> Row:
+def _partition_row(partition: GroupPartitionView, symbols: Symbols) -> Row:
     lag = partition.lag_events
     return Row(
         f"{partition.stream}-{partition.partition}",
@@ -215,7 +222,7 @@ def _partition_row(partition: GroupPartitionView, signs: Signs) -> Row:
             Cell(str(partition.partition), partition.partition),
             Cell("never" if partition.committed is None else f"{partition.committed:,}", partition.committed),
             Cell(f"{partition.high_watermark:,}", partition.high_watermark),
-            Cell(units.count(lag) if lag != 0 else signs.dot, lag, Tone.PLAIN if lag else Tone.MUTED),
+            Cell(units.count(lag) if lag != 0 else symbols.dot, lag, Tone.PLAIN if lag else Tone.MUTED),
             Cell(safe_text(partition.member, 80) or "nobody", partition.member, _member_tone(partition)),
         ),
     )

@@ -1,8 +1,8 @@
-"""Whether anything was lost: acknowledged, committed and read, compared for each edge and stream."""
+"""Shows the Integrity screen, which compares acknowledged, committed and read events for each edge and stream."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Final, cast
 
@@ -15,11 +15,11 @@ from tidegate_tui import units
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.filter import quoted
 from tidegate_tui.export import Export, losses_command
-from tidegate_tui.model import SEVERITY, Freshness, Health, IntegrityRow, LossView, Picture, Source
+from tidegate_tui.model import SEVERITY, Freshness, Health, IntegrityRow, LossView, Snapshot, Source
 from tidegate_tui.screens.base import MonitorScreen
-from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
+from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.rows import Cell, Column, Row
+from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 from tidegate_tui.widgets.table import LiveTable, TablePane, table_export
 from tidegate_wire.uplink.event import EDGES_STREAM
 
@@ -34,7 +34,7 @@ _NAMED_MAX = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """The answer, and what it rests on."""
+    """Holds the overall result of the comparison, and the figures that support it."""
 
     health: Health
     text: str
@@ -46,13 +46,13 @@ def verdict(
 ) -> Verdict:
     """What the table says as a whole; nothing is called good on old numbers (`stale`)."""
     if harmful := [str(place) for place in damage if place.is_loss]:
-        text = "Damage in the core has cost records; docs/how-to/damage.md says what to do"
+        text = "Records were lost to disk damage in the core. See docs/how-to/damage.md"
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
     if not rows:
         return Verdict(
             health=Health.UNKNOWN,
             text="Nothing to compare yet: no edge has reported what it acknowledged",
-            details=("edges report every few seconds, through a bridge, in the stream tidegate.edges",),
+            details=("Edges send status reports through a bridge to the stream tidegate.edges.",),
         )
     health, text = _what_is_wrong(rows) or _what_is_known(rows, losses, stale=stale)
     return Verdict(health=health, text=text, details=_sums(rows))
@@ -65,27 +65,27 @@ def _what_is_wrong(rows: Sequence[IntegrityRow]) -> tuple[Health, str] | None:
     if wrong := [row for row in rows if row.doubles or row.out_of_order]:
         doubles = sum(row.doubles for row in wrong)
         unordered = sum(row.out_of_order for row in wrong)
-        parts = [f"{doubles:,} came twice"] if doubles else []
+        parts = [f"{doubles:,} {'is a duplicate' if doubles == 1 else 'are duplicates'}"] if doubles else []
         parts += [f"{unordered:,} out of order"] if unordered else []
-        return Health.DOWN, f"None is missing, but {' and '.join(parts)}: {_names(wrong)}"
+        return Health.DOWN, f"No event is missing, but {' and '.join(parts)}: {_names(wrong)}"
     return None
 
 
 def _what_is_known(rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool) -> tuple[Health, str]:
     well = "Every acknowledged event is accounted for"
-    has_read = any(row.read for row in rows)
+    has_read = any(row.read or row.read_after_report for row in rows)
     if waiting := [row for row in rows if not row.compared or (row.committed and not has_read)]:
         unread = sum(max(0, row.committed - row.read_to) for row in waiting if row.read_to is not None)
-        why = f"; the last {unread:,} that the core took are not found in it so far" if unread else ""
+        why = f"; the last {unread:,} committed events have not been found in the core yet" if unread else ""
         return Health.UNKNOWN, f"Not compared yet: {_names(waiting)}{why}"
     if lost := max(sum(row.lost for row in rows), sum(loss.count for loss in losses)):
-        return Health.WARNING, f"{well}; {lost:,} of them are written down as lost, with the reason"
+        return Health.WARNING, f"{well}; {lost:,} of them were reported as lost, see below"
     if resent := sum(row.resent for row in rows):
-        return Health.WARNING, f"{well}; {resent:,} came again from a backup"
+        return Health.WARNING, f"{well}; {resent:,} were sent again from a restored backup"
     if stale:
         return (
             Health.UNKNOWN,
-            "Every acknowledged event was accounted for when the edges and the streams were last heard",
+            "Every acknowledged event was accounted for at the last update",
         )
     return Health.OK, well
 
@@ -95,15 +95,15 @@ def _sums(rows: Sequence[IntegrityRow]) -> tuple[str, ...]:
     committed = sum(row.committed for row in rows)
     buffered = sum(row.buffered for row in rows)
     read = sum(row.read for row in rows)
-    lost = " or written down as lost" if any(row.lost for row in rows) else ""
-    held = f"{acknowledged:,} acknowledged: {committed:,} with the core{lost}, {buffered:,} still at edges"
+    lost = " or reported as lost" if any(row.lost for row in rows) else ""
+    held = f"{acknowledged:,} acknowledged: {committed:,} in the core{lost}, {buffered:,} still at edges"
     if not read:
-        return (held, "the monitor has read none of them back yet")
-    lines = [held, f"{read:,} read back by this monitor and compared, sequence by sequence"]
-    if unread := [row for row in rows if row.committed and not row.read]:
-        lines.append(f"by the edge's counters alone, with nothing new to read back: {_names(unread)}")
+        return (held, "The monitor has not read any of them back yet")
+    lines = [held, f"{read:,} of them were read back by this monitor and checked by sequence number"]
+    if unread := [row for row in rows if row.committed and not row.read and not row.read_after_report]:
+        lines.append(f"Checked only by the edge's counters, because there are no new events: {_names(unread)}")
     if restored := [row for row in rows if row.restored]:
-        lines.append(f"restored from a backup, and compared anew from there: {_names(restored)}")
+        lines.append(f"Restored from a backup, and checked again from that point: {_names(restored)}")
     return tuple(lines)
 
 
@@ -134,7 +134,7 @@ COLUMNS: Final = (
     Column(name="buffered", title="Buffered", width=8, right=True, rank=2, descending=True),
     Column(name="read", title="Read", width=7, right=True, descending=True),
     Column(name="gaps", title="Gaps", width=5, right=True, descending=True),
-    Column(name="doubles", title="Twice", width=6, right=True, descending=True),
+    Column(name="doubles", title="Dups", width=6, right=True, descending=True),
     Column(name="out_of_order", title="Unordered", width=9, right=True, rank=1, descending=True),
     Column(name="lost", title="Lost", width=6, right=True, descending=True),
 )
@@ -150,17 +150,18 @@ LOSS_COLUMNS: Final = (
 
 
 class IntegrityScreen(MonitorScreen):
-    """A verdict in words, the table that it rests on, and the loss records."""
+    """Shows the verdict, the table that supports it, and the loss records."""
 
     title_word: ClassVar[str] = "Integrity"
     sources: ClassVar[tuple[Source, ...]] = (Source.EDGES, Source.AUDIT, Source.LOSSES)
     needs: ClassVar[tuple[str, ...]] = (EDGES_STREAM,)
     help_text: ClassVar[str] = (
-        "Each edge numbers the events that it acknowledged, in each stream, from 1. Acked is its last number; "
-        "Committed is up to where all are with the core, or written down as lost; Buffered still waits at the edge. "
-        "The monitor reads the stream itself and counts the numbers: Read are different events, Gaps numbers that did "
-        "not come and that no loss record explains, Twice and Unordered what came again or out of its order, Lost what "
-        "loss records account for. It reads from when it was started on; what is older it takes from the counters."
+        "An edge gives each acknowledged event a sequence number, from 1 in each stream. The counts in a row describe "
+        "the moment of the edge's last status report. Acked is the last sequence number. Committed events are in the "
+        "core or were reported as lost. Buffered events are still at the edge. The monitor reads the streams itself, "
+        "from shortly before it started. Read counts distinct events. Gaps counts missing numbers that no loss "
+        "record explains. Dups counts duplicates, Unordered counts events that arrived out of order, and Lost counts "
+        "missing events that have a loss record."
     )
     AUTO_FOCUS = "LiveTable"
     DEFAULT_CSS = """
@@ -180,31 +181,33 @@ class IntegrityScreen(MonitorScreen):
 
     def compose_body(self) -> ComposeResult:
         """Verdict, table, losses."""
-        signs = self.context.signs
+        symbols = self.context.symbols
         yield Static(id="verdict")
         yield TablePane(
-            "edge streams", COLUMNS, signs, sort="-health", empty="No edge has reported yet.", id="integrity"
+            "edge streams", COLUMNS, symbols, sort="-health", empty="No edge has reported yet.", id="integrity"
         )
         yield Static(id="integrity-row")
         yield TablePane(
-            "loss records", LOSS_COLUMNS, signs, sort="-at_ms", empty="Nothing was ever dropped.", id="losses"
+            "loss records", LOSS_COLUMNS, symbols, sort="-at_ms", empty="No events have been dropped.", id="losses"
         )
 
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Draw what is new."""
-        self._show_verdict(picture)
-        if picture.integrity != self._rows:
-            self._rows = picture.integrity
-            rows = [_row(row, self.context.signs) for row in picture.integrity]
+        self._show_verdict(snapshot)
+        if snapshot.integrity is not self._rows:
+            self._rows = snapshot.integrity
+            rows = [_row(row, self.context.symbols) for row in snapshot.integrity]
             self.query_one("#integrity", TablePane).set_rows(rows)
             self._show_numbers()
-        if picture.losses != self._losses:
-            self._losses = picture.losses
-            lost = sum(loss.count for loss in picture.losses)
-            about = Content.styled(
-                f"{lost:,} events written down as dropped, and why" if lost else "", tone_style(Tone.MUTED)
-            )
-            self.query_one("#losses", TablePane).set_rows(_loss_rows(picture.losses), about)
+        if snapshot.losses != self._losses:
+            self._losses = snapshot.losses
+            lost = sum(loss.count for loss in snapshot.losses)
+            about = Content.styled(f"{lost:,} events were dropped" if lost else "", tone_style(Tone.MUTED))
+            self.query_one("#losses", TablePane).set_rows(_loss_rows(snapshot.losses), about)
+
+    def edges_on_screen(self) -> Collection[str]:
+        """Return the edges in the visible rows."""
+        return {row.key.partition("\n")[0] for row in self.query_one("#integrity", TablePane).table.visible_rows}
 
     async def on_live_table_opened(self, message: LiveTable.Opened) -> None:
         """Look at the events of the edge in that stream."""
@@ -244,13 +247,13 @@ class IntegrityScreen(MonitorScreen):
         losses = self.query_one("#losses", TablePane).table
         return losses if losses.has_focus else self.query_one("#integrity", TablePane).table
 
-    def _show_verdict(self, picture: Picture) -> None:
-        now_ms = max(picture.now_ms, self.context.now_ms())
-        heard = [picture.freshness.get(source, Freshness()) for source in (Source.EDGES, Source.AUDIT)]
+    def _show_verdict(self, snapshot: Snapshot) -> None:
+        now_ms = max(snapshot.now_ms, self.context.now_ms())
+        heard = [snapshot.freshness.get(source, Freshness()) for source in (Source.EDGES, Source.AUDIT)]
         stale = any(freshness.is_stale(now_ms) for freshness in heard)
-        damage = [place for node in picture.nodes for place in node.damage]
-        found = verdict(picture.integrity, picture.losses, stale=stale, damage=damage)
-        sign = self.context.signs.healths[found.health]
+        damage = [place for node in snapshot.nodes for place in node.damage]
+        found = verdict(snapshot.integrity, snapshot.losses, stale=stale, damage=damage)
+        sign = self.context.symbols.healths[found.health]
         said = Content.assemble(
             (f"{sign} {found.text}", tone_style(health_tone(found.health)) + " bold"),
             *[(f"\n  {detail}", tone_style(Tone.MUTED)) for detail in found.details],
@@ -260,23 +263,24 @@ class IntegrityScreen(MonitorScreen):
             self.query_one("#verdict", Static).update(said)
 
 
-def _row(row: IntegrityRow, signs: Signs) -> Row:
-    return Row(
-        key=_key(row),
-        cells=(
-            Cell(signs.health(row.health), SEVERITY[row.health], health_tone(row.health)),
-            Cell(safe_text(row.edge, 100), row.edge, Tone.STRONG),
-            Cell(safe_text(row.stream, 100), row.stream),
-            _count(row.acknowledged),
-            _count(row.committed),
-            _count(row.buffered, Tone.WARNING),
-            _count(row.read),
-            _count(row.gaps, Tone.DOWN),
-            _count(row.doubles + row.resent, Tone.DOWN if row.doubles else Tone.WARNING),
-            _count(row.out_of_order, Tone.DOWN),
-            _count(row.lost, Tone.WARNING),
-        ),
-    )
+def _row(row: IntegrityRow, symbols: Symbols) -> Row:
+    return Row(_key(row), LazyCells((row, symbols), _CELLS), f"{row.health.value} {row.edge} {row.stream}")
+
+
+_CELLS: Final[tuple[Callable[[tuple[IntegrityRow, Symbols]], Cell], ...]] = (
+    lambda seen: Cell(seen[1].health(seen[0].health), SEVERITY[seen[0].health], health_tone(seen[0].health)),
+    lambda seen: Cell(safe_text(seen[0].edge, 100), seen[0].edge, Tone.STRONG),
+    lambda seen: Cell(safe_text(seen[0].stream, 100), seen[0].stream),
+    lambda seen: _count(seen[0].acknowledged),
+    lambda seen: _count(seen[0].committed),
+    lambda seen: _count(seen[0].buffered, Tone.WARNING),
+    lambda seen: _count(seen[0].read),
+    lambda seen: _count(seen[0].gaps, Tone.DOWN),
+    lambda seen: _count(seen[0].doubles + seen[0].resent, Tone.DOWN if seen[0].doubles else Tone.WARNING),
+    lambda seen: _count(seen[0].out_of_order, Tone.DOWN),
+    lambda seen: _count(seen[0].lost, Tone.WARNING),
+)
+"""One function for each of `COLUMNS`."""
 
 
 def _key(row: IntegrityRow) -> str:
@@ -289,7 +293,7 @@ def _loss_key(loss: LossView) -> str:
 
 def _numbers(row: IntegrityRow) -> Content:
     read = "none of them read back yet"
-    if row.read_from is not None and row.read_to is not None:
+    if row.read and row.read_from is not None and row.read_to is not None:
         read = f"{row.read:,} read back, from {row.read_from:,} to {row.read_to:,}"
     return Content.assemble(
         (f"{safe_text(row.edge, 40)}/{safe_text(row.stream, 40)}", "bold"),

@@ -1,29 +1,31 @@
-"""The way of an event as a picture, where events wait, and what is wrong, in words."""
+"""Shows the Overview screen: the pipeline, the worst edges, backlogs and alerts."""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import ClassVar, Final
 
 from rich.cells import cell_len
 from textual.app import ComposeResult
-from textual.containers import Horizontal
+from textual.containers import Horizontal, Vertical
 from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_tui import units
 from tidegate_tui.export import Export, edge_list_command
-from tidegate_tui.model import SEVERITY, Alert, Health, LinkState, Picture, Source
+from tidegate_tui.model import SEVERITY, Alert, EdgeView, Health, LinkState, Snapshot, Source
 from tidegate_tui.screens.base import MonitorScreen
-from tidegate_tui.signs import Tone, health_tone, tone_style
+from tidegate_tui.symbols import Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.panels import HistoryChart, HopBox, WaitingPanel, WayPicture
+from tidegate_tui.widgets.panels import HistoryChart, WaitingPanel, WorstEdgesPanel
+from tidegate_tui.widgets.pipeline import HopBox, PipelineDiagram
 from tidegate_tui.widgets.rows import Cell, Column, Row
 from tidegate_tui.widgets.table import LiveTable, TablePane, row_text, table_export
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 _COLUMNS: Final = (
     Column(name="health", title="State", width=10, descending=True),
-    Column(name="what", title="What", width=56, grows=1),
+    Column(name="what", title="Alert", width=56, grows=1),
     Column(name="since_ms", title="For", width=11, right=True, rank=1),
 )
 
@@ -44,52 +46,60 @@ _SCREEN_OF_SUBJECT: Final = {
 
 
 class OverviewScreen(MonitorScreen):
-    """Boxes joined by arrows, a rate and sparkline per hop; alerts in words below."""
+    """Shows the pipeline at the top, panels in the middle and the alerts below."""
 
     title_word: ClassVar[str] = "Overview"
     sources: ClassVar[tuple[Source, ...]] = (Source.CLUSTER, Source.EDGES, Source.BRIDGES, Source.GROUPS)
     help_text: ClassVar[str] = (
-        "The way of an event from left to right: devices publish to an edge, which holds every event on its own disk "
-        "until the core has it; a bridge produces to the core; groups read from it. Each box has its rate and its "
-        "last two minutes. Enter on a box or an alert goes to the screen about it."
+        "Events flow from left to right. Devices publish to an edge, which keeps each event on its disk until the "
+        "core has it. A bridge produces the events to the core, and consumer groups read them. Each box shows its "
+        "rate and the last two minutes. Below are the ten edges that need attention most, and all alerts. Press Enter "
+        "on a box or an alert to open its screen."
     )
     AUTO_FOCUS = "#alerts-table"
 
     def compose_body(self) -> ComposeResult:
         """What needs a person most, the way, two panels, all alerts."""
-        signs = self.context.signs
+        symbols = self.context.symbols
         yield Static(id="headline")
-        yield WayPicture(signs)
+        yield PipelineDiagram(symbols)
         with Horizontal(id="panels"):
-            yield HistoryChart("Events a second into the core", signs, value_s=1.0)
-            yield WaitingPanel(signs)
+            yield WorstEdgesPanel(symbols)
+            with Vertical(id="side-panels"):
+                yield HistoryChart("Events per second into the core", symbols, value_s=1.0)
+                yield WaitingPanel(symbols)
         yield TablePane(
             "alerts",
             _COLUMNS,
-            signs,
+            symbols,
             sort="-health",
             empty="",
             id="alerts",
         )
         yield Static(id="alert-text")
 
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Draw it."""
-        self._show_headline(picture)
-        self.query_one(WayPicture).show(picture)
-        self.query_one(HistoryChart).show(next((hop.history for hop in picture.hops if hop.name == "core"), ()))
-        self.query_one(WaitingPanel).show(picture)
+        self._show_headline(snapshot)
+        self.query_one(PipelineDiagram).show(snapshot)
+        self.query_one(HistoryChart).show(next((hop.history for hop in snapshot.hops if hop.name == "core"), ()))
+        self.query_one(WaitingPanel).show(snapshot)
+        self.query_one(WorstEdgesPanel).show(snapshot)
         pane = self.query_one("#alerts", TablePane)
-        pane.table.empty = _all_is_well(picture)
-        pane.set_rows([self._row(alert, picture.now_ms) for alert in picture.alerts], self._summary(picture))
+        pane.table.empty = _all_is_well(snapshot, self.query_one(WorstEdgesPanel).edges)
+        pane.set_rows([self._row(alert, snapshot.now_ms) for alert in snapshot.alerts], self._summary(snapshot))
         self._show_whole_alert()
 
-    def _show_headline(self, picture: Picture) -> None:
+    def edges_on_screen(self) -> Collection[str]:
+        """Return the worst ten edges."""
+        return [edge.name for edge in self.query_one(WorstEdgesPanel).edges]
+
+    def _show_headline(self, snapshot: Snapshot) -> None:
         line = self.query_one("#headline", Static)
-        line.display = bool(picture.alerts) and picture.link.state is not LinkState.LOST  # which has its banner
+        line.display = bool(snapshot.alerts) and snapshot.link.state is not LinkState.LOST  # which has its banner
         if line.display:
-            first = picture.alerts[0]
-            text = f"{self.context.signs.healths[first.health]} {safe_text(first.text)}"
+            first = snapshot.alerts[0]
+            text = f"{self.context.symbols.healths[first.health]} {safe_text(first.text)}"
             if text != str(line.content):
                 line.update(Content.styled(text, tone_style(health_tone(first.health)) + " bold"))
 
@@ -111,18 +121,18 @@ class OverviewScreen(MonitorScreen):
         return Row(
             f"{alert.subject} {alert.kind} {alert.since_ms}",
             (
-                Cell(self.context.signs.health(alert.health), SEVERITY[alert.health], tone),
+                Cell(self.context.symbols.health(alert.health), SEVERITY[alert.health], tone),
                 Cell(safe_text(alert.text), alert.text, Tone.STRONG if alert.health is Health.DOWN else Tone.PLAIN),
                 Cell(units.age(alert.since_ms, now_ms), now_ms - alert.since_ms, Tone.MUTED),
             ),
         )
 
-    def _summary(self, picture: Picture) -> Content:
-        lost = sum(edge.lost_events for edge in picture.edges)
-        gaps = sum(row.gaps for row in picture.integrity)
-        if not picture.integrity:
+    def _summary(self, snapshot: Snapshot) -> Content:
+        lost = sum(edge.lost_events for edge in snapshot.edges)
+        gaps = sum(row.gaps for row in snapshot.integrity)
+        if not snapshot.integrity:
             return Content("")
-        if not gaps and not lost and not all(row.compared for row in picture.integrity):
+        if not gaps and not lost and not all(row.compared for row in snapshot.integrity):
             return Content.styled("not compared yet", tone_style(Tone.MUTED))
         words = f"{units.number_of(gaps, 'gaps')}, {units.count(lost)} lost"
         return Content.styled(words, tone_style(health_tone(Health.OK if not gaps and not lost else Health.DOWN)))
@@ -163,15 +173,15 @@ class OverviewScreen(MonitorScreen):
         return table_export("alerts", self.query_one("#alerts", TablePane).table)
 
 
-def _all_is_well(picture: Picture) -> str:
-    if picture.link.state is LinkState.CONNECTING:
-        return f"Connecting to {safe_text(picture.link.core, 60)} ..."
-    if picture.link.state is LinkState.LOST:
-        return "Nothing was wrong when the core was heard last."
-    if EDGES_STREAM in picture.link.missing_streams:
-        return "This cluster has no tidegate.* streams: only the core and groups are seen."
-    if not picture.edges:
+def _all_is_well(snapshot: Snapshot, listed: Sequence[EdgeView]) -> str:
+    if snapshot.link.state is LinkState.CONNECTING:
+        return f"Connecting to {safe_text(snapshot.link.core, 60)} ..."
+    if snapshot.link.state is LinkState.LOST:
+        return "There were no alerts when the core last answered."
+    if EDGES_STREAM in snapshot.link.missing_streams:
+        return "This cluster has no tidegate.* streams, so no edges are shown."
+    if not snapshot.edges:
         return "No edge has reported yet."
-    if any(edge.quiet for edge in picture.edges):
-        return "Nothing is known to be wrong; the edges are being asked."
-    return "All is well: every edge is online and nothing is held up."
+    if any(edge.quiet for edge in listed):
+        return "No alerts so far. Waiting for fresh status reports."
+    return "All is well: every edge is online, and there are no alerts."

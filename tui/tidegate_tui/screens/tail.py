@@ -1,9 +1,7 @@
-"""Events of a stream as they come: filtered, held, compared with what the device sent before, plotted."""
+"""Shows the Tail screen: the live events of one stream, with a filter, a detail pane and a plot."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Sequence
 from typing import TYPE_CHECKING, ClassVar, Final, cast
 
 from textual import work
@@ -15,18 +13,19 @@ from textual.timer import Timer
 from textual.widgets import Static
 from textual.worker import Worker
 
-from tidegate.event import Event
 from tidegate_tui import units
 from tidegate_tui.context import MonitorContext
-from tidegate_tui.dialogs import ChoiceScreen
-from tidegate_tui.events.fields import numeric_paths, parsed
+from tidegate_tui.dialogs import ChoiceDialog
+from tidegate_tui.events.fields import WHOLE_PAYLOAD, measurements_first, number, payload_fields, value_text
 from tidegate_tui.events.filter import FilterError
-from tidegate_tui.events.plot import FieldSeries
+from tidegate_tui.events.sensors import SensorKey
+from tidegate_tui.events.series import SensorSeries
 from tidegate_tui.events.tail_state import COLUMNS, TailState, export_rows
 from tidegate_tui.export import Export, event_command, tail_command
-from tidegate_tui.model import Freshness, Health, LinkState, Picture, Source, StreamView, TailFrom
+from tidegate_tui.model import Freshness, Health, LinkState, Snapshot, Source, StreamView, TailFrom
 from tidegate_tui.screens.base import MonitorScreen
-from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
+from tidegate_tui.screens.reading import UNSEEN_S_MAX, read_in_turns
+from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import fitted, plain, safe_text
 from tidegate_tui.widgets.tail import EventDetail, EventList, FilterLine, PlotView
 from tidegate_wire.errors import TidegateError
@@ -38,11 +37,6 @@ DRAWS_PER_S: Final = 10
 """How often the list is drawn while events come: faster than that nobody reads."""
 TICKS_A_DETAIL: Final = 3
 """The newest event's detail is drawn on each third tick; text that changes faster can't be read."""
-EVENTS_A_TURN: Final = 250
-"""Events taken in before the keyboard gets a turn: one or two milliseconds."""
-UNSEEN_S_MAX: Final = 60.0
-"""A tail that nobody looks at costs the cluster and this machine; after that long it ends, and begins at the newest
-event when it is looked at again."""
 COPIED_CHARS_MAX: Final = 64 * 1024
 """Terminals refuse longer OSC 52 sequences."""
 _RATE_MARK_MS: Final = 500
@@ -50,16 +44,16 @@ _RATE_MARKS: Final = 5
 
 
 class TailScreen(MonitorScreen):
-    """A list that follows, and the selected event below or beside it."""
+    """Shows a list of events, and the selected event below or beside it."""
 
     title_word: ClassVar[str] = "Tail"
     sources: ClassVar[tuple[Source, ...]] = (Source.CLUSTER, Source.STREAMS)
     help_text: ClassVar[str] = (
-        "The events of one stream as they come. Space holds the list still (so does moving up in it) and lets it go "
-        "on; what comes meanwhile is counted. The filter line takes terms joined with and: device = oslo-*, "
-        'topic = plant/+/temp, temperature > 70, status = "ok", a.b != null, a word, /a regular expression/ (RE2). '
-        "The list keeps the last 10,000 events within 64 MiB; what a full buffer let go is counted. Payloads are "
-        "shown, never interpreted: control characters and direction overrides are escaped."
+        "This screen shows the events of one stream as they arrive. A row shows the measurements of a JSON payload "
+        "first, and the pane shows the payload as it was sent. Press Space, or move up, to pause the list. A filter "
+        'consists of terms joined by "and", for example: edge = oslo-*, device = boiler, topic = plant/+/temp, '
+        'temperature > 70, status = "ok", a.b != null, a word, or a /regular expression/ (RE2). The list keeps the '
+        "last 10,000 events, up to 64 MiB. Control characters in payloads are escaped."
     )
     AUTO_FOCUS = "EventList"
     HORIZONTAL_BREAKPOINTS = [(0, "-narrow"), (150, "-wide")]  # noqa: RUF012 # Screen declares it so
@@ -88,16 +82,20 @@ class TailScreen(MonitorScreen):
     """
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("c", "copy", "Copy", show=False, tooltip="Copy the view of the selected event"),
-        Binding("e", "export", "Export", show=False, tooltip="Write what is kept to a file (JSONL or CSV)"),
+        Binding("e", "export", "Export", show=False, tooltip="Write the listed events to a file (JSONL or CSV)"),
         Binding("slash", "filter", "Filter", key_display="/"),
         Binding("s", "stream", "Stream", tooltip="Choose another stream"),
-        Binding("d", "view", "View", tooltip="Payload, difference, headers"),
-        Binding("p", "plot", "Plot", tooltip="Plot a numeric field of the selected event; again: end that"),
-        Binding("t", "trace", "Trace", tooltip="Show the selected event's way through every hop"),
-        Binding("enter", "enlarge", "Enlarge", show=False, tooltip="The selected event alone; again: the list"),
-        Binding("b", "beginning", "From the beginning", show=False, tooltip="Read the stream from its start"),
-        Binding("n", "newest", "From now on", show=False, tooltip="Forget what is shown and follow the newest"),
-        Binding("escape", "escape", "Back", show=False, tooltip="Back to the list; then: take the filter away"),
+        Binding("d", "view", "View", tooltip="Switch between payload, difference and headers"),
+        Binding("p", "plot", "Plot", tooltip="Plot a numeric field of the selected event, or close the plot"),
+        Binding("t", "trace", "Trace", show=False, tooltip="Show when the selected event passed each hop"),
+        Binding(
+            "enter", "enlarge", "Enlarge", show=False, tooltip="Show only the selected event, or return to the list"
+        ),
+        Binding("b", "beginning", "Rewind", tooltip="Read the stream from its beginning"),
+        Binding("n", "newest", "From now on", show=False, tooltip="Clear the list and follow new events"),
+        Binding(
+            "escape", "escape", "Back", show=False, tooltip="Close the enlarged view or the plot, or clear the filter"
+        ),
     ]
 
     def __init__(self, context: MonitorContext) -> None:
@@ -121,10 +119,10 @@ class TailScreen(MonitorScreen):
         yield FilterLine()
         yield Static(id="tail-said")
         with Container(id="tail-main"):
-            yield EventList(self.context.signs, id="tail-events")
+            yield EventList(self.context.symbols, id="tail-events")
             with Vertical(id="tail-side"):
-                yield EventDetail(self.context.signs)
-                yield PlotView(self.context.signs)
+                yield EventDetail(self.context.symbols)
+                yield PlotView(self.context.symbols)
 
     def on_mount(self) -> None:
         """Begin to draw what comes."""
@@ -148,10 +146,10 @@ class TailScreen(MonitorScreen):
 
     # ------------------------------------------------------------------ following
 
-    def show(self, picture: Picture) -> None:
-        """The first picture with streams says which one to follow."""
+    def show(self, snapshot: Snapshot) -> None:
+        """The first snapshot with streams says which one to follow."""
         if not self.stream:
-            stream = proposed_stream(picture)
+            stream = proposed_stream(snapshot)
             if stream:
                 self.follow(stream, TailFrom.LATEST)
         self._draw_status()
@@ -191,23 +189,12 @@ class TailScreen(MonitorScreen):
             self._worker = None
 
     async def _read(self, stream: str, start: TailFrom) -> None:
-        batches = self.context.feed.tail(stream, start)
         try:
-            async for events in batches:
-                await self._take(events)
+            await read_in_turns(self.context.feed.tail(stream, start), self.state.take)
         except TidegateError as error:
             self._refusal = error
             self._worker = None
             self._draw_nothing()
-        finally:
-            if isinstance(batches, AsyncGenerator):
-                await batches.aclose()
-
-    async def _take(self, events: Sequence[Event]) -> None:
-        """Take events in, with a turn for the keyboard now and then."""
-        for first in range(0, len(events), EVENTS_A_TURN):
-            self.state.take(events[first : first + EVENTS_A_TURN])
-            await asyncio.sleep(0)
 
     # ------------------------------------------------------------------ drawing
 
@@ -235,14 +222,14 @@ class TailScreen(MonitorScreen):
             self.query_one(PlotView).show(self.state.series)
 
     def _draw_status(self) -> None:
-        link = self.context.feed.picture.link.state
+        link = self.context.feed.snapshot.link.state
         line = status_line(
             self.state,
             self.stream,
             start=self._start,
             link=link,
             rate_per_s=self._rate(),
-            signs=self.context.signs,
+            symbols=self.context.symbols,
             refused=self._refusal is not None,
         )
         self.query_one("#tail-status", Static).update(line, layout=False)
@@ -251,7 +238,7 @@ class TailScreen(MonitorScreen):
 
     def _draw_nothing(self) -> None:
         self.add_class("-nothing")
-        known = tuple(stream.name for stream in self.context.feed.picture.streams)
+        known = tuple(stream.name for stream in self.context.feed.snapshot.streams)
         refusal = str(self._refusal) if self._refusal else ""
         hint = self._refusal.hint if self._refusal else ""
         said = nothing_text(self.stream, known, safe_text(refusal, 300), safe_text(hint, 300))
@@ -351,14 +338,14 @@ class TailScreen(MonitorScreen):
     @work
     async def action_stream(self) -> None:
         """Choose the stream to follow."""
-        streams = streams_in_order(self.context.feed.picture)
+        streams = streams_in_order(self.context.feed.snapshot)
         options = [stream_option(stream, selected=stream.name == self.stream) for stream in streams]
         if not options:
             self.notify("No stream is known yet.", severity="warning", markup=False)
             return
         followed = next((place for place, stream in enumerate(streams) if stream.name == self.stream), 0)
-        hint = "rate, and events that are there; Enter follows, Esc leaves"
-        place = await self.app.push_screen_wait(ChoiceScreen("Stream to follow", options, hint, first=followed))
+        hint = "Each stream is shown with its rate and its number of events."
+        place = await self.app.push_screen_wait(ChoiceDialog("Stream to follow", options, hint, first=followed))
         if place is not None:
             self.follow(streams[place].name, TailFrom.LATEST)
 
@@ -369,17 +356,19 @@ class TailScreen(MonitorScreen):
             self._plot(None)
             return
         row = self.query_one(EventList).selected
-        paths = [] if row is None else numeric_paths(parsed(row.event.payload))
+        fields = {} if row is None else measurements_first(payload_fields(row.event))
+        paths = [path for path, value in fields.items() if number(value) is not None]
         if row is None or not paths:
-            self.notify("The selected event has no numeric field to plot.", severity="warning", markup=False)
+            self.refuse("The selected event has no numeric field to plot.")
             return
-        choices = plot_choices(paths, row.event.device)
-        options = [plot_option(path, who) for path, who in choices]
-        place = await self.app.push_screen_wait(ChoiceScreen("Field to plot", options, "Enter plots it, Esc leaves"))
+        event = row.event
+        options = [_plot_option(path, value_text(fields[path])) for path in paths]
+        hint = "To plot several sensors over a time range, use Sensors (key 0)."
+        place = await self.app.push_screen_wait(ChoiceDialog("Field to plot", options, hint))
         if place is not None:
-            self._plot(FieldSeries(*choices[place]))
+            self._plot(SensorSeries(SensorKey(event.edge, event.device, event.topic, paths[place])))
 
-    def _plot(self, series: FieldSeries | None) -> None:
+    def _plot(self, series: SensorSeries | None) -> None:
         self.state.plot(series)
         self.set_class(series is not None, "-plotting")
         if series is not None:
@@ -417,21 +406,17 @@ class TailScreen(MonitorScreen):
 
 # What may be chosen in a tail: streams, and the fields of an event that can be plotted.
 
-_OWN_PREFIX = "tidegate."
 
-
-def streams_in_order(picture: Picture) -> list[StreamView]:
+def streams_in_order(snapshot: Snapshot) -> list[StreamView]:
     """Streams of events first, then Tidegate's own, then Kafka's internal ones."""
-    return sorted(
-        picture.streams, key=lambda stream: (stream.internal, stream.name.startswith(_OWN_PREFIX), stream.name)
-    )
+    return sorted(snapshot.streams, key=lambda stream: (stream.internal, stream.name.startswith("__"), stream.name))
 
 
-def proposed_stream(picture: Picture) -> str:
+def proposed_stream(snapshot: Snapshot) -> str:
     """The stream to begin with: the busiest of those with events of devices; empty where none is known yet."""
-    if picture.freshness.get(Source.STREAMS, Freshness()).read_at_ms is None:
+    if snapshot.freshness.get(Source.STREAMS, Freshness()).read_at_ms is None:
         return ""  # their names are there before what they hold
-    streams = [stream for stream in picture.streams if not stream.internal and not stream.name.startswith(_OWN_PREFIX)]
+    streams = [stream for stream in snapshot.streams if not stream.internal]
     return max(streams, key=lambda stream: (stream.rate_per_s, stream.events, stream.name)).name if streams else ""
 
 
@@ -443,17 +428,9 @@ def stream_option(stream: StreamView, *, selected: bool) -> Content:
     )
 
 
-def plot_choices(paths: list[str], device: str) -> list[tuple[str, str | None]]:
-    """Each field of this device, then of all devices; events without a device have only the latter."""
-    of_all: list[tuple[str, str | None]] = [(path, None) for path in paths]
-    return [*[(path, device) for path in paths], *of_all] if device else of_all
-
-
-def plot_option(path: str, device: str | None) -> Content:
-    """A field in the list to choose from."""
-    name = "the payload itself" if path == "." else safe_text(path, 28)
-    who = "all devices" if device is None else safe_text(device, 28)
-    return Content.assemble((fitted(name, 28) + "  ", "bold"), (who, tone_style(Tone.MUTED)))
+def _plot_option(path: str, value: str) -> Content:
+    name = "the whole payload" if path == WHOLE_PAYLOAD else safe_text(path, 28)
+    return Content.assemble((fitted(name, 28) + "  ", "bold"), (value, tone_style(Tone.MUTED)))
 
 
 # The line over a tail: which stream, whether it follows, how many came, match, are kept and were let go.
@@ -469,34 +446,34 @@ def status_line(
     link: LinkState,
     rate_per_s: float | None,
     refused: bool,
-    signs: Signs,
+    symbols: Symbols,
 ) -> Content:
     """What is drawn; counts that say nothing are left out."""
     if not stream or refused:
         name = safe_text(stream, 30) or "no stream"
-        return Content.assemble((name, "bold"), "  ", (f"{signs.dot} not followed", tone_style(Tone.MUTED)))
+        return Content.assemble((name, "bold"), "  ", (f"{symbols.dot} not followed", tone_style(Tone.MUTED)))
     health, word = _state_of(state, link)
     counts = [f"{units.count(state.seen)} seen"]
     if state.filter:
         counts.append(f"{units.count(state.matching)} match")
     counts.append(f"{units.count(state.shown)} kept")
     if state.let_go:
-        counts.append(f"{units.count(state.let_go)} let go")
+        counts.append(f"{units.count(state.let_go)} scrolled out")
     rate = "" if rate_per_s is None else f"  {units.rate(rate_per_s)}"
     return Content.assemble(
         (safe_text(stream, 30), "bold"),
         " from its start" if start is TailFrom.EARLIEST else "",
         "  ",
-        (f"{signs.healths[health]} {word}", tone_style(health_tone(health))),
+        (f"{symbols.healths[health]} {word}", tone_style(health_tone(health))),
         rate,
         "  ",
-        (f" {signs.dot} ".join(counts), tone_style(Tone.MUTED)),
+        (f" {symbols.dot} ".join(counts), tone_style(Tone.MUTED)),
     )
 
 
 def _state_of(state: TailState, link: LinkState) -> tuple[Health, str]:
     if state.frozen:
-        return Health.WARNING, f"frozen, {units.count(state.came_while_frozen)} came since"
+        return Health.WARNING, f"frozen, {units.count(state.came_while_frozen)} new"
     if link is LinkState.LOST:
         return Health.DOWN, "reconnecting"
     if not state.seen:
@@ -508,7 +485,7 @@ def nothing_text(stream: str, known: tuple[str, ...], refusal: str, hint: str) -
     """What stands in place of the list when the stream can't be followed."""
     if not stream:
         return Content(
-            "No stream to follow yet: this cluster has none.\n\nAn edge makes one when its first event comes."
+            "No stream to follow yet: this cluster has none.\n\nA stream is created when its first event arrives."
         )
     parts = [f"{safe_text(stream, 60)}: {refusal}\n\n"]
     if hint:
@@ -516,5 +493,5 @@ def nothing_text(stream: str, known: tuple[str, ...], refusal: str, hint: str) -
     elif known:
         names = "\n".join(f"  {safe_text(name, 60)}" for name in known[:_NAMED_MAX])
         parts.append(f"This cluster has:\n{names}\n\n")
-    parts.append("s chooses another stream, n tries this one again")
+    parts.append("Press s to choose another stream, or n to try this one again.")
     return Content("".join(parts))

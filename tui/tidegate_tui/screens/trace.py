@@ -1,4 +1,4 @@
-"""One event's way through every hop, with the time of each by its own clock."""
+"""Shows the Trace screen: when one event passed each hop."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tidegate.event import Event
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.timeline import outstanding, stations, timeline_lines
 from tidegate_tui.export import Export, event_command
-from tidegate_tui.model import Picture, Source, Trace
+from tidegate_tui.model import Snapshot, Source, Trace
 from tidegate_tui.screens.base import MonitorScreen
-from tidegate_tui.signs import Tone, tone_style
+from tidegate_tui.symbols import Tone, tone_style
 from tidegate_tui.text import plain, safe_text
-from tidegate_tui.widgets.ink_view import LinesView
+from tidegate_tui.widgets.text_view import LinesView
 from tidegate_wire.errors import TidegateError
 
 REFRESH_S: Final = 2.0
@@ -28,21 +28,21 @@ REFRESH_S: Final = 2.0
 
 _NOTHING: Final = (
     "No event is traced yet.\n\n"
-    "Choose one in Tail (key 5): hold the list with Space, select an event with the arrow keys, and press t.\n\n"
-    "Here you then see its way: device, edge, uplink, bridge, core, each group, with the time at each by "
-    "that hop's own clock, and what is still outstanding."
+    "Open Tail (key 5), pause the list with Space, select an event with the arrow keys, and press t.\n\n"
+    "This screen then shows when the event passed the device, the edge, the bridge, the core and "
+    "each consumer group, and which steps are still pending."
 )
 
 
 class TraceScreen(MonitorScreen):
-    """A vertical timeline."""
+    """Shows the steps of one event as a vertical timeline."""
 
     title_word: ClassVar[str] = "Trace"
     sources: ClassVar[tuple[Source, ...]] = (Source.EDGES, Source.GROUPS)
     help_text: ClassVar[str] = (
-        "The way of the event that was chosen in Tail. Each step has the time that the hop itself gave it; between two "
-        "steps of the same clock stands how long it took. Different clocks are never subtracted: they may be minutes "
-        "apart. Steps that are outstanding are read anew every two seconds."
+        "This screen follows the event that you selected in Tail. Each step shows the time by the clock of that hop. "
+        "A duration is shown only between two steps that used the same clock, because different clocks can be minutes "
+        "apart. Pending steps are checked again every two seconds."
     )
     AUTO_FOCUS = "LinesView"
     DEFAULT_CSS = """
@@ -55,7 +55,7 @@ class TraceScreen(MonitorScreen):
     }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("r", "again", "Read again", tooltip="Read the event's way anew now"),
+        Binding("r", "again", "Refresh", tooltip="Read the trace again now"),
         Binding("escape", "app.open('tail')", "Tail", tooltip="Back to the tail"),
     ]
 
@@ -72,8 +72,8 @@ class TraceScreen(MonitorScreen):
         yield Static(Content(_NOTHING), id="trace-none")
         yield LinesView()
 
-    def show(self, picture: Picture) -> None:
-        """The timeline has its own rhythm; pictures only draw the frame."""
+    def show(self, snapshot: Snapshot) -> None:
+        """The timeline has its own rhythm; snapshots only draw the frame."""
 
     def trace_event(self, event: Event) -> None:
         """Show this event's way."""
@@ -158,7 +158,7 @@ class TraceScreen(MonitorScreen):
             return
         view = self.query_one(LinesView)
         room = max(0, self.size.height - _FRAME_LINES)
-        lines = timeline_lines(self.trace, self._refusal, self.context.signs, width=self.size.width - 3, height=room)
+        lines = timeline_lines(self.trace, self._refusal, self.context.symbols, width=self.size.width - 3, height=room)
         view.show(lines, keep_place=True)
         self.query_one("#trace-event", Static).update(_headline(self.event))
 
@@ -172,7 +172,7 @@ def _headline(event: Event) -> Content:
     sequence = "" if event.sequence is None else f", sequence {event.sequence:,}"
     where = f"{safe_text(event.stream, 40)} partition {event.partition}, offset {event.offset:,}{sequence}"
     return Content.assemble(
-        (safe_text(event.device, 60) or "no key", "bold"),
+        (safe_text(f"{event.edge} {event.device}".strip(), 80) or "no key", "bold"),
         f"{topic}\n",
         (where, tone_style(Tone.MUTED)),
     )

@@ -1,8 +1,8 @@
-"""The monitor in a browser: textual-serve's server, with a page that needs no other host, and a guarded door.
+"""Serves the monitor to browsers through textual-serve, with a page that loads nothing from other hosts.
 
-Each browser tab gets a process of its own that runs the same command. A web page from elsewhere must not reach it: a
-browser lets any page open a WebSocket to 127.0.0.1, so the Origin must be the page that we served, and where we listen
-on loopback the Host must name loopback (against DNS that is rebound).
+Each browser tab gets its own monitor process. Browsers let any web page open a WebSocket to 127.0.0.1, so the server
+requires the Origin header to name its own page. When it listens on loopback, it also requires a loopback Host header,
+which defeats DNS rebinding.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WebSettings:
-    """Where to serve, and what."""
+    """Holds the address to listen on, and the command that each tab runs."""
 
     listen: Address
     command: str
@@ -73,7 +73,7 @@ async def serve(settings: WebSettings, on_ready: Callable[[str], None]) -> None:
 
 
 class _MonitorServer(Server):
-    """textual-serve's server with our page and our door."""
+    """Extends textual-serve's server with our page, the origin checks and a limit on tabs."""
 
     def __init__(self, settings: WebSettings) -> None:
         super().__init__(
@@ -115,7 +115,7 @@ class _MonitorServer(Server):
         """A tab: only from the page that we served, and not too many at once."""
         origin = request.headers.get("Origin", "")
         if origin.partition("://")[2] != request.host:
-            raise web.HTTPForbidden(text="this is only for the page that came from here\n")
+            raise web.HTTPForbidden(text="Only the monitor's own page may open this WebSocket.\n")
         if len(self._open) >= SESSIONS_MAX:
             refused = web.WebSocketResponse()
             await refused.prepare(request)

@@ -1,1 +1,1 @@
-"""What the screens are made of."""
+"""Holds the widgets from which the screens are built."""

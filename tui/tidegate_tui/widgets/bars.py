@@ -1,8 +1,8 @@
-"""The bars around every screen: header, freshness and keys."""
+"""Draws the bars around every screen: the header, the ages of the data, and the keys."""
 
 from __future__ import annotations
 
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from textual import events
 from textual.app import ComposeResult
@@ -15,9 +15,9 @@ from textual.widgets import Static
 
 from tidegate_tui import units
 from tidegate_tui.context import MonitorContext
-from tidegate_tui.model import Freshness, Health, Link, LinkState, Picture, Source
+from tidegate_tui.model import Freshness, Health, Link, LinkState, Snapshot, Source
 from tidegate_tui.navigation import SCREENS, ScreenEntry
-from tidegate_tui.signs import health_tone, tone_style
+from tidegate_tui.symbols import health_tone, tone_style
 from tidegate_tui.text import safe_text
 
 # Header and freshness: which cluster this is, whether the monitor still hears it, and how old each number is.
@@ -25,71 +25,64 @@ from tidegate_tui.text import safe_text
 _LINK_HEALTH = {LinkState.CONNECTED: Health.OK, LinkState.CONNECTING: Health.UNKNOWN, LinkState.LOST: Health.DOWN}
 
 
+TABS_MOVED_UP: Final = 3
+"""On a terminal that is too narrow for one line of tabs, this many move up beside the name."""
+_TABS_WIDTH: Final = 1 + sum(len(f"{entry.key} {entry.title} ") for entry in SCREENS)
+
+
 class ScreenTab(Static):
-    """One screen's name; a click goes there."""
+    """Shows a screen's key and title, and opens the screen on a click."""
 
-    def __init__(self, place: ScreenEntry, terminal_width: int) -> None:
-        self._place = place
-        self._label = self._label_for(terminal_width)
-        super().__init__(self._label, id=f"tab-{place.name}")
-
-    def fit(self, terminal_width: int) -> None:
-        """On a narrow terminal the key stands right before the name."""
-        if (label := self._label_for(terminal_width)) != self._label:
-            self._label = label
-            self.update(label)
-
-    def _label_for(self, terminal_width: int) -> Content:
-        is_tight = terminal_width < sum(len(f" {place.key} {place.title}") for place in SCREENS)
-        return Content.assemble((self._place.key, "bold $accent"), "" if is_tight else " ", self._place.title)
+    def __init__(self, entry: ScreenEntry, *, line: str, classes: str = "") -> None:
+        label = Content.assemble((entry.key, "bold $accent"), " ", entry.title)
+        super().__init__(label, id=f"{line}-{entry.name}", classes=classes)
+        self.entry = entry
 
     async def on_click(self, event: events.Click) -> None:
         """Go to the screen."""
         event.stop()
-        await self.app.run_action(f"app.open('{self._place.name}')")
+        await self.app.run_action(f"app.open('{self.entry.name}')")
 
 
 class MonitorHeader(Widget):
-    """Two lines: name, cluster and link; then the screens."""
+    """Shows the tabs and the state of the connection to the core, in two lines."""
 
     def __init__(self, context: MonitorContext) -> None:
         super().__init__()
         self._monitor = context
-        self._name_drawn = Content("")
         self._link_drawn = Content("")
 
     def compose(self) -> ComposeResult:
-        """Name and link, then a tab per screen."""
+        """Yield the name and the connection state, and a tab for each screen."""
+        self._fit(self.app.size.width)
         with Horizontal(id="header-line"):
-            yield Static(id="header-name")
+            yield Static(Content.styled(" TIDEGATE ", "bold $background on $accent"), id="header-name")
+            for entry in SCREENS[:TABS_MOVED_UP]:
+                yield ScreenTab(entry, line="upper-tab", classes="-when-narrow")
             yield Static(id="header-link")
         with Horizontal(id="header-tabs"):
-            for place in SCREENS:
-                yield ScreenTab(place, self.app.size.width)
+            for index, entry in enumerate(SCREENS):
+                yield ScreenTab(entry, line="tab", classes="-when-wide" if index < TABS_MOVED_UP else "")
 
     def on_resize(self, event: events.Resize) -> None:
-        """All tabs stay in view."""
-        for tab in self.query(ScreenTab):
-            tab.fit(event.size.width)
+        """Keep all tabs in view."""
+        self._fit(event.size.width)
 
-    def show(self, picture: Picture, title: str, *, frozen: bool) -> None:
-        """Draw the link's state and mark the screen's own tab."""
-        link = picture.link
-        cluster = safe_text(link.cluster_id, 24)
-        name = Content.assemble((" TIDEGATE ", "bold $background on $accent"), "  ", (cluster, "$foreground-muted"))
-        line = self._link(link, frozen=frozen)
-        if not name.is_same(self._name_drawn):
-            self._name_drawn = name
-            self.query_one("#header-name", Static).update(name)
+    def _fit(self, width: int) -> None:
+        self.set_class(width < _TABS_WIDTH, "-two-lines")
+
+    def show(self, snapshot: Snapshot, title: str, *, frozen: bool) -> None:
+        """Draw the connection state, and mark the tab with this title."""
+        line = self._link(snapshot.link, frozen=frozen)
         if not line.is_same(self._link_drawn):
             self._link_drawn = line
             self.query_one("#header-link", Static).update(line, layout=False)
-        for place in SCREENS:
-            self.query_one(f"#tab-{place.name}").set_class(place.title == title, "-active")
+            for tab in self.query(ScreenTab):
+                tab.set_class(tab.entry.title == title, "-active")
 
     def _link(self, link: Link, *, frozen: bool) -> Content:
         health = _LINK_HEALTH[link.state]
-        sign = self._monitor.signs.healths[health]
+        sign = self._monitor.symbols.healths[health]
         return Content.assemble(
             ("FROZEN", "bold $background on $warning") if frozen else "",
             " " if frozen else "",
@@ -106,7 +99,7 @@ def _short_list(addresses: str) -> str:
 
 
 class FreshnessLine(Static):
-    """How old each source's numbers are; what is stale says so, and why."""
+    """Shows when each source was last read, and warns about stale ones."""
 
     def __init__(self, context: MonitorContext, sources: tuple[Source, ...]) -> None:
         super().__init__()
@@ -114,44 +107,43 @@ class FreshnessLine(Static):
         self._sources = sources
         self._drawn = Content("")
 
-    def show(self, picture: Picture, *, frozen: bool) -> None:
+    def show(self, snapshot: Snapshot, *, frozen: bool) -> None:
         """Draw the ages, measured against the monitor's clock, so that they grow when nothing comes any more."""
-        now_ms = max(self._monitor.now_ms(), picture.now_ms)
-        parts: list[Content] = []
-        if frozen:
-            parts.append(Content.styled(f"frozen at {units.clock(picture.now_ms)} UTC", "bold $warning"))
-        parts.extend(
-            self._age(source, picture.freshness.get(source, Freshness()), now_ms, picture) for source in self._sources
+        now_ms = max(self._monitor.now_ms(), snapshot.now_ms)
+        ages = [self._age(one, snapshot.freshness.get(one, Freshness()), now_ms, snapshot) for one in self._sources]
+        line = Content.assemble(
+            (f"Frozen at {units.clock(snapshot.now_ms)} UTC. ", "bold $warning") if frozen else "",
+            "Updated: ",
+            Content(", ").join(ages),
         )
-        line = Content(f" {self._monitor.signs.dot} ").join(parts)
         if not line.is_same(self._drawn):
             self._drawn = line
             self.update(line, layout=False)
 
-    def _age(self, source: Source, freshness: Freshness, now_ms: int, picture: Picture) -> Content:
+    def _age(self, source: Source, freshness: Freshness, now_ms: int, snapshot: Snapshot) -> Content:
         if freshness.read_at_ms is None:
-            waiting = picture.link.state is LinkState.CONNECTING and not freshness.error
-            text = f"{source.value} {'awaited' if waiting else 'never read'}"
+            waiting = snapshot.link.state is LinkState.CONNECTING and not freshness.error
+            text = f"{source.value} {'not yet' if waiting else 'never'}"
         else:
-            text = f"{source.value} {units.age(freshness.read_at_ms, now_ms)}"
+            text = f"{source.value} {units.rough_span((now_ms - freshness.read_at_ms) / 1000)} ago"
         if not freshness.is_stale(now_ms) and not freshness.error:
             return Content.styled(text, "$foreground-muted")
         if freshness.is_stale(now_ms) and freshness.read_at_ms is not None:
-            text = f"{self._monitor.signs.healths[Health.WARNING]} {text} old, stale"
-        if freshness.error and picture.link.state is not LinkState.LOST:  # else the banner says why
+            text = f"{self._monitor.symbols.healths[Health.WARNING]} {text}, stale"
+        if freshness.error and snapshot.link.state is not LinkState.LOST:  # else the banner says why
             text += f" ({safe_text(freshness.error, 60)})"
         return Content.styled(text, tone_style(health_tone(Health.WARNING)))
 
 
-def link_banner(picture: Picture, context: MonitorContext) -> Content:
+def link_banner(snapshot: Snapshot, context: MonitorContext) -> Content:
     """What is said across the screen while the core does not answer."""
-    link = picture.link
-    lost_for = f" for {units.age(link.since_ms, max(context.now_ms(), picture.now_ms))}" if link.since_ms else ""
-    sign = context.signs.healths[Health.DOWN]
+    link = snapshot.link
+    lost_for = f" for {units.age(link.since_ms, max(context.now_ms(), snapshot.now_ms))}" if link.since_ms else ""
+    sign = context.symbols.healths[Health.DOWN]
     reason = safe_text(link.reason, 200) if link.reason else "it does not answer"
-    seen = any(freshness.read_at_ms is not None for freshness in picture.freshness.values())
-    values = "These are the last values" if seen else "Nothing was read yet"
-    return Content(f" {sign} The core is lost{lost_for}: {reason}. {values}; trying again. ")
+    seen = any(freshness.read_at_ms is not None for freshness in snapshot.freshness.values())
+    values = "These are the last known values" if seen else "Nothing was read yet"
+    return Content(f" {sign} The core has been unreachable{lost_for}: {reason}. {values}. Retrying. ")
 
 
 # The keys of the screen that is looked at, in one line; a click on one presses it.
@@ -170,10 +162,10 @@ class _Key(NamedTuple):
 
 
 class KeyBar(Static):
-    """Drawn anew only where keys changed.
+    """Shows the keys of the open screen, and redraws only when they change.
 
-    Textual's own Footer has a widget for each key, makes all of them anew at each change of screen or focus, and keeps
-    the old ones: what `data_bind` tells them is never taken back (textual 8.2).
+    Textual's Footer is not used because it leaks: in Textual 8.2 it creates a widget for each key at every change of
+    focus, and `data_bind` keeps the old ones alive.
     """
 
     ALLOW_SELECT = False

@@ -1,21 +1,19 @@
-"""The panels of the overview and of closer looks: facts, charts, and the way of an event."""
+"""Draws the panels of the overview and the detail screens: facts, rate charts, backlogs and the worst edges."""
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable
-from typing import ClassVar, Final, NamedTuple
+from operator import attrgetter
+from typing import Final, NamedTuple
 
-from textual import events
-from textual.app import ComposeResult
-from textual.binding import Binding, BindingType
-from textual.containers import Horizontal
 from textual.content import Content
-from textual.message import Message
 from textual.widgets import Static
 
 from tidegate_tui import units
-from tidegate_tui.model import Health, Hop, Picture
-from tidegate_tui.signs import Signs, Tone, health_tone, tone_style
+from tidegate_tui.events.plot import curve
+from tidegate_tui.model import EdgeView, Snapshot, worst_edges
+from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import fitted, safe_text
 
 # A list of names and values.
@@ -37,23 +35,19 @@ _SCALE_WIDTH: Final = 8
 """Cells for the numbers beside a chart."""
 _NAME_WIDTH: Final = 18
 _BAR_WIDTH_MIN: Final = 3
+_EDGES_LISTED_MAX: Final = 20
+_COMPLETE_COLUMN_FROM: Final = 52
+"""The width from which the list of worst edges has room for its last column."""
 _FULL_BAR_EVENTS_MIN: Final = 1_000
 """What is merely on its way must not fill a bar."""
-_FADE_PERCENT: Final = 75
-"""How much fainter the bottom of a chart is than its top."""
 
 
 class HistoryChart(Static):
-    """A rate over time as a filled area.
+    """Draws a rate over time as a line. `value_s` is the time between two values, if it is known."""
 
-    Args:
-        title: what is said above it.
-        value_s: how long one value of the history lasts, in seconds; None: it is not known.
-    """
-
-    def __init__(self, title: str, signs: Signs, *, value_s: float | None = None) -> None:
+    def __init__(self, title: str, symbols: Symbols, *, value_s: float | None = None) -> None:
         super().__init__(classes="panel")
-        self._signs = signs
+        self._symbols = symbols
         self._value_s = value_s
         self._history: tuple[float, ...] = ()
         self.border_title = title
@@ -74,17 +68,15 @@ class HistoryChart(Static):
         if columns < 10 or rows < 1:
             return
         if not any(self._history):
-            words = "Nothing came in this time." if self._history else "Not measured yet."
+            words = "No events in this period." if self._history else "Not measured yet."
             self.update(Content.styled(words, "$foreground-muted"), layout=False)
             return
-        top = max(self._history) * 1.05
-        values = stretched(self._history, columns)
+        top = max(self._history) * 1.15
         marks = {0: units.rate(top), rows // 2: units.rate(top * (rows - rows // 2) / rows)} if rows >= 4 else {}
         lines: list[Content] = []
-        for number, bars in enumerate(self._signs.area(values, columns, rows, top=top)):
+        for number, dots in enumerate(curve(self._history, top, columns, rows, ascii_only=self._symbols.ascii_only)):
             scale = fitted(marks.get(number, units.rate(top) if number == 0 else ""), _SCALE_WIDTH, right=True)
-            strength = 100 - _FADE_PERCENT * number // rows
-            lines.append(Content.assemble((scale, "$foreground-muted"), " ", (bars, f"$accent {strength}%")))
+            lines.append(Content.assemble((scale, "$foreground-muted"), " ", (dots, "$accent")))
         lines.append(Content.styled(self._axis(columns), "$foreground-muted"))
         self.update(Content("\n").join(lines), layout=False)
 
@@ -107,7 +99,7 @@ def stretched(values: tuple[float, ...], columns: int) -> list[float]:
 
 
 class Waiting(NamedTuple):
-    """A place where events wait."""
+    """Describes an edge with a backlog, or a consumer group with lag."""
 
     name: str
     events: int
@@ -123,17 +115,17 @@ class _Widths(NamedTuple):
 
 
 class WaitingPanel(Static):
-    """What is buffered where: edges with a backlog, then groups that are behind, the most first."""
+    """Lists the largest backlogs and consumer lags as bars."""
 
-    def __init__(self, signs: Signs) -> None:
+    def __init__(self, symbols: Symbols) -> None:
         super().__init__(classes="panel")
-        self._signs = signs
+        self._symbols = symbols
         self._waiting: list[Waiting] | None = None
-        self.border_title = "Where events wait"
+        self.border_title = "Backlog and lag"
 
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: Snapshot) -> None:
         """Draw the places."""
-        waiting = _places(picture)
+        waiting = _places(snapshot)
         if waiting != self._waiting:
             self._waiting = waiting
             self._draw()
@@ -147,9 +139,7 @@ class WaitingPanel(Static):
         if width < 20 or height < 1 or self._waiting is None:
             return
         if not self._waiting:
-            self.update(
-                Content.styled("Nowhere: nothing is buffered, no group is behind.", "$foreground-muted"), layout=False
-            )
+            self.update(Content.styled("No backlog and no consumer lag.", "$foreground-muted"), layout=False)
             return
         shown = self._waiting[: height if len(self._waiting) <= height else height - 1]
         most = max(_FULL_BAR_EVENTS_MIN, *(place.events for place in self._waiting))
@@ -169,9 +159,9 @@ class WaitingPanel(Static):
 
     def _line(self, place: Waiting, most: int, widths: _Widths) -> Content:
         return Content.assemble(
-            fitted(place.name, widths.name, ellipsis=self._signs.ellipsis),
+            fitted(place.name, widths.name, ellipsis=self._symbols.ellipsis),
             " ",
-            (self._signs.bar(place.events / most, widths.bar), "$warning" if place.warns else "$primary"),
+            (self._symbols.bar(place.events / most, widths.bar), "$warning" if place.warns else "$primary"),
             " ",
             (units.count(place.events).rjust(widths.number), "bold"),
             " ",
@@ -179,17 +169,22 @@ class WaitingPanel(Static):
         )
 
 
-def _places(picture: Picture) -> list[Waiting]:
+def _places(snapshot: Snapshot) -> list[Waiting]:
+    """Return the fullest edges and the lagging groups. All other edges together count as one place."""
+    holding = [edge for edge in snapshot.edges if edge.held_events]
+    fullest = heapq.nlargest(_EDGES_LISTED_MAX, holding, key=attrgetter("held_events"))
     places = [
         Waiting(
             f"edge {safe_text(edge.name, 40)}",
             edge.held_events,
-            units.age(edge.held_since_ms, picture.now_ms) if edge.held_since_ms is not None else "",
+            units.age(edge.held_since_ms, snapshot.now_ms) if edge.held_since_ms is not None else "",
             not edge.online or edge.held_events > _FULL_BAR_EVENTS_MIN,
         )
-        for edge in picture.edges
-        if edge.held_events
+        for edge in fullest
     ]
+    if others := len(holding) - len(fullest):
+        events = sum(edge.held_events for edge in holding) - sum(place.events for place in places)
+        places.append(Waiting(units.number_of(others, "other edges"), events, "", False))
     places += [
         Waiting(
             f"group {safe_text(group.name, 40)}",
@@ -197,179 +192,56 @@ def _places(picture: Picture) -> list[Waiting]:
             units.span(group.lag_s) if group.lag_s is not None else "",
             False,
         )
-        for group in picture.groups
+        for group in snapshot.groups
         if group.lag_events
     ]
     return sorted(places, key=lambda place: (-place.events, place.name))
 
 
-# The way of an event as a picture: a box per station, an arrow between two.
+class WorstEdgesPanel(Static):
+    """Lists the ten edges that need attention most, or as many of them as fit."""
 
-STATIONS: Final = ("devices", "edges", "bridges", "core", "groups")
-_LABELS: Final = ("MQTT", "uplink", "produce", "fetch")
-"""What carries events from one station to the next."""
-_ROOMY_WIDTH: Final = 110
-"""From this width on there is room for what the arrows carry."""
-PULSE_MS: Final = 250
-"""How long the pulse on an arrow stays in a cell."""
-_COUNTED: Final = {"devices": "connected", "edges": "online", "bridges": "up", "core": "nodes", "groups": "well"}
-_WAITING: Final = {"edges": "buffered", "groups": "behind", "bridges": "in flight"}
+    def __init__(self, symbols: Symbols) -> None:
+        super().__init__(classes="panel")
+        self._symbols = symbols
+        self._snapshot: Snapshot | None = None
+        self._drawn = Content("")
+        self.edges: list[EdgeView] = []
+        """The worst edges, the worst first."""
+        self.border_title = "Edges, worst first"
 
-
-class HopBox(Static, can_focus=True):
-    """One station; Enter or a click opens the screen about it."""
-
-    BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("enter", "open", "Open", key_display="Enter", tooltip="Open the screen about this station"),
-        Binding("left,h", "app.focus_previous", "Previous", show=False),
-        Binding("right,l", "app.focus_next", "Next", show=False),
-    ]
-
-    class Opened(Message):
-        """A person wants to look closer."""
-
-        def __init__(self, station: str) -> None:
-            super().__init__()
-            self.station = station
-
-    def __init__(self, station: str, signs: Signs) -> None:
-        super().__init__(id=f"hop-{station}", classes="hop")
-        self._station = station
-        self._signs = signs
-        self._hop: Hop | None = None
-        self.border_title = station.capitalize()
-
-    def show(self, hop: Hop) -> None:
-        """Draw it."""
-        if hop != self._hop:
-            self._hop = hop
-            for health in Health:
-                self.set_class(health is hop.health, f"-{health.value}")
-            self._draw()
+    def show(self, snapshot: Snapshot) -> None:
+        """Draw the worst edges of this snapshot."""
+        self._snapshot, self.edges = snapshot, worst_edges(snapshot.edges)
+        self._draw()
 
     def on_resize(self) -> None:
-        """Sparklines are as wide as the box."""
+        """Fit the list to the new size."""
         self._draw()
 
     def _draw(self) -> None:
-        hop, width = self._hop, self.content_size.width
-        if hop is None or width <= 0:
+        snapshot, (width, height) = self._snapshot, self.content_size
+        if snapshot is None or width < 20 or height < 2:
             return
-        if hop.count == 0:
-            self.update(
-                Content.styled(f"{self._signs.healths[Health.UNKNOWN]} none seen", "$foreground-muted"), layout=False
-            )
-            return
-        tone = tone_style(health_tone(hop.health))
-        upper, lower = self._signs.area(
-            stretched(hop.history, width), width, 2, top=1.1 * max(hop.history, default=0.0)
+        is_wide = width >= _COMPLETE_COLUMN_FROM
+        name_width = width - 24 - (17 if is_wide else 0)
+        header = f"{'Edge':<{name_width}} {'State':<13} {'Backlog':>9}" + (
+            f" {'Complete up to':>16}" if is_wide else ""
         )
-        lines = [
-            Content.styled(self._signs.health(hop.health), tone),
-            Content(_counted(hop, width)),
-            Content.styled(units.rate(hop.rate_per_s), "bold"),
-            Content.styled(upper, "$accent"),
-            Content.styled(lower, "$accent 60%"),
-            self._waiting(hop),
-        ]
-        self.update(Content("\n").join(line.truncate(width, ellipsis=True) for line in lines), layout=False)
-
-    def _waiting(self, hop: Hop) -> Content:
-        if hop.buffered_events:
-            word = _WAITING.get(hop.name, "waiting")
-            style = "bold $warning" if hop.health in (Health.WARNING, Health.DOWN) else ""
-            text = f"{units.count(hop.buffered_events)} {word}"
-            if len(text) > self.content_size.width:
-                text = f"{units.count(hop.buffered_events)} wait"
-            return Content.styled(text, style)
-        return Content.styled(safe_text(hop.note, 60) or "", "$foreground-muted")
-
-    def action_open(self) -> None:
-        """Say so."""
-        self.post_message(self.Opened(self._station))
-
-    def on_click(self, event: events.Click) -> None:
-        """As Enter."""
-        event.stop()
-        self.action_open()
-
-
-def _counted(hop: Hop, width: int) -> str:
-    if hop.name == "devices" and hop.health is Health.UNKNOWN:
-        text = f"{units.count(hop.count)} unheard"
-    elif hop.count == hop.count_ok:
-        text = f"{units.count(hop.count)} {_COUNTED.get(hop.name, '')}"
-    else:
-        text = f"{units.count(hop.count_ok)} of {units.count(hop.count)} {_COUNTED.get(hop.name, '')}"
-    return text if len(text) <= width else text.rpartition(" ")[0]
-
-
-class HopArrow(Static):
-    """Between two stations: what carries the events, and a pulse that runs while they do."""
-
-    def __init__(self, label: str, signs: Signs) -> None:
-        super().__init__(classes="hop-arrow")
-        self._label = label
-        self._signs = signs
-        self._shown: tuple[Hop, Hop, int] | None = None
-
-    def on_resize(self, event: events.Resize) -> None:
-        """It is as long as there is room."""
-        del event
-        if self._shown is not None:
-            self.show(*self._shown)
-
-    def show(self, source: Hop, target: Hop, now_ms: int) -> None:
-        """Draw it: broken if an end is down, still if nothing runs."""
-        self._shown = source, target, now_ms
-        width = self.content_size.width
-        if width < 3:
-            return
-        signs = self._signs
-        shaft = width - 1
-        if Health.DOWN in (source.health, target.health):
-            down = signs.healths[Health.DOWN]
-            arrow = Content.styled(signs.arrow_broken * shaft + down, tone_style(health_tone(Health.DOWN)))
-        elif target.rate_per_s < 0.05 or Health.UNKNOWN in (source.health, target.health):
-            arrow = Content.styled(signs.arrow_line * shaft + signs.arrow_head, "$foreground-muted")
-        else:
-            at = now_ms // PULSE_MS % shaft
-            arrow = Content.assemble(
-                (signs.arrow_line * at, "$primary"),
-                (signs.arrow_pulse, "bold $accent"),
-                (signs.arrow_line * (shaft - at - 1), "$primary"),
-                (signs.arrow_head, "$accent"),
+        lines = [Content.styled(header, "$foreground-muted")]
+        for edge in self.edges[: height - 1]:
+            about = "" if edge.estimated_backlog_events is None else "~"
+            complete = units.clock(snapshot.complete_up_to_ms.get(edge.name), snapshot.now_ms)
+            state = f"{self._symbols.healths[edge.health]} {edge.status_word}"
+            lines.append(
+                Content.assemble(
+                    (fitted(safe_text(edge.name, 80), name_width, ellipsis=self._symbols.ellipsis), "bold"),
+                    (f" {fitted(state, 13)}", tone_style(health_tone(edge.health))),
+                    f" {about + units.count(edge.held_events):>9}",
+                    (f" {complete:>16}" if is_wide else "", "$foreground-muted"),
+                )
             )
-        label = fitted(self._label.center(width).rstrip(), width) if len(self._label) <= width else ""
-        self.update(Content("\n").join([Content.styled(label, "$foreground-muted"), arrow]), layout=False)
-
-
-class WayPicture(Horizontal):
-    """The whole way, device to group."""
-
-    def __init__(self, signs: Signs) -> None:
-        super().__init__(id="way")
-        self._signs = signs
-
-    def compose(self) -> ComposeResult:
-        """Box, arrow, box, ..."""
-        for number, station in enumerate(STATIONS):
-            if number:
-                yield HopArrow(_LABELS[number - 1], self._signs)
-            yield HopBox(station, self._signs)
-
-    def show(self, picture: Picture) -> None:
-        """Draw the hops; one that the feed does not know yet is drawn as unknown."""
-        known = {hop.name: hop for hop in picture.hops}
-        hops = [
-            known.get(name) or Hop(name=name, health=Health.UNKNOWN, count=0, count_ok=0, rate_per_s=0.0)
-            for name in STATIONS
-        ]
-        for box, hop in zip(self.query(HopBox), hops, strict=True):
-            box.show(hop)
-        for number, arrow in enumerate(self.query(HopArrow)):
-            arrow.show(hops[number], hops[number + 1], picture.now_ms)
-
-    def on_resize(self, event: events.Resize) -> None:
-        """Wide arrows only where there is room."""
-        self.set_class(event.size.width >= _ROOMY_WIDTH, "-roomy")
+        drawn = Content("\n").join(lines)
+        if not drawn.is_same(self._drawn):
+            self._drawn = drawn
+            self.update(drawn, layout=False)

@@ -1,12 +1,13 @@
-"""What a table holds, and how it is laid out, filtered and sorted; without a terminal."""
+"""Defines the rows and columns of a table, and lays them out, filters and sorts them. It needs no terminal."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter, itemgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from tidegate_tui.signs import Tone
+from tidegate_tui.symbols import Tone
 
 GAP: Final = 2
 """Cells between two columns."""
@@ -15,21 +16,22 @@ Thing = TypeVar("Thing")
 
 
 class Cell(NamedTuple):
-    """One cell: what is shown, how, and what it is sorted and exported by."""
+    """Holds the text of one cell, and the value by which it is sorted and exported."""
 
     text: str
     value: str | int | float | bool | None
     """None sorts last, whatever the direction."""
     tone: Tone = Tone.PLAIN
+    order: float | None = None
+    """Sorts the cell in place of `value`, for a word whose order is not alphabetical."""
 
 
-class LateCells(Generic[Thing]):
-    """The cells of one thing, each made when it is first asked for: of hundreds of rows a few dozen are seen, and the
-    others are only sorted.
+class LazyCells(Generic[Thing]):
+    """Formats each cell of a row when it is first needed. Most rows of a long table are never visible.
 
     Args:
-    thing: what the row is about; it must not change.
-    makers: a function for each column.
+        thing: The subject of the row. It must not change.
+        makers: A function for each column.
     """
 
     __slots__ = ("_cells", "_makers", "_thing")
@@ -53,15 +55,17 @@ class LateCells(Generic[Thing]):
 
 
 class Row(NamedTuple):
-    """One row; `key` stays the same while its cells change."""
+    """Holds one row. Its `key` stays the same while its cells change."""
 
     key: str
-    cells: tuple[Cell, ...] | LateCells[Any]
+    cells: tuple[Cell, ...] | LazyCells[Any]
+    search_text: str | None = None
+    """The text that a filter searches. By default it searches all cells, which is too slow for thousands of rows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Column:
-    """One column of a table."""
+    """Describes one column of a table."""
 
     name: str
     """Its name in exports; units last (`backlog_events`)."""
@@ -71,21 +75,23 @@ class Column:
     grows: int = 0
     """Its share of the cells that are left over."""
     right: bool = False
+    keep_end: bool = False
+    """Whether a long text loses its beginning. Topics and device names differ at their ends."""
     rank: int = 0
     """Where there is no room, the columns of the highest rank are left out first; rank 0 never."""
     descending: bool = False
     """Which way the first click sorts."""
 
 
-class Placed(NamedTuple):
-    """A column that is shown."""
+class PlacedColumn(NamedTuple):
+    """Holds the position and width of a visible column."""
 
     column: int
     x: int
     width: int
 
 
-def place_columns(columns: Sequence[Column], width: int) -> tuple[Placed, ...]:
+def place_columns(columns: Sequence[Column], width: int) -> tuple[PlacedColumn, ...]:
     """Which columns are shown where in `width` cells."""
     indexes = list(range(len(columns)))
 
@@ -101,19 +107,19 @@ def place_columns(columns: Sequence[Column], width: int) -> tuple[Placed, ...]:
         indexes.remove(worst)
     spare = max(0, width - needed())
     shares = sum(columns[index].grows for index in indexes)
-    placed: list[Placed] = []
+    placed: list[PlacedColumn] = []
     x = 0
     for index in indexes:
         column = columns[index]
         extra = spare * column.grows // shares if shares else 0
-        placed.append(Placed(index, x, widths[index] + extra))
+        placed.append(PlacedColumn(index, x, widths[index] + extra))
         x += widths[index] + extra + GAP
     return tuple(placed)
 
 
 @dataclass(frozen=True, slots=True)
 class RowFilter:
-    """Words that a row must all hold in any of its cells, without regard to case; `-word` must not be there."""
+    """Matches rows that contain all of its words and none of its `-words`, ignoring case."""
 
     wanted: tuple[str, ...] = ()
     unwanted: tuple[str, ...] = ()
@@ -131,24 +137,24 @@ class RowFilter:
         """Whether the row is shown."""
         if not self.wanted and not self.unwanted:
             return True
-        text = "\n".join([cell.text for cell in row.cells]).casefold()
+        text = (row.search_text or "\n".join([cell.text for cell in row.cells])).casefold()
         return all(word in text for word in self.wanted) and not any(word in text for word in self.unwanted)
 
 
 def sorted_rows(rows: Iterable[Row], column: int, *, descending: bool) -> list[Row]:
     """By the values of a column, then by key, so that equal rows never change places; unknown values last."""
-    known: list[Row] = []
+    numbers: list[tuple[float, Row]] = []
+    texts: list[tuple[str, Row]] = []
     unknown: list[Row] = []
-    for row in rows:
-        (unknown if row.cells[column].value is None else known).append(row)
-    known.sort(key=lambda row: row.key)
-    known.sort(key=lambda row: _sort_key(row.cells[column].value), reverse=descending)
-    unknown.sort(key=lambda row: row.key)
-    return known + unknown
-
-
-def _sort_key(value: str | int | float | bool | None) -> tuple[bool, float, str]:
-    """Numbers by size, text by letter; a column that holds both is still ordered."""
-    if isinstance(value, str):
-        return (True, 0.0, value.casefold())
-    return (False, float(value or 0), "")
+    for row in sorted(rows, key=attrgetter("key")):
+        cell = row.cells[column]
+        value = cell.value if cell.order is None else cell.order
+        if value is None:
+            unknown.append(row)
+        elif isinstance(value, str):
+            texts.append((value.casefold(), row))
+        else:
+            numbers.append((value, row))
+    numbers.sort(key=itemgetter(0), reverse=descending)
+    texts.sort(key=itemgetter(0), reverse=descending)
+    return [row for _, row in (texts + numbers if descending else numbers + texts)] + unknown

@@ -1,7 +1,7 @@
-"""The table of all screens: rows known by key, drawn line by line, only what changed, without losing the cursor.
+"""Implements the table that all screens use. It keeps the cursor on its row and repaints only what changed.
 
-Textual's DataTable keeps every cell as a renderable and lays all of them out; here rows are plain values, only the
-lines that are visible are ever drawn, and a new list of rows repaints just the cells that differ on the screen.
+Textual's DataTable lays out every cell, which is too slow for thousands of rows that change every second. Here rows
+are plain values, and only the visible lines are rendered.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from textual.widgets import Input, Static
 
 from tidegate_tui import units
 from tidegate_tui.export import Export
-from tidegate_tui.signs import Signs, Tone
+from tidegate_tui.symbols import Symbols, Tone
 from tidegate_tui.text import fitted
-from tidegate_tui.widgets.rows import Column, Placed, Row, RowFilter, place_columns, sorted_rows
+from tidegate_tui.widgets.rows import Column, PlacedColumn, Row, RowFilter, place_columns, sorted_rows
 
 HEADER_LINES = 1
 MARGIN = 2
@@ -36,11 +36,13 @@ RIGHT_MARGIN = 1
 
 
 class LiveTable(ScrollView, can_focus=True):
-    """Args:
-    columns: what it shows.
-    signs: the characters to draw with.
-    sort: the name of the column that it is sorted by at first, with `-` before it for descending.
-    empty: what is said where there are no rows.
+    """Shows rows that change, with a cursor, sorting and a filter.
+
+    Args:
+        columns: The columns.
+        symbols: The characters to draw with.
+        sort: The name of the column to sort by at first. A leading `-` means descending.
+        empty: The text to show when there are no rows.
     """
 
     COMPONENT_CLASSES: ClassVar[set[str]] = {
@@ -51,8 +53,10 @@ class LiveTable(ScrollView, can_focus=True):
         *(f"tone--{tone.value}" for tone in Tone),
     }
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("enter", "open", "Open", key_display="Enter", tooltip="Look closer at the selected row"),
-        Binding("slash", "filter", "Filter", key_display="/", tooltip="Show only rows that hold all these words"),
+        Binding("enter", "open", "Open", key_display="Enter", tooltip="Open the selected row"),
+        Binding(
+            "slash", "filter", "Filter", key_display="/", tooltip="Show only rows that contain all the words you type"
+        ),
         Binding("escape", "unfilter", "Clear filter", show=False, key_display="Esc"),
         Binding("s", "sort_next", "Sort", show=False, tooltip="Sort by the next column (or click its title)"),
         Binding("S", "sort_reverse", "Reverse the order", show=False, key_display="S"),
@@ -65,20 +69,20 @@ class LiveTable(ScrollView, can_focus=True):
     ]
 
     class Opened(Message):
-        """Enter or a double click on a row."""
+        """Posted on Enter, or on a double click on a row."""
 
         def __init__(self, row: Row) -> None:
             super().__init__()
             self.row = row
 
     class Highlighted(Message):
-        """The cursor is on another row, or on none."""
+        """Posted when the cursor moves to another row, or to none."""
 
     class ViewChanged(Message):
-        """Sorting, the filter or the number of rows changed."""
+        """Posted when the order, the filter or the rows have changed."""
 
     class FilterWanted(Message):
-        """`/` was pressed, or Esc (`clear`)."""
+        """Posted on `/`, and with `clear` on Esc."""
 
         def __init__(self, table: LiveTable, *, clear: bool) -> None:
             super().__init__()
@@ -88,7 +92,7 @@ class LiveTable(ScrollView, can_focus=True):
     def __init__(
         self,
         columns: Sequence[Column],
-        signs: Signs,
+        symbols: Symbols,
         *,
         sort: str,
         empty: str,
@@ -96,7 +100,7 @@ class LiveTable(ScrollView, can_focus=True):
     ) -> None:
         super().__init__(id=id)
         self.columns = tuple(columns)
-        self.signs = signs
+        self.symbols = symbols
         self.empty = empty
         self.descending = sort.startswith("-")
         self.sort_index = next(i for i, column in enumerate(self.columns) if column.name == sort.lstrip("-"))
@@ -109,7 +113,7 @@ class LiveTable(ScrollView, can_focus=True):
         self._cursor_index = 0
         self._cursor_key: str | None = None
         self._hovered: int | None = None
-        self._placed: tuple[Placed, ...] = ()
+        self._placed: tuple[PlacedColumn, ...] = ()
         self._inks: dict[str, Style] = {}
 
     # ------------------------------------------------------------------ what it holds
@@ -123,6 +127,11 @@ class LiveTable(ScrollView, can_focus=True):
     def shown_rows(self) -> Sequence[Row]:
         """The rows that the filter lets through, as they are sorted."""
         return self._shown
+
+    @property
+    def visible_rows(self) -> Sequence[Row]:
+        """The rows that are on the screen now."""
+        return self._shown[self.scroll_offset.y : self.scroll_offset.y + self._page_rows]
 
     @property
     def selected(self) -> Row | None:
@@ -230,7 +239,7 @@ class LiveTable(ScrollView, can_focus=True):
             column = self.columns[placed.column]
             title, ink = column.title, plain
             if placed.column == self.sort_index:
-                title, ink = f"{title} {self.signs.falling if self.descending else self.signs.rising}", marked
+                title, ink = f"{title} {self.symbols.falling if self.descending else self.symbols.rising}", marked
             segments.append(Segment(fitted(title, placed.width, right=column.right, ellipsis=""), ink))
             if number < len(self._placed) - 1:
                 segments.append(Segment("  ", plain))
@@ -246,11 +255,13 @@ class LiveTable(ScrollView, can_focus=True):
             under = self._ink("table--hover")
         plain = self._ink("tone--plain")
         base = plain + under if under else plain
-        segments = [Segment(f"{self.signs.pointer if at_cursor else ' '} ", base)]
+        segments = [Segment(f"{self.symbols.pointer if at_cursor else ' '} ", base)]
         for number, placed in enumerate(self._placed):
             cell, column = row.cells[placed.column], self.columns[placed.column]
             ink = self._ink(f"tone--{cell.tone.value}")
-            text = fitted(cell.text, placed.width, right=column.right, ellipsis=self.signs.ellipsis)
+            text = fitted(
+                cell.text, placed.width, right=column.right, keep_end=column.keep_end, ellipsis=self.symbols.ellipsis
+            )
             segments.append(Segment(text, ink + under if under else ink))
             if number < len(self._placed) - 1:
                 segments.append(Segment("  ", base))
@@ -403,7 +414,7 @@ class LiveTable(ScrollView, can_focus=True):
 
 
 class FilterInput(Input):
-    """The line in which a filter is typed; Esc clears it, Enter and the arrow keys go back to the table."""
+    """Takes the text of a filter. Esc clears it, and Enter or an arrow key returns to the table."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape", "leave(True)", "Clear", key_display="Esc"),
@@ -419,16 +430,13 @@ class FilterInput(Input):
 
 
 class TablePane(Vertical):
-    """Args:
-    noun: what a row is, in the plural: `edges`.
-    columns, sort, empty: the table's.
-    """
+    """Adds a title line and a filter line to a `LiveTable`. `noun` names the rows in the plural."""
 
     def __init__(
         self,
         noun: str,
         columns: Sequence[Column],
-        signs: Signs,
+        symbols: Symbols,
         *,
         sort: str,
         empty: str,
@@ -437,8 +445,8 @@ class TablePane(Vertical):
         super().__init__(id=id)
         self._noun = noun
         self._about = Content("")
-        self._signs = signs
-        self.table = LiveTable(columns, signs, sort=sort, empty=empty, id=f"{id}-table")
+        self._symbols = symbols
+        self.table = LiveTable(columns, symbols, sort=sort, empty=empty, id=f"{id}-table")
         self._title_drawn = Content("")
 
     def compose(self) -> ComposeResult:
@@ -446,7 +454,7 @@ class TablePane(Vertical):
         yield Static(classes="pane-title")
         with Horizontal(classes="pane-filter"):
             yield Static("/", classes="pane-filter-sign")
-            yield FilterInput(placeholder="words that a row must hold; -word must not", compact=True)
+            yield FilterInput(placeholder="words to search for; -word excludes rows", compact=True)
         yield self.table
 
     def on_mount(self) -> None:
@@ -494,7 +502,7 @@ class TablePane(Vertical):
         if shown != all_rows:
             number = f"{units.count(shown)} of {number}"
         column = table.columns[table.sort_index]
-        arrow = self._signs.falling if table.descending else self._signs.rising
+        arrow = self._symbols.falling if table.descending else self._symbols.rising
         title = Content.assemble(
             (number, "bold"),
             (f"  by {column.title[:1].lower()}{column.title[1:]} {arrow}", "$foreground-muted"),

@@ -1,4 +1,4 @@
-"""What the tail is made of: the list, the selected event, the filter line and the plot."""
+"""Defines the widgets of the Tail screen: the event list, the detail pane, the filter line and the plot."""
 
 from __future__ import annotations
 
@@ -20,22 +20,23 @@ from textual.strip import Strip
 from textual.widgets import Input, Static
 
 from tidegate_tui import units
+from tidegate_tui.events.difference import difference, difference_lines
 from tidegate_tui.events.event_text import Column, columns_for, event_lines, header_line, row_line
-from tidegate_tui.events.fields import difference, difference_lines
 from tidegate_tui.events.filter import EXAMPLES, FILTER_CHARS_MAX, EventFilter, FilterError
 from tidegate_tui.events.payload import payload_text
-from tidegate_tui.events.plot import FieldSeries, plot_lines
+from tidegate_tui.events.plot import plot_lines
+from tidegate_tui.events.series import SensorSeries
 from tidegate_tui.events.tail_state import EventBuffer, Row
 from tidegate_tui.model import Health
-from tidegate_tui.signs import Signs, Tone, tone_style
-from tidegate_tui.text import Ink, Line, Piece, safe_text
-from tidegate_tui.widgets.ink_view import InkView, LinesView
+from tidegate_tui.symbols import Symbols, Tone, tone_style
+from tidegate_tui.text import Line, Piece, TextRole, safe_text
+from tidegate_tui.widgets.text_view import LinesView, StyledTextView
 
 # The list of a tail: it follows the newest event, or stands still where a person looks.
 
 
-class EventList(InkView):
-    """Rows of a tail, the newest at the bottom. Each draw costs what is seen, not what is kept."""
+class EventList(StyledTextView):
+    """Lists events, the newest at the bottom. Drawing costs the same however many events are kept."""
 
     COMPONENT_CLASSES: ClassVar[set[str]] = {"event-list--selected", "event-list--header"}
     DEFAULT_CSS = """
@@ -56,18 +57,18 @@ class EventList(InkView):
     ]
 
     class Away(Message):
-        """A person moves away from the newest event: the list has to stand still."""
+        """Posted when the user moves away from the newest event, so that the list has to pause."""
 
         def __init__(self, steps: int) -> None:
             super().__init__()
             self.steps = steps
 
     class Selected(Message):
-        """Another event is selected in a list that stands still."""
+        """Posted when another event is selected in a paused list."""
 
-    def __init__(self, signs: Signs, *, id: str | None = None) -> None:  # noqa: A002 # Textual's name for it
+    def __init__(self, symbols: Symbols, *, id: str | None = None) -> None:  # noqa: A002 # Textual's name for it
         super().__init__(id=id)
-        self._signs = signs
+        self._symbols = symbols
         self._rows: Sequence[Row] | EventBuffer = ()
         self._following = True
         self._cursor = 0
@@ -183,8 +184,8 @@ class EventList(InkView):
     def _strip(self, row: Row, width: int, base: Style, *, selected: bool) -> Strip:
         if selected:
             base += self.ground("event-list--selected")
-        line = row_line(row.event, self._columns, width - 2, ellipsis=self._signs.ellipsis)
-        mark = Piece(f"{self._signs.pointer if selected else ' '} ", Ink.STRONG)
+        line = row_line(row.event, self._columns, width - 2, ellipsis=self._symbols.ellipsis)
+        mark = Piece(f"{self._symbols.pointer if selected else ' '} ", TextRole.STRONG)
         return Strip(self.ink_segments((mark, *line), base)).adjust_cell_length(width, base)
 
 
@@ -192,7 +193,7 @@ class EventList(InkView):
 
 
 class DetailView(StrEnum):
-    """What of an event is shown."""
+    """Names the three views of an event."""
 
     PAYLOAD = "Payload"
     DIFFERENCE = "Difference"
@@ -203,7 +204,7 @@ _ORDER: Final = tuple(DetailView)
 
 
 class EventDetail(Vertical):
-    """A title with the three views, and the lines of one of them."""
+    """Shows the selected event's payload, its difference from the previous payload, or its headers."""
 
     DEFAULT_CSS = """
     EventDetail {
@@ -212,9 +213,9 @@ class EventDetail(Vertical):
     }
     """
 
-    def __init__(self, signs: Signs) -> None:
+    def __init__(self, symbols: Symbols) -> None:
         super().__init__()
-        self._signs = signs
+        self._symbols = symbols
         self._row: Row | None = None
         self.view = DetailView.PAYLOAD
         self.kind = ""
@@ -259,23 +260,23 @@ class EventDetail(Vertical):
     def _content(self) -> Sequence[Line]:
         row = self._row
         if row is None:
-            return [(Piece("no event yet", Ink.NOTE),)]
+            return [(Piece("no event yet", TextRole.NOTE),)]
         match self.view:
             case DetailView.PAYLOAD:
                 return self._payload(row)
             case DetailView.DIFFERENCE:
-                return difference_lines(difference(row.before, row.event.payload), arrow=self._signs.arrow_head)
+                return difference_lines(difference(row.before, row.event.payload), arrow=self._symbols.arrow_head)
             case DetailView.HEADERS:
                 return event_lines(row.event)
 
     def _payload(self, row: Row) -> list[Line]:
         text = payload_text(row.event.payload, max(20, self.size.width - 3))
         self.kind = text.kind.value
-        sign = self._signs.healths[Health.WARNING]
-        lines: list[Line] = [(Piece(f"{sign} {note}", Ink.WARNING),) for note in text.notes]
+        sign = self._symbols.healths[Health.WARNING]
+        lines: list[Line] = [(Piece(f"{sign} {note}", TextRole.WARNING),) for note in text.notes]
         lines.extend(text.lines)
         if text.cut_bytes:
-            lines.append((Piece(f"{self._signs.ellipsis} {text.cut_bytes:,} bytes more", Ink.WARNING),))
+            lines.append((Piece(f"{self._symbols.ellipsis} {text.cut_bytes:,} more bytes", TextRole.WARNING),))
         return lines
 
     def _title(self) -> Content:
@@ -287,8 +288,8 @@ class EventDetail(Vertical):
         row = self._row
         if row is None:
             return title
-        name = safe_text(row.event.device, 40) or "no key"
-        facts = [units.size(len(row.event.payload)), f"{row.event.partition}:{row.event.offset}"]
+        name = safe_text(f"{row.event.edge} {row.event.device}".strip(), 60) or "no key"
+        facts = [units.size(len(row.event.payload)), f"partition {row.event.partition}, offset {row.event.offset:,}"]
         if self.view is DetailView.PAYLOAD:
             facts[0] += f" {self.kind}"
         room = self.size.width - 5 - title.cell_length - cell_len(name)
@@ -305,13 +306,13 @@ _PROMPT = " filter / "
 
 
 class FilterInput(Input):
-    """Says in the key bar what ends the typing."""
+    """Takes the text of a filter, and shows in the key bar that Enter applies it."""
 
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("enter", "submit", "Set the filter", key_display="Enter")]
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("enter", "submit", "Apply the filter", key_display="Enter")]
 
 
 class FilterLine(Vertical):
-    """Hidden until it is opened; stays while a filter is set."""
+    """Lets the user type a filter. It is visible while it is open or a filter is set."""
 
     DEFAULT_CSS = """
     FilterLine {
@@ -327,17 +328,17 @@ class FilterLine(Vertical):
         &.-wrong .filter--hint { color: $error; }
     }
     """
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Leave it as it was", key_display="Esc")]
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Cancel", key_display="Esc")]
 
     class Changed(Message):
-        """A filter was set, or taken away."""
+        """Posted when a filter is set or cleared."""
 
         def __init__(self, wanted: EventFilter) -> None:
             super().__init__()
             self.wanted = wanted
 
     class Left(Message):
-        """The line was left as it was."""
+        """Posted when the user cancels the editing."""
 
     def __init__(self, *, id: str | None = None) -> None:  # noqa: A002 # Textual's name for it
         super().__init__(id=id)
@@ -410,7 +411,7 @@ class FilterLine(Vertical):
 
 
 class PlotView(Vertical):
-    """A title and the plot."""
+    """Shows the plot of one sensor under a title."""
 
     DEFAULT_CSS = """
     PlotView {
@@ -419,11 +420,11 @@ class PlotView(Vertical):
     }
     """
 
-    def __init__(self, signs: Signs) -> None:
+    def __init__(self, symbols: Symbols) -> None:
         super().__init__()
-        self._signs = signs
-        self._series: FieldSeries | None = None
-        self._drawn: tuple[FieldSeries, int, Size] | None = None
+        self._symbols = symbols
+        self._series: SensorSeries | None = None
+        self._drawn: tuple[SensorSeries, int, Size] | None = None
 
     def compose(self) -> ComposeResult:
         """Title and plot."""
@@ -436,7 +437,7 @@ class PlotView(Vertical):
         if self._series is not None:
             self.show(self._series)
 
-    def show(self, series: FieldSeries) -> None:
+    def show(self, series: SensorSeries) -> None:
         """Draw the series; one that is as it was costs nothing."""
         self._series = series
         now = (series, series.values, self.size)
@@ -444,17 +445,16 @@ class PlotView(Vertical):
             return
         self._drawn = now
         points = series.points()
-        lines = plot_lines(points, self.size.width - 2, self.size.height - 1, ascii_only=self._signs.ascii_only)
+        lines = plot_lines([points], self.size.width - 2, self.size.height - 1, ascii_only=self._symbols.ascii_only)
         self.query_one(LinesView).show(lines, keep_place=True)
-        who = "all devices" if series.device is None else safe_text(series.device, 40)
         facts = [f"{series.values:,} values"]
         if points:
             facts.insert(0, f"last {points[-1].last:,.6g}")
         if series.too_old:
-            facts.append(f"{series.too_old:,} older than what is kept")
+            facts.append(f"{series.too_old:,} older values left out")
         title = Content.assemble(
-            (safe_text(series.path, 40), "bold $accent"),
-            f"  {who}  ",
-            (f" {self._signs.dot} ".join(facts), tone_style(Tone.MUTED)),
+            (safe_text(series.key.field_label.rpartition("/")[2], 40), "bold $accent"),
+            f"  {safe_text(series.key.edge, 40)} {safe_text(series.key.device, 40)}  ",
+            (f" {self._symbols.dot} ".join(facts), tone_style(Tone.MUTED)),
         )
         self.query_one(".plot--title", Static).update(title, layout=False)

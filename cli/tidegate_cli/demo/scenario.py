@@ -1,7 +1,4 @@
-"""The story the demo tells: events flow, a leader dies, the uplink is cut, an edge dies, all is counted.
-
-The core is a cluster of three nodes; what its clients are told is where all three are.
-"""
+"""Runs the demo's scenario: it kills a leader, interrupts the uplink, kills an edge, and verifies all events."""
 
 from __future__ import annotations
 
@@ -12,7 +9,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tidegate_cli.demo.counts import Counts, Display, FleetCounts, GroupCounts, Proof, acknowledged_events, prove
+from tidegate_cli.demo.counts import (
+    CountAligner,
+    Display,
+    GroupCounts,
+    Proof,
+    acknowledged_events,
+    prove,
+    read_fleet_status,
+)
 from tidegate_cli.local import topology
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_leader
 from tidegate_cli.local.processes import Part, PartFailedError, Process, Processes, free_ports
@@ -23,7 +28,7 @@ from tidegate_runtime.address import Address
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoOptions:
-    """How long, how many, and how the result is printed."""
+    """Holds the options of `tidegate demo`."""
 
     seconds: int = 20
     """How long the devices publish."""
@@ -58,15 +63,15 @@ DRAIN_TIMEOUT_S: Final = 30.0
 _TICK_S: Final = 0.25
 
 
-class Story:
-    """One run of the demo.
+class Scenario:
+    """Runs the demo once.
 
     Args:
-        options: how long, how many, and for how long the uplink is gone.
-        directory: for data, logs and the ledger.
-        processes: ends what is started here.
-        relay: the uplink's cable.
-        display: what people see.
+        options: The options of `tidegate demo`.
+        directory: The directory for data, logs and the ledger.
+        processes: Stops the processes that are started here.
+        relay: Carries the uplink, and can interrupt it.
+        display: Shows the progress.
     """
 
     def __init__(
@@ -85,30 +90,31 @@ class Story:
         self._edge_addresses: list[Address] = []
         self._others: list[Process] = []
         self._ledger = directory / "ledger.jsonl"
-        self._fleet_counts = FleetCounts(directory / "fleet.json")
+        self._fleet_status = directory / "fleet.json"
+        self._aligner = CountAligner()
         self._group_counts = GroupCounts([directory / f"member-{number}.txt" for number in range(MEMBERS)])
         self._core_view: CoreView | None = None
         self._uplink: Address | None = None
         self._asking: asyncio.Task[int] | None = None
         self._last_committed = 0
 
-    async def tell(self) -> Proof:
+    async def run(self) -> Proof:
         """Run it from beginning to end.
 
         Raises:
             PartFailedError: a part did not come up, or ended.
         """
         try:
-            return await self._tell()
+            return await self._run()
         finally:
             if self._asking is not None:
                 await asyncio.gather(self._asking, return_exceptions=True)
             if self._core_view is not None:
                 self._core_view.close()
 
-    async def _tell(self) -> Proof:
+    async def _run(self) -> Proof:
         display, options = self._display, self._options
-        display.headline("every event once, in order, none lost: watch it break, and count")
+        display.headline("exactly-once delivery through crashes and an outage")
         display.phase("starting three core nodes, a bridge, two edges and two consumers, each its own process")
         await self._start_parts()
         fleet = self._start_fleet()
@@ -121,13 +127,15 @@ class Story:
         await self._watch_until(cut_s)
         if options.outage_s:
             self._relay.cut()
-            display.phase("the uplink is cut: the edges go on acknowledging, onto their own disks", uplink_is_cut=True)
+            display.phase(
+                "the uplink is cut: the edges keep acknowledging events, and store them on disk", uplink_is_cut=True
+            )
             await self._watch_until(cut_s + KILL_PART * options.outage_s)
         await self._kill_an_edge()
         if options.outage_s:
             await self._watch_until(cut_s + options.outage_s)
             self._relay.mend()
-            display.phase("the uplink is back: the tide runs out, oldest first")
+            display.phase("the uplink is back: the edges forward their backlog, oldest first")
         while fleet.running():
             await self._tick()
             await asyncio.sleep(_TICK_S)
@@ -173,9 +181,11 @@ class Story:
         partitions = await asyncio.to_thread(self._core_view.partitions, STREAM, timeout_s=PATIENT_TIMEOUT_S)
         leader = busiest_leader(partitions)
         if leader is None:
-            raise PartFailedError(f"nobody leads {STREAM}")
+            raise PartFailedError(f"the stream {STREAM} has no leader")
         number = leader - 1
-        self._display.phase(f"core-{number + 1}, which leads the stream, is killed with kill -9: the other two go on")
+        self._display.phase(
+            f"core-{number + 1}, which leads the stream, is killed with kill -9: the other two take over"
+        )
         dead, self._nodes[number] = self._nodes[number], self._node(number)
         dead.kill()
         await self._watch_until(time.monotonic() + LEADER_GONE_S, without=self._nodes[number])
@@ -193,7 +203,7 @@ class Story:
         command = topology.fleet(
             self._edge_addresses, devices=options.devices, rate_hz=RATE_HZ, seconds=options.seconds
         )
-        command += ["--trace", "bundled", "--ledger", str(self._ledger), "--status-file", str(self._fleet_counts.path)]
+        command += ["--trace", "bundled", "--ledger", str(self._ledger), "--status-file", str(self._fleet_status)]
         fleet = Process(command, self._directory / "devices.log")
         self._processes.start(fleet)
         return fleet
@@ -243,15 +253,8 @@ class Story:
         """
         for part in (*self._nodes, *self._edges, *self._others):
             if part is not without and not part.running():
-                raise part.failure("ended before the demo did")
+                raise part.failure("exited during the demo")
         assert self._core_view is not None
-        published, acknowledged = self._fleet_counts.read()
-        committed = self._committed(self._core_view)
-        consumed = self._group_counts.read()
-        # The numbers are not of one instant; what is further along is at least as new.
-        # Records that nodes write for themselves, one at each election, count as committed too.
-        committed = min(max(committed, consumed), published)
-        published, acknowledged = max(published, committed), max(acknowledged, committed)
-        self._display.counts(
-            Counts(published=published, acknowledged=acknowledged, committed=committed, consumed=consumed)
-        )
+        committed, consumed = self._committed(self._core_view), self._group_counts.read()
+        counts = self._aligner.align(time.time(), read_fleet_status(self._fleet_status), committed, consumed)
+        self._display.counts(counts)

@@ -17,7 +17,7 @@ from tidegate.kafka_admin import (
     TopicInfo,
 )
 from tidegate_runtime.address import Address
-from tidegate_tui.feed.world import World
+from tidegate_tui.feed.state import FeedState
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 NOW_MS = 1_777_886_280_000
@@ -79,14 +79,14 @@ def last_will(name: str) -> bytes:
     return json.dumps({"edge": name, "online": False, "session": "s", "time_ms": 0}).encode()
 
 
-def report(world: World, payload: bytes, written_ms: int) -> None:
+def report(world: FeedState, payload: bytes, written_ms: int) -> None:
     name = json.loads(payload)["edge"]
     world.take_report(EDGES_STREAM, name, payload, written_ms)
 
 
-def busy_world(*, edges: int = 500, devices: int = 20, partitions: int = 200, groups: int = 10) -> World:
+def busy_world(*, edges: int = 500, devices: int = 20, partitions: int = 200, groups: int = 10) -> FeedState:
     """One that has been watched for a while."""
-    world = World("core:9092", NOW_MS)
+    world = FeedState("core:9092", NOW_MS)
     topics = [topic(f"stream-{i}", 20) for i in range(partitions // 20)]
     for step in range(3):
         now_ms, now_s = NOW_MS + 1000 * step, NOW_S + step
@@ -95,7 +95,7 @@ def busy_world(*, edges: int = 500, devices: int = 20, partitions: int = 200, gr
 
 
 def tick(
-    world: World, topics: list[TopicInfo], *, edges: int, devices: int, groups: int, now_ms: int, now_s: float
+    world: FeedState, topics: list[TopicInfo], *, edges: int, devices: int, groups: int, now_ms: int, now_s: float
 ) -> None:
     """A second in which every part of the world has news."""
     described = cluster(*topics)

@@ -1,4 +1,4 @@
-"""Lines of text in inks on a scrolling view; only the lines that are seen are drawn."""
+"""Draws lines of styled text in a scrolling view. Only the visible lines are rendered."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from textual.geometry import Size
 from textual.scroll_view import ScrollView
 from textual.strip import Strip
 
-from tidegate_tui.text import Ink, Line, Piece
+from tidegate_tui.text import Line, Piece, TextRole
 
 
-class InkView(ScrollView, can_focus=True):
-    """Knows the colour of each ink."""
+class StyledTextView(ScrollView, can_focus=True):
+    """A scrolling view that maps each text role to a colour."""
 
-    COMPONENT_CLASSES: ClassVar[set[str]] = {f"ink--{ink.value}" for ink in Ink}
+    COMPONENT_CLASSES: ClassVar[set[str]] = {f"ink--{ink.value}" for ink in TextRole}
     DEFAULT_CSS = """
-    InkView {
+    StyledTextView {
         overflow-x: hidden;
         overflow-y: auto;
         scrollbar-size-vertical: 1;
@@ -78,8 +78,8 @@ class InkView(ScrollView, can_focus=True):
         return [Segment(piece.text, base + self.ink_style(f"ink--{piece.ink.value}")) for piece in line if piece.text]
 
 
-class LinesView(InkView):
-    """Lines that are wrapped at the width of the view."""
+class LinesView(StyledTextView):
+    """Shows lines of text, wrapped at the width of the view."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("j", "scroll_down", "Down", show=False),

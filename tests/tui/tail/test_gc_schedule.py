@@ -6,7 +6,7 @@ import gc
 
 from rich.segment import Segment
 
-from tidegate_tui.garbage import QUIET_MS, SEARCH_MS_MAX, SEARCH_MS_MIN, QuietCollector
+from tidegate_tui.gc_schedule import QUIET_MS, SEARCH_MS_MAX, SEARCH_MS_MIN, IdleGarbageCollector
 
 
 class Clock:
@@ -18,7 +18,7 @@ class Clock:
 
 def test_while_keys_are_pressed_it_is_searched_after_an_answer_and_when_it_has_been_too_long() -> None:
     clock = Clock()
-    collector = QuietCollector(clock)
+    collector = IdleGarbageCollector(clock)
     begin_ms = clock.now_ms
     searched_at_ms: list[int] = []
     while not searched_at_ms:
@@ -32,7 +32,7 @@ def test_while_keys_are_pressed_it_is_searched_after_an_answer_and_when_it_has_b
 
 def test_a_quiet_keyboard_lets_it_search_now_and_then() -> None:
     clock = Clock()
-    collector = QuietCollector(clock)
+    collector = IdleGarbageCollector(clock)
     searches = 0
     for _ in range(60):
         clock.now_ms += 1_000
@@ -42,7 +42,7 @@ def test_a_quiet_keyboard_lets_it_search_now_and_then() -> None:
 
 def test_texts_that_were_cut_are_not_kept_for_ever() -> None:
     clock = Clock()
-    collector = QuietCollector(clock)
+    collector = IdleGarbageCollector(clock)
     Segment("a line of a tail … that nobody sees again").split_cells(7)
     assert Segment._split_cells.cache_info().currsize > 0
     clock.now_ms += SEARCH_MS_MIN
@@ -52,7 +52,7 @@ def test_texts_that_were_cut_are_not_kept_for_ever() -> None:
 
 def test_python_is_left_as_it_was_found() -> None:
     thresholds, frozen = gc.get_threshold(), gc.get_freeze_count()
-    collector = QuietCollector(Clock())
+    collector = IdleGarbageCollector(Clock())
     collector.start()
     assert gc.get_freeze_count() > frozen
     assert gc.get_threshold() != thresholds

@@ -1,6 +1,6 @@
-"""The characters that the screens are drawn with: Unicode, or ASCII for terminals that have no more.
+"""Defines the characters that the screens are drawn with, in Unicode and in ASCII.
 
-Health is always a sign and a word; colour comes on top of it.
+Health is always shown as a symbol and a word. Colour is only an addition.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from tidegate_tui.model import Health
 
 
 class Tone(StrEnum):
-    """What a piece of text means; themes give it a colour (`tone--<value>` in tables, `tone_style` in content)."""
+    """Names the meaning of a piece of text in a table or panel. Themes give each tone a colour."""
 
     PLAIN = "plain"
     STRONG = "strong"
@@ -54,8 +54,8 @@ def health_tone(health: Health) -> Tone:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Signs:
-    """One set of characters; each is one cell wide."""
+class Symbols:
+    """Holds one set of drawing characters, each one cell wide, and draws bars and sparklines with them."""
 
     ascii_only: bool
     healths: Mapping[Health, str]
@@ -112,8 +112,15 @@ class Signs:
             )
         return line.rjust(width)
 
+    def trend(self, values: Sequence[float], width: int) -> str:
+        """Draw the last `width` values as bars that span from the lowest to the highest of them."""
+        halves = [value / 2 for value in values[-width:]]  # the distance between two halves is always finite
+        low, high, steps = min(halves, default=0.0), max(halves, default=0.0), len(self.bars) - 2
+        levels = [round((half - low) / (high - low) * steps) if high > low else 0 for half in halves]
+        return "".join(self.bars[1 + level] for level in levels).rjust(width)
 
-UNICODE: Final = Signs(
+
+UNICODE: Final = Symbols(
     ascii_only=False,
     healths={Health.OK: "●", Health.WARNING: "▲", Health.DOWN: "✖", Health.UNKNOWN: "○"},
     bars=" ▁▂▃▄▅▆▇█",
@@ -129,7 +136,7 @@ UNICODE: Final = Signs(
     pointer="▸",
 )
 
-ASCII: Final = Signs(
+ASCII: Final = Symbols(
     ascii_only=True,
     healths={Health.OK: "+", Health.WARNING: "!", Health.DOWN: "X", Health.UNKNOWN: "?"},
     bars=" _.-=+*#",

@@ -1,10 +1,9 @@
-"""When Python looks for reference cycles: while nobody presses a key.
+"""Schedules Python's full garbage collections for moments when the user is not typing.
 
-Its search stops everything else for as long as it takes to visit what is alive, and here that is a lot: Textual's own
-classes and styles, and pictures of hundreds of edges. With CPython's defaults that was 100 ms in the middle of a key
-press (188,000 objects; 500 edges and a full tail). What is there when the monitor has started is left out for good
-(`gc.freeze`), young objects are searched as always, and the whole heap only when the keyboard has been quiet; if it has
-been in use for too long, then right after something was drawn for a key, while a person looks at that.
+A full collection pauses the program, and the monitor has many objects. With CPython's defaults, 500 edges and a full
+tail caused pauses of 100 ms during key presses. So the objects that exist at start-up are excluded (`gc.freeze`),
+young objects are collected as usual, and the whole heap is collected only when the keyboard is idle. If the keyboard
+is never idle, the collection runs right after a key press has been drawn.
 """
 
 from __future__ import annotations
@@ -28,10 +27,8 @@ SEARCH_MS_MAX: Final = 30_000
 """However much is typed: what Textual leaves behind in cycles is then a few MB."""
 
 
-class QuietCollector:
-    """Args:
-    now_ms: any clock.
-    """
+class IdleGarbageCollector:
+    """Runs full garbage collections while the keyboard is idle. `now_ms` may be any clock."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms

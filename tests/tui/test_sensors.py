@@ -1,0 +1,144 @@
+"""Tests the list of sensors and the plot of several sensors, from payloads to the screen."""
+
+import asyncio
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.tui import pictures
+from tests.tui.driving import SMALL, feed_of, monitor, screen_text
+from tests.tui.feed.states import cluster, topic
+from tests.tui.pictures import NOW_MS
+from tests.tui.tail.scripted import HOSTILE, event
+from tidegate.kafka_admin import Place
+from tidegate_tui.events.event_text import columns_for, row_line
+from tidegate_tui.events.fields import value_text
+from tidegate_tui.events.plot import plot_lines
+from tidegate_tui.events.sensors import HISTORY_VALUES, SensorIndex, SensorKey
+from tidegate_tui.events.series import Point, RangeSeries
+from tidegate_tui.feed.cluster import StreamTracker
+from tidegate_tui.feed.readers import RECENT_EVENTS, recent_offsets
+from tidegate_tui.symbols import UNICODE
+from tidegate_tui.text import plain
+
+SIMULATED = {"device": "boiler", "boot": 1, "sequence": 7, "time_ms": 1, "value": 71.3, "quantity": "t", "unit": "Cel"}
+
+
+def reading(payload, edge="north", device="boiler", topic="sensors/boiler", age_s=1):
+    return event(payload, edge=edge, device=device, topic=topic, time_ms=NOW_MS - 1000 * age_s)
+
+
+def listed(*events):
+    index = SensorIndex()
+    index.add(events)
+    return {sensor.key.label: sensor.value for sensor in index.sensors()}
+
+
+def test_sensors_are_told_apart_by_site_device_topic_and_field():
+    assert listed(
+        reading({"c": 20}),
+        reading({"c": 81, "flow": {"l_min": 4.5}}, edge="south"),
+        reading({"c": 21}),
+        reading({"c": 19}, device="z2m", topic="zigbee/kitchen"),
+        reading("23.5", device="z2m", topic="zigbee/bath"),
+        reading("open", device="door", topic="home/door"),
+        reading(SIMULATED, topic="sensors/boiler/temperature"),
+        reading(b"\xff\x00"),
+    ) == {
+        "north boiler c": 21,
+        "south boiler c": 81,
+        "south boiler flow.l_min": 4.5,
+        "north z2m zigbee/kitchen/c": 19,
+        "north z2m zigbee/bath": 23.5,
+        "north door value": "open",
+        "north boiler temperature": 71.3,
+    }
+
+
+def test_the_index_keeps_the_most_recently_updated_sensors_and_a_short_history():
+    index = SensorIndex(sensors_max=2)
+    index.add(reading(value, device=device) for value in range(100) for device in "ab")
+    assert not index.is_incomplete
+    index.add([reading(100, device="a"), reading(1, device="c")])
+    assert [(sensor.key.device, len(sensor.history)) for sensor in index.sensors()] == [("a", HISTORY_VALUES), ("c", 1)]
+    assert index.is_incomplete
+
+
+@given(
+    st.lists(st.one_of(st.floats(), st.integers(), st.text(), st.booleans(), st.none(), st.just(10**400)), max_size=9)
+)
+def test_any_value_can_be_listed_and_plotted(values):
+    events = [reading(json.dumps({"v": value}), age_s=9 - age) for age, value in enumerate(values)]
+    index, plotted = SensorIndex(), RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "v")], 60_000)
+    index.add([*events, *map(reading, HOSTILE[:4])])
+    plotted.add(events, NOW_MS)
+    for sensor in index.sensors():
+        assert value_text(sensor.value).isprintable()
+        assert len(UNICODE.trend(sensor.history, 10)) == 10
+    assert len(plot_lines(plotted.points(NOW_MS), 60, 10, ascii_only=False)) <= 10
+
+
+def test_a_wrong_clock_does_not_push_other_readings_out_of_a_plot():
+    plotted = RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "c")], 60_000)
+    plotted.add([reading({"c": c}, age_s=age_s) for c, age_s in ((1, 600), (2, 30), (3, -(10**8)), (4, 5))], NOW_MS)
+    assert [point.last for point in plotted.points(NOW_MS)[0]] == [2, 4]
+    assert plotted.from_the_future == 1
+
+
+def test_lines_of_different_units_can_each_have_their_own_scale():
+    lines = [[Point(time_ms=t, lowest=v, highest=v, last=v) for t, v in enumerate(vs)] for vs in ([1, 2], [900, 100])]
+
+    def rows_of_the_first(**options):
+        rows = [plain(row) for row in plot_lines(lines, 40, 9, ascii_only=True, **options)[:-1]]
+        return sum("1" in row.partition("|")[2] for row in rows)
+
+    assert (rows_of_the_first(), rows_of_the_first(own_scales=True)) == (1, 8)
+
+
+def test_a_row_of_tail_shows_the_site_and_the_value_at_80_columns():
+    assert {"north", "value=71.3"} <= set(
+        plain(row_line(reading(SIMULATED), columns_for(80), 77, ellipsis="~")).split()
+    )
+
+
+def test_the_list_starts_with_the_recent_events_of_every_partition():
+    streams = StreamTracker()
+    streams.describe(cluster(topic("events", 3)), NOW_MS)
+    ends = {Place("events", 0): 10**6, Place("events", 1): 50, Place("events", 2): 0}
+    streams.read(ends, {Place("events", 1): 40}, 0.0, NOW_MS)
+    assert recent_offsets("events", streams, {}) == {0: 10**6 - RECENT_EVENTS + 10, 1: 40, 2: 0}
+    assert recent_offsets("events", streams, {0: 999_999, 1: 60}) == {0: 999_999, 1: 60, 2: 0}
+
+
+async def shows(app, *words):
+    async with asyncio.timeout(30):
+        while not all(one in screen_text(app) for one in words):  # noqa: ASYNC110 # a screen sends no signal
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.slow
+async def test_a_user_searches_two_boilers_and_plots_them_over_an_hour():
+    app = monitor(pictures.healthy_picture(), first="sensors")
+    feed = feed_of(app)
+    for age_s in (3000, 200, 100, 7):
+        feed.stored += [
+            reading({"c": 21 if age_s < 3000 else 5}, age_s=age_s),
+            reading({"c": 81}, "south", age_s=age_s),
+        ]
+    feed.stored += [reading({"bar": 4}, device="pump", topic="pump"), reading("\x1b[2J", device="[red]\x1b")]
+    async with app.run_test(size=SMALL) as pilot:
+        await shows(app, "3 sensors", "Site", "Last value", "Trend", "6 s", "1 Overview", "0 Sensors")
+        await pilot.press("slash", *"boil", "enter", "x", "down", "x")
+        await shows(app, "2 of 3 sensors", "2 marked")
+        await pilot.press("p")
+        await shows(app, "Last 5 min", "1 north boiler c  last 21, min 21", "2 south boiler c  last 81")
+        await pilot.press("r")
+        await shows(app, "Time range")
+        await pilot.press("question_mark")
+        await shows(app, "Move through the list")
+        await pilot.press("escape", "down", "down", "enter")
+        await shows(app, "Last 1 h", "last 21, min 5")
+        assert feed.histories[-1] == ("events", NOW_MS - 3_600_000)
+        assert len(app.monitor_screen.export().rows) == 8

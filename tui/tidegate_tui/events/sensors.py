@@ -1,0 +1,112 @@
+"""Keeps the last values of every sensor that appears in the events.
+
+A sensor is one field of the payloads that one device at one site publishes on one topic. The site belongs to the
+identity because device names repeat across sites. The topic belongs to it because one MQTT client, such as
+zigbee2mqtt, often publishes for many sensors.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from tidegate.event import Event
+from tidegate_tui.events.fields import TEXT_CHARS_MAX, WHOLE_PAYLOAD, Value, measurements, number, payload_fields
+
+SENSORS_MAX: Final = 50_000
+"""About 70 MB with full histories. Beyond it, a new sensor replaces the one that was updated longest ago."""
+HISTORY_VALUES: Final = 24
+"""The values that a sparkline shows."""
+NAME_CHARS_MAX: Final = 1_024
+"""The limit on a sensor's site, device, topic and field together. It keeps the memory of a sensor bounded."""
+
+_UNNAMED_FIELDS: Final = (WHOLE_PAYLOAD, "value")
+
+
+class SensorKey(NamedTuple):
+    """Identifies a sensor."""
+
+    edge: str
+    device: str
+    topic: str
+    field: str
+
+    @property
+    def field_label(self) -> str:
+        """The field, after the part of the topic that follows the device's name: `kitchen/temperature`."""
+        levels = self.topic.split("/") if self.topic else []
+        if self.device in levels:
+            levels = levels[levels.index(self.device) + 1 :]
+        if self.field not in _UNNAMED_FIELDS:
+            levels.append(self.field)
+        return "/".join(levels) or "value"
+
+    @property
+    def label(self) -> str:
+        """Site, device and field, for the legend of a plot."""
+        return " ".join(filter(None, (self.edge, self.device, self.field_label)))
+
+
+class Sensor(NamedTuple):
+    """Holds the latest reading of a sensor, and the numeric values that led up to it."""
+
+    key: SensorKey
+    stream: str
+    value: Value
+    unit: str
+    time_ms: int
+    history: tuple[float, ...]
+    """Oldest first, ending with `value` if that is a number."""
+
+
+def reading_time_ms(event: Event) -> int:
+    """Return when the edge received an event, corrected by the known offset of the edge's clock.
+
+    Device clocks are often wrong by years, so the event's own time is used only for records that no edge wrote.
+    """
+    received_ms = event.receive_time_ms
+    return event.event_time_ms if received_ms is None else received_ms - (event.clock_offset_ms or 0)
+
+
+class SensorIndex:
+    """Collects the latest reading of each sensor, in bounded memory."""
+
+    def __init__(self, sensors_max: int = SENSORS_MAX) -> None:
+        self._sensors_max = sensors_max
+        self._sensors: OrderedDict[SensorKey, Sensor] = OrderedDict()
+        self.events = 0
+        """How many events were added."""
+        self.is_incomplete = False
+        """Whether a limit has kept a sensor out of the index."""
+
+    def sensors(self) -> list[Sensor]:
+        """Return the sensors as they are now."""
+        return list(self._sensors.values())
+
+    def add(self, events: Iterable[Event]) -> None:
+        """Record the readings in these events. The events of one device arrive in order, so the last one wins."""
+        for event in events:
+            self.events += 1
+            if fields := payload_fields(event):
+                self._add(event, fields)
+
+    def _add(self, event: Event, fields: dict[str, Value]) -> None:
+        edge, device, topic, time_ms = event.edge, event.device, event.topic, reading_time_ms(event)
+        field_chars_max = NAME_CHARS_MAX - len(edge) - len(device) - len(topic)
+        for path, value in measurements(fields).items():
+            if len(path) > field_chars_max:
+                self.is_incomplete = True
+                continue
+            key = SensorKey(edge, device, topic, path)
+            before = self._sensors.pop(key, None)
+            history = () if before is None else before.history
+            if (plotted := number(value)) is not None:
+                history = (*history[1 - HISTORY_VALUES :], plotted)
+            unit = fields.get("unit") if path == "value" else None
+            kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
+            unit_text = unit[:TEXT_CHARS_MAX] if isinstance(unit, str) else ""
+            self._sensors[key] = Sensor(key, event.stream, kept, unit_text, time_ms, history)
+        while len(self._sensors) > self._sensors_max:
+            self._sensors.popitem(last=False)
+            self.is_incomplete = True
