@@ -1,10 +1,12 @@
-# Alert rules for a Tidegate gateway. Each says what it means for the events, and what to do first.
-# severity: critical = events are lost, refused or about to be; warning = they are safe, and something needs a look.
-# Rules about edges use what the bridges know, too. Give an edge that is scraped the label `edge`, as prometheus.yml
-# does, and it gets one alert, not one from each side.
-# One cause gives one alert: `unless` leaves out what follows from another. All rules are in one group, so that each sees
-# what the records at its top found at that very moment.
-# alerts.test.yml tests every rule: `promtool test rules alerts.test.yml`.
+# Alert rules for a Tidegate gateway. Each description says what the alert means for your events, and what to do first.
+#
+# - The severity is critical if events are being lost or refused, or soon will be. It is warning if they are safe.
+# - Rules about edges also use the metrics that bridges export for them. If you scrape an edge, give it the label `edge`,
+#   as prometheus.yml does, so that it raises each alert only once.
+# - One cause raises one alert: `unless` suppresses the alerts that only follow from another. All rules are in one group,
+#   so that each alert sees the recording rules of the same evaluation.
+#
+# To test the rules, run `promtool test rules alerts.test.yml`.
 groups:
   - name: tidegate
     rules:
@@ -12,7 +14,7 @@ groups:
         expr: sum(tidegate_core_is_controller) == 0 unless sum(tidegate_core_hears_controller) > 0
 
       - record: tidegate:leaderless_partitions
-        # A node that is cut off, or whose replica has failed, does not hear of leaders.
+        # A node that is isolated, or whose replica has failed, does not know the current leaders.
         expr: >-
           max(tidegate_core_leaderless_partitions unless tidegate_core_is_cut_off == 1 unless tidegate_core_failed_partitions > 0) > 0
 
@@ -20,13 +22,13 @@ groups:
         expr: tidegate:no_controller or max(up{job="tidegate-core"}) == 0
 
       - record: tidegate:cloud_down
-        # No edge can deliver, and another alert says why.
+        # No edge can forward events, and another alert gives the cause.
         expr: >-
           tidegate:core_down or max(up{job="tidegate-bridge"}) == 0
           or max(tidegate_bridge_core_connections) == 0 or max(tidegate_bridge_transport_up) == 0
 
       - alert: TidegateEdgeOffline
-        # The longest silence that a bridge knows of: over a day, so that a bridge that starts again does not forget.
+        # This looks back a day, so that the alert survives a restart of the bridge.
         expr: >-
           time() - max by (edge) (max_over_time(tidegate_bridge_edge_last_online_timestamp_seconds[1d])) > 1800
           unless on (edge) tidegate_bridge_edge_removed == 1
@@ -36,12 +38,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Edge {{ $labels.edge }} has not been heard for {{ $value | humanizeDuration }}
+          summary: Edge {{ $labels.edge }} has been offline for {{ $value | humanizeDuration }}
           description: >-
-            No bridge has had a presence of edge {{ $labels.edge }} for {{ $value | humanizeDuration }}. If the edge runs, it
-            stores events on its own disk meanwhile and sends them later; nothing is lost until its backlog is full.
-            First: is the site's link up (ping its gateway)? Then, on the edge: `curl http://ADDRESS/readyz`, and its log
-            for `uplink.unreachable` or `uplink.disconnected`, which say why.
+            No bridge has received a status report from edge {{ $labels.edge }}. If the edge is running, it stores
+            events on its disk and forwards them later, so nothing is lost until its backlog is full. First: check the
+            site's power and link. Then, on the edge, run `curl http://ADDRESS/readyz`, and look for
+            `uplink.unreachable` or `uplink.disconnected` in its log.
 
       - alert: TidegateEdgeUplinkDown
         expr: >-
@@ -54,11 +56,12 @@ groups:
         annotations:
           summary: The uplink of {{ $labels.instance }} has been down for half an hour
           description: >-
-            The edge stores events and can't send them. First: does its broker or bridge answer at the address of the
-            setting `uplink`? A bridge that can't reach its core gives no welcome either: look at `/readyz` of the bridge.
+            The edge is storing events, but can't forward them. First: check that the bridge or broker answers at the
+            address in the setting `uplink`. A bridge that can't reach the core does not answer edges, so check the
+            bridge's `/readyz` too.
 
       - alert: TidegateEdgeBacklogGrows
-        # Growing for half an hour although the uplink is there, and at least ten minutes old: a burst that drains does not count.
+        # The backlog must grow for half an hour while the uplink is up, and be ten minutes old. A short burst does not count.
         expr: >-
           (min_over_time(deriv(tidegate_edge_backlog_bytes[10m])[30m:1m]) > 0
           and tidegate_edge_backlog_oldest_age_seconds > 600
@@ -75,9 +78,9 @@ groups:
         annotations:
           summary: The backlog of {{ or $labels.edge $labels.instance }} has grown for half an hour
           description: >-
-            More comes in than goes out. The link or the core is too slow. First: on the edge,
-            compare `rate(tidegate_edge_freed_events_total[5m])` with `rate(tidegate_edge_stored_events_total[5m])`, and look
-            at `tidegate_edge_uplink_rtt_seconds` and at TidegateProduceSlow.
+            The edge receives events faster than it forwards them, because the link or the core is too slow. First:
+            compare `rate(tidegate_edge_freed_events_total[5m])` with `rate(tidegate_edge_stored_events_total[5m])`.
+            Then check `tidegate_edge_uplink_rtt_seconds`, and whether TidegateProduceSlow is firing.
 
       - alert: TidegateEdgeBacklogNearLimit
         expr: >-
@@ -90,9 +93,9 @@ groups:
         annotations:
           summary: The backlog of {{ or $labels.edge $labels.instance }} is at {{ $value | humanizePercentage }} of its limit
           description: >-
-            At the limit the edge acknowledges nothing more to devices (`when_full = refuse`), or drops the oldest events with
-            a loss record (`drop_oldest`). First: bring the uplink back. If that takes long and the disk has room, raise
-            `backlog_bytes_max` and restart the edge: what it stored stays.
+            At the limit, the edge stops acknowledging events (`when_full = refuse`), or drops the oldest ones and
+            writes loss records (`drop_oldest`). First: restore the uplink. If that will take long and the disk has
+            room, raise `backlog_bytes_max` and restart the edge. It keeps its backlog.
 
       - alert: TidegateEdgeTakesNothing
         expr: tidegate_edge_takes_events == 0
@@ -102,12 +105,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} acknowledges no events"
           description: >-
-            Its event log or its disk is full, or failed: `/readyz` says which. Devices keep what is not acknowledged as long as
-            they can. First: free space on the disk, or bring the uplink back. After a failed disk the edge ends by itself; what
-            was acknowledged is on the disk.
+            The edge's event log or disk is full, or the disk has failed. Its `/readyz` says which. Devices lose the
+            events that they can't buffer. First: free some disk space, or restore the uplink. If the disk has failed,
+            the edge exits.
 
       - alert: TidegateEdgeRefusesDevices
-        # For ten minutes: a device that may not send what it sends tries again and again.
+        # A misconfigured device keeps retrying, so this waits for ten minutes of refusals.
         expr: >-
           increase(tidegate_edge_refused_messages_total[5m]) + increase(tidegate_edge_refused_logins_total[5m]) > 0
         for: 10m
@@ -116,9 +119,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has refused devices for 10 minutes"
           description: >-
-            A device has a wrong password, or publishes where `acl_file` does not let it, and those messages
-            are dropped. Or a stranger tries passwords. First: the edge's log, `mqtt_not_authorized`, names
-            client, address and topic.
+            A device has a wrong password, or publishes to a topic that `acl_file` forbids, and its messages are
+            dropped. Somebody may also be guessing passwords. First: look for `mqtt_not_authorized` in the edge's log.
+            It names the client, its address and the topic.
 
       - alert: TidegateEventsLost
         expr: >-
@@ -126,11 +129,12 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} gave up {{ $value | printf "%.0f" }} events: {{ $labels.reason }}'
+          summary: '{{ $labels.instance }} dropped {{ $value | printf "%.0f" }} events: {{ $labels.reason }}'
           description: >-
-            First: each range is in the stream tidegate.losses with its reason: `tidegate tail tidegate.losses --core ADDRESS`.
-            backlog_full: the log was full and `when_full = drop_oldest`. refused: the core will never take them; the batches
-            are kept in the edge's log (table refused_batches) for you to look at.
+            The edge has dropped events. First: read the loss records with `tidegate tail tidegate.losses --core
+            ADDRESS`. The reason backlog_full means that the event log was full and `when_full = drop_oldest`. The
+            reason refused means that the core rejected a batch for good. The edge keeps such batches in the table
+            refused_batches of its event log.
 
       - alert: TidegateEventsLostFarAway
         expr: >-
@@ -139,10 +143,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'Edge {{ $labels.edge }} gave up {{ $value | printf "%.0f" }} events'
+          summary: 'Edge {{ $labels.edge }} dropped {{ $value | printf "%.0f" }} events'
           description: >-
-            As TidegateEventsLost, told by the edge's presence for edges that can't be scraped. First: the stream tidegate.losses
-            has each range and its reason: `tidegate tail tidegate.losses --core ADDRESS`.
+            An edge that Prometheus does not scrape has reported that it dropped events. First: read the loss records
+            with `tidegate tail tidegate.losses --core ADDRESS`. They give each range of events and the reason.
 
       - alert: TidegateBridgeWithoutCore
         expr: tidegate_bridge_core_connections == 0 unless on () tidegate:core_down
@@ -152,8 +156,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no connection to the core"
           description: >-
-            Its edges get no acknowledgement and keep their events. First: `curl http://ADDRESS/readyz` of the bridge, then of
-            the core nodes; is the setting `core` right, and does the network let the bridge through to each node's address?
+            The bridge's edges get no acknowledgements, and keep their events. First: run `curl http://ADDRESS/readyz`
+            for the bridge and for each core node. Check the bridge's setting `core`, and that the bridge can reach
+            every node's address.
 
       - alert: TidegateBridgeWithoutEdges
         expr: tidegate_bridge_transport_up == 0
@@ -163,8 +168,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not connected to its broker"
           description: >-
-            Nothing comes through this bridge. First: is the broker of the setting `broker` up, and does its log say why it
-            refuses the bridge's connection or subscription?
+            No events reach this bridge. First: check that the broker in the setting `broker` is running, and look in
+            its log for why it rejects the bridge's connection or subscription.
 
       - alert: TidegateBatchesRefused
         expr: >-
@@ -178,10 +183,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value | humanizePercentage }} of batches"
           description: >-
-            `tidegate_bridge_refused_batches_total` has the reasons.
-            Errors that pass (not_leader_or_follower, network_exception) mean that the core is in trouble: events wait at the
-            edges. Others (message_too_large, stream_not_allowed) mean that edge, bridge and core are set differently. First: the log
-            line `batch_refused` of the bridge names the edge and the reason.
+            The metric `tidegate_bridge_refused_batches_total` has the reasons. Temporary errors
+            (not_leader_or_follower, network_exception) mean that the core has a problem, and the events wait at the
+            edges. Other errors (message_too_large, stream_not_allowed) mean that the settings of edge, bridge and core
+            don't match. First: look for `batch_refused` in the bridge's log. It names the edge and the reason.
 
       - alert: TidegateProduceSlow
         expr: >-
@@ -192,15 +197,15 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 99th percentile of {{ $labels.instance }}'s produces is {{ $value | humanizeDuration }}
+          summary: The p99 produce latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}
           description: >-
-            A produce is answered once a majority of the core has it on disk. First: which disk is slow
-            (`histogram_quantile(0.99, sum by (instance, le) (rate(tidegate_core_sync_seconds_bucket[5m])))`), is a follower
-            behind (`tidegate_core_partition_replicas_behind`), is a core node's CPU at one second a second
-            (`rate(process_cpu_seconds_total[1m])`)?
+            The core answers a Produce request when a majority of nodes has synced it. First: look for a slow disk
+            (`histogram_quantile(0.99, sum by (instance, le) (rate(tidegate_core_sync_seconds_bucket[5m])))`), a lagging
+            follower (`tidegate_core_partition_replicas_behind`), or a node that uses a whole CPU core
+            (`rate(process_cpu_seconds_total[1m])`).
 
       - alert: TidegatePartDown
-        # An edge that bridges know has TidegateEdgeOffline.
+        # An edge that reports to a bridge raises TidegateEdgeOffline instead.
         expr: >-
           up{job=~"tidegate-.*"} == 0
           unless on (edge) (tidegate_bridge_edge_online or tidegate_bridge_edge_removed)
@@ -211,8 +216,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} ({{ $labels.job }}) does not answer"
           description: >-
-            Prometheus gets no metrics from it. First: does the process run, and what are the last lines of its log? A core node
-            may be missing without harm as long as a majority is there; then there is no reserve left.
+            Prometheus can't scrape this component. First: check whether the process is running, and read the last lines
+            of its log. The core keeps working as long as a majority of its nodes is up, but another failure may stop
+            it.
 
       - alert: TidegatePartitionWithoutLeader
         expr: tidegate:leaderless_partitions unless tidegate:no_controller
@@ -222,9 +228,10 @@ groups:
         annotations:
           summary: "{{ $value }} partitions have no leader"
           description: >-
-            They take no events and can't be read; events wait at the edges. An election takes a second or two, so a majority of
-            their replicas is gone, or can't reach each other. First: bring nodes back; never delete a data directory to do so.
-            `kcat -L -b ADDRESS` shows which partitions, and where their replicas are; `up == 0` which nodes are down.
+            These partitions can't be written or read, and their events wait at the edges. A majority of their replicas
+            is down or can't reach each other. First: start the nodes that are down, and don't delete any data
+            directory. `kcat -L -b ADDRESS` shows the partitions and their replicas, and `up == 0` shows the nodes that
+            are down.
 
       - alert: TidegateNoController
         expr: tidegate:no_controller
@@ -234,9 +241,9 @@ groups:
         annotations:
           summary: The core has no controller
           description: >-
-            No topic can be made, and no replica moved. A majority of the voters (the
-            setting `voters`) has to be up and to reach each other; a node that hears none turns clients away.
-            First: start the nodes that `up == 0` names; if all run, look at the network between them.
+            No stream can be created and no replica can be moved. A majority of the voters must be up and must reach
+            each other. A node that reaches no controller rejects clients. First: start the nodes that `up == 0` shows.
+            If all are running, check the network between them.
 
       - alert: TidegateNodeCutOff
         expr: tidegate_core_is_cut_off == 1 unless on () tidegate:no_controller
@@ -244,9 +251,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} is cut off from the cluster, and turns clients away"
+          summary: "{{ $labels.instance }} can't reach the cluster, and rejects clients"
           description: >-
-            It runs and hears no controller. First: the network between the nodes, on the very port that clients use.
+            The node is running, but reaches no controller. First: check the network between the nodes. They use the
+            same port as clients.
 
       - alert: TidegateReplicasBehind
         expr: >-
@@ -256,10 +264,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} partitions have replicas that are behind"
+          summary: "{{ $value }} partitions have lagging replicas"
           description: >-
-            Nothing is lost, but fewer nodes have the newest events than should. First: `tidegate doctor --core`. A node that came back
-            catches up at `recovery_bytes_per_s`; if it does not, look for a slow or full disk there.
+            Nothing is lost, but too few nodes have the newest events. First: run `tidegate doctor --core`. A node that
+            has restarted catches up at `recovery_bytes_per_s`. If it does not, look for a slow or full disk on that
+            node.
 
       - alert: TidegateReplicasFailed
         expr: tidegate_core_failed_partitions > 0
@@ -269,9 +278,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} replicas failed"
           description: >-
-            The disk failed under them, or bytes in them are damaged; other nodes lead these partitions. First: the node's log
-            says which and why, and the kernel's (`dmesg`) what the disk did. After replacing the disk start the node: it
-            copies what it lacks from the others.
+            The node's disk has failed or its data is damaged, so other nodes lead these partitions. First: read the
+            node's log for the partitions and the cause, and `dmesg` for disk errors. After you replace the disk, start
+            the node. It copies its data from the others.
 
       - alert: TidegateDiskDamage
         expr: >-
@@ -280,14 +289,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} read back something else than it wrote"
+          summary: "{{ $labels.instance }} found damaged data on its disk"
           description: >-
-            The background check found damaged segments, and the node fetches them anew from the others: nothing is lost as long as
-            a majority is sound. First: the node's log says which partitions; look at the disk (`dmesg`, `smartctl`), and replace
-            it if this comes again.
+            The background check found damaged segments, and the node is fetching them again from other nodes. Nothing
+            is lost as long as a majority has intact copies. First: find the partitions in the node's log, and check the
+            disk with `dmesg` and `smartctl`. Replace the disk if this happens again.
 
       - alert: TidegateManyElections
-        # More than three for every partition, in ten minutes; a node that stops causes one or two.
+        # This is more than three elections for each partition in ten minutes. Stopping a node causes one or two.
         expr: >-
           sum(increase(tidegate_core_elections_won_total[10m]))
           > 3 * count(max by (topic, partition) (tidegate_core_partition_leader_epoch))
@@ -295,13 +304,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Leaders of partitions change again and again
+          summary: Partition leaders change frequently
           description: >-
-            Each change holds up its partitions for about a second. Nodes lose each other for longer than
-            `election_timeout_ms`. First: the network between them, CPU (`rate(process_cpu_seconds_total[1m])`), swapping.
+            Each change stops its partitions for about a second. The nodes are losing contact for longer than
+            `election_timeout_ms`. First: check the network between them, their CPU use
+            (`rate(process_cpu_seconds_total[1m])`), and whether they are swapping.
 
       - alert: TidegateGroupStandsStill
-        # Behind, and not one commit in 15 minutes.
+        # The group lags, and has not committed for 15 minutes.
         expr: >-
           sum by (group, topic) (
             max by (topic, partition) (tidegate_core_partition_high_watermark)
@@ -315,10 +325,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Group {{ $labels.group }} is {{ $value }} records behind in {{ $labels.topic }} and does not move
+          summary: Group {{ $labels.group }} lags by {{ $value }} records in {{ $labels.topic }}, and makes no progress
           description: >-
-            Its consumers are gone, hang, or fail on the same event again and again. Events stay until the topic's retention
-            deletes them (`retention.ms`). First: do its processes run, and what do their logs say? Delete a group that is gone for good.
+            The group's consumers have stopped, hang, or keep failing on the same event. The events stay until retention
+            (`retention.ms`) deletes them. First: check that the consumers are running, and read their logs. Delete the
+            group if it is no longer used.
 
       - alert: TidegateDiskNearlyFull
         expr: >-
@@ -332,9 +343,9 @@ groups:
         annotations:
           summary: "{{ or $labels.edge $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
           description: >-
-            A core node with a full disk takes nothing; an edge stops acknowledging at `disk_free_bytes_min`. First: what
-            takes the space? On the core set `retention.ms` or `retention.bytes` of the largest topics
-            (`topk(5, sum by (topic) (tidegate_core_partition_size_bytes))`); on an edge bring the uplink back.
+            A core node with a full disk accepts no events. An edge stops acknowledging events at `disk_free_bytes_min`.
+            First: find out what uses the space. On the core, lower `retention.ms` or `retention.bytes` of the largest
+            streams (`topk(5, sum by (topic) (tidegate_core_partition_size_bytes))`). On an edge, restore the uplink.
 
       - alert: TidegateRecordsLost
         expr: >-
@@ -342,10 +353,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Damage on {{ $labels.instance }} took {{ $value }} records
+          summary: Disk damage on {{ $labels.instance }} destroyed {{ $value }} records
           description: >-
-            They had no other copy. First: `tidegate doctor --core ADDRESS` names streams and offsets; keep the files
-            that were set aside, and replace the disk. The alert ends when those files are removed.
+            These records had no other copy. First: run `tidegate doctor --core ADDRESS`, which lists their streams and
+            offsets. Keep the damaged files that the node set aside, and replace the disk. The alert ends when you
+            remove those files.
 
       - alert: TidegateCardWearsFast
         expr: >-
@@ -354,10 +366,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Edge {{ $labels.edge }} writes {{ $value | humanize }} times its budget
+          summary: Edge {{ $labels.edge }} writes {{ $value | humanize }} times its daily write budget
           description: >-
-            Its card will wear out early. First: `tidegate doctor edge` there says when. Raise `commit_interval_ms_max`,
-            or fit a larger card or an SSD and raise `disk_write_budget_gb_day`.
+            The edge's SD card will wear out early. First: run `tidegate doctor edge` on the edge, which estimates when.
+            Raise `commit_interval_ms_max`, or fit a larger card or an SSD and raise `disk_write_budget_gb_day`.
 
       - alert: TidegateCertificateEndsSoon
         expr: >-
@@ -368,10 +380,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The certificate of {{ $labels.name }} ends in {{ $value | humanizeDuration }}
+          summary: The certificate of {{ $labels.name }} expires in {{ $value | humanizeDuration }}
           description: >-
-            First: `tidegate pki issue NAME --dir pki --renew`, and copy the files to its machine. A site that has
-            joined should have renewed by itself: `tidegate doctor edge` there says why it has not.
+            First: run `tidegate pki issue NAME --dir pki --renew`, and copy the new files to the machine. A site that
+            joined with a token should have renewed by itself. Run `tidegate doctor edge` there to see why it has not.
 
       - alert: TidegateCertificateEnds
         expr: >-
@@ -382,10 +394,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The certificate of {{ $labels.name }} ends within a week, or has ended
+          summary: The certificate of {{ $labels.name }} expires within a week, or has expired
           description: >-
-            From its end on every new connection is refused, and edges keep their events. First: renew it today, as for
-            TidegateCertificateEndsSoon.
+            After it expires, every new connection is rejected, and edges keep their events. First: renew it today with
+            `tidegate pki issue NAME --dir pki --renew`, and copy the new files to the machine.
 
       - alert: TidegateEdgeHasTwin
         expr: >-
@@ -394,11 +406,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Another edge has the id {{ $labels.edge }}
+          summary: Two edges have the id {{ $labels.edge }}
           description: >-
-            The two throw each other out; mostly a card was cloned. First: the monitor and both logs name the addresses.
-            Let the copy send its backlog, then join under a name of its own. If it is none of yours: `tidegate site
-            revoke`.
+            The two edges keep disconnecting each other. Usually an SD card was cloned. First: find both addresses in
+            the monitor or in the edges' logs. Let the copy forward its backlog, and then join it under its own name. If
+            the copy is not yours, run `tidegate site revoke`.
 
       - alert: TidegateEdgeClockIsOff
         expr: >-
@@ -409,5 +421,5 @@ groups:
         annotations:
           summary: The clock of edge {{ $labels.edge }} is off by {{ $value | humanizeDuration }}
           description: >-
-            Its events bear wrong times. First: `timedatectl` there, and whether the site lets NTP out. If all edges
-            have it, it is the bridge's clock.
+            The edge's events have wrong timestamps. First: run `timedatectl` on the edge, and check that the site's
+            firewall allows NTP. If all edges have this alert, the bridge's clock is wrong.

@@ -148,8 +148,7 @@ def test_the_severity_of_an_alert_is_the_one_in_the_rules() -> None:
         rule = rules[rules.index(f"- alert: {alert}\n") :]
         (section,) = re.findall(rf"^## {alert}\n\n(.*?)(?=\n#|\Z)", TEXT, re.MULTILINE | re.DOTALL)
         is_critical = re.search(r"severity: (\w+)", rule)[1] == "critical"  # type: ignore[index]  # each has one
-        says_so = section.startswith("Critical: ") or alert == "TidegateEventsLostFarAway"
-        assert says_so == is_critical, alert
+        assert section.startswith("Critical: ") == is_critical, alert
 
 
 def test_the_extras_are_those_of_the_project_with_what_they_bring() -> None:
