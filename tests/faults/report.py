@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.support.trial import Outcome
 
 HEADER = (
-    "| fault | times | acknowledged | failed | lost | doubled | otherwise wrong | recovery: median | worst |\n"
+    "| fault | times | acknowledged | failed | lost | duplicated | other errors | recovery: median | worst |\n"
     "|---|---:|---:|---:|---:|---:|---:|---:|---:|"
 )
 
