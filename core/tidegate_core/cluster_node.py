@@ -253,7 +253,7 @@ async def _make_metadata(
         is_copy = data_dir.is_replacement or votes.get(METADATA_KEY) is not None
         if is_copy and is_alone and (METADATA_TOPIC, 0) not in logs.unopened:
             raise PartitionDamaged(
-                f"{data_dir.path / METADATA_TOPIC}-0 is gone, and this node is told of no other that has it",
+                f"{data_dir.path / METADATA_TOPIC}-0 is missing, and this node knows no other node that has it",
                 hint="restore it from a copy; if other nodes have it, name them in --voters",
             )
         founders = tuple(node for node, _ in data_dir.founders)

@@ -81,7 +81,7 @@ def _check_voters(voters: tuple[str, ...]) -> tuple[str, ...]:
 def _check_superusers(names: tuple[str, ...]) -> tuple[str, ...]:
     for name in names:
         if not name or name.startswith("User:"):
-            raise ValueError(f"{name!r} is no name in a certificate, as in core-1")
+            raise ValueError(f"{name!r} is not a valid name: write it as in the certificate, for example core-1")
     return names
 
 

@@ -64,7 +64,7 @@ class LogConfig:
     """Leave a segment alone for at least this long after its last append."""
 
     max_compaction_lag_ms: int = _setting("max.compaction.lag.ms", _INT64_MAX, low=1)
-    """Compact by the time that a record is this old, however little there is to gain; looked at twice a minute."""
+    """Compact before a record is this old, however little is gained. This is checked twice a minute."""
 
     delete_retention_ms: int = _setting("delete.retention.ms", _DAY_MS)
     """How long a compacted log keeps tombstones, so that a slow reader sees them."""

@@ -120,7 +120,7 @@ class VoterSets:
         return self._entries[-2][1] if len(self._entries) > 1 else ()
 
     def at(self, offset: int) -> tuple[NodeId, ...]:
-        """Who votes in a log that ends at `offset`."""
+        """Return the voters of a log that ends at `offset`."""
         return next(
             voters for start, voters in reversed(self._entries) if start < offset or start == self._entries[0][0]
         )

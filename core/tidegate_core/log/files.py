@@ -37,7 +37,7 @@ class DamagedFile(ValueError):  # noqa: N818  # named for what happened
 
 
 class FileOwner(Protocol):
-    """What can be held open by `OpenFiles`."""
+    """A file that `OpenFiles` can keep open."""
 
     path: Path
 
@@ -178,7 +178,7 @@ def unseal(kind: bytes, data: bytes) -> bytes:
         raise DamagedFile(f"begins with {found!r} instead of {kind!r}")
     body = data[_SEAL.size :]
     if len(body) != size_bytes or crc32c(body) != crc:
-        raise DamagedFile("the CRC does not fit")
+        raise DamagedFile("the CRC does not match")
     return body
 
 

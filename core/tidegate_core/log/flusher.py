@@ -35,7 +35,7 @@ _logger = structlog.get_logger()
 
 @dataclass(slots=True)
 class SyncJob:
-    """What has to be done so that everything before `end` is on disk."""
+    """The work needed to put everything before `end` on disk."""
 
     end: LogPosition
     descriptors: list[int]

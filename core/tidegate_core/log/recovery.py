@@ -88,7 +88,7 @@ class _Scan:
         return max(self.recovery_offset, self.synced_offset)
 
     def mark_damaged(self, path: Path, what: str) -> None:
-        """Bytes before the recovery point are gone or changed."""
+        """Record damage before the recovery point."""
         error = PartitionDamaged(f"{path}: {what}", hint=DAMAGE_HINT, segment=path)
         _logger.error("log_damaged", path=str(path), problem=what)
         self.damage = self.damage or error

@@ -394,7 +394,7 @@ class Segment:
             if magic != MAGIC or not at + HEADER_BYTES <= after <= size:
                 break
             if crc32c(view[at + CRC_START : after]) != crc:
-                problem = "the CRC of the batch does not fit"
+                problem = "the batch's CRC does not match"
                 break
             if base_offset < next_offset:  # only a first batch that `walk` found may begin before what was asked for
                 follows = at == 0 and offset < end_offset and offset not in self._resume
@@ -485,7 +485,7 @@ class Segment:
         """
         data = os.pread(self._files.get(self), header.size_bytes, position)
         if len(data) != header.size_bytes or not crc_fits(header, data):
-            raise self.damaged(position, "the CRC of the batch there does not fit")
+            raise self.damaged(position, "the batch's CRC does not match")
         return data
 
     def cut(self, end: LogPosition) -> None:

@@ -150,7 +150,7 @@ class PartitionSnapshot:
     """The entries of `ClientOffsets` before `offset`."""
 
     def encode(self) -> bytes:
-        """As it goes over the wire."""
+        """Encode the snapshot for transfer to a follower."""
         producers = self.producers.encode(self.offset)
         head = json.dumps(
             {

@@ -47,8 +47,10 @@ RESTORED_NAME: Final = "restored"
 _CLOCK_KIND: Final = b"TGCLOCK1"
 
 _REMEDIES: Final = {
-    errno.EROFS: "the kernel makes a disk read-only after errors: look at dmesg, check it (fsck) and mount it writable;"
-    " under systemd, name the folder in ReadWritePaths=",
+    errno.EROFS: (
+        "the kernel makes a disk read-only after errors: check dmesg, run fsck and mount it writable; under "
+        "systemd, list the folder in ReadWritePaths="
+    ),
     errno.EACCES: "give the folder and all in it to the user that runs the core (chown -R)",
     errno.EPERM: "give the folder and all in it to the user that runs the core (chown -R), and look at lsattr",
     errno.EEXIST: "a file stands in the folder's place: move it away",
@@ -250,7 +252,7 @@ def read_meta(directory: Path, node_id: NodeId) -> dict[str, Any] | None:
             f"{path} can't be read: {error}", hint="restore it from a copy; the logs are intact"
         ) from error
     if not is_whole:
-        raise DataDirError(f"{path}: the CRC does not fit", hint="restore it from a copy; the logs are intact")
+        raise DataDirError(f"{path}: the CRC does not match", hint="restore it from a copy; the logs are intact")
     if version not in {_SINGLE_NODE_VERSION, FORMAT_VERSION}:
         raise DataDirError(
             f"{path.parent} has format version {version}, this is {FORMAT_VERSION}",

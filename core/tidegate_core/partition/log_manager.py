@@ -172,7 +172,7 @@ class LogManager:
         except FileExistsError:
             raise PartitionExists(f"{directory} exists") from None
         except OSError as error:
-            raise storage_error(error, f"{directory} can't be made") from error
+            raise storage_error(error, f"{directory} can't be created") from error
         try:
             partition = create_partition(
                 topic,
@@ -185,7 +185,7 @@ class LogManager:
             sync_directory(self._data_dir.path)
         except OSError as error:
             shutil.rmtree(directory, ignore_errors=True)
-            raise storage_error(error, f"{directory} can't be made") from error
+            raise storage_error(error, f"{directory} can't be created") from error
         self._partitions[topic, index] = partition
         self._share_out_scan()
         return partition
@@ -372,7 +372,7 @@ class LogManager:
             if not (directory / IDENTITY_NAME).exists() and not any(
                 segment.stat().st_size for segment in directory.glob(f"*{SEGMENT_SUFFIX}")
             ):
-                self._discard(directory.rename(_unused_name(directory, DELETED_SUFFIX)))  # was being made
+                self._discard(directory.rename(_unused_name(directory, DELETED_SUFFIX)))  # its creation was interrupted
         for damaged in sorted(path.glob(f"*{DAMAGED_SUFFIX}")):
             try:
                 directory = path / load_directory_name(damaged)
@@ -386,7 +386,7 @@ class LogManager:
             try:
                 stands_in = load_identity(directory).stands_in
             except (OSError, DamagedFile):
-                continue  # opening it says so
+                continue  # the error is reported when it is opened
             if not stands_in:
                 self._discard_set_aside(directory.name)
         return found

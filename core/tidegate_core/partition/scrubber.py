@@ -135,7 +135,7 @@ class Scrubber:
                 return True
             except PartitionDamaged as damage:
                 if not _is_current(partition, segment) or partition.log.generation != generation:
-                    return True  # it was replaced, or cut, while it was read
+                    return True  # it was replaced or truncated during the read
                 self.stats.damage_found += 1
                 _log.error("log_damaged", path=str(segment.path), problem=str(damage), found_by="scrub")
                 partition.log.damage = partition.log.damage or damage  # this has been logged already
@@ -249,7 +249,7 @@ class SegmentCheck:
         if not follows or header.last_offset >= self.end_offset:
             raise self._damaged(position, f"a batch of offset {base_offset} does not belong there")
         if len(batch) < header.size_bytes or not crc_fits(header, batch):
-            raise self._damaged(position, "the CRC of the batch does not fit")
+            raise self._damaged(position, "the batch's CRC does not match")
         expected = self.epochs.at(base_offset)
         if expected is not None and header.leader_epoch != expected:
             raise self._damaged(position, f"a batch of epoch {header.leader_epoch}, not of {expected}")

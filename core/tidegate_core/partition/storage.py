@@ -55,7 +55,7 @@ def duplicate_of(written: WrittenBatch, leader_epoch: LeaderEpoch, log: Log) -> 
 
 
 P = TypeVar("P")
-"""A partition; nothing here looks into one."""
+"""The partition type, which this module treats as opaque."""
 
 
 class News(NamedTuple, Generic[P]):

@@ -104,7 +104,7 @@ class _Field(NamedTuple):
     nested: Any
     """The dataclass of the field or of an array's items, or None where the field holds plain values."""
     default: Any
-    """What the protocol says where a version lacks the field."""
+    """The protocol's default for versions that lack the field."""
 
 
 _IMPLICIT: Final[dict[type, Any]] = {

@@ -495,5 +495,5 @@ async def test_a_node_that_is_no_superuser_itself_does_not_start(tmp_path: Path,
 def test_superusers_without_tls_are_a_mistake(tmp_path: Path) -> None:
     with pytest.raises(ValidationError, match="superusers needs TLS"):
         CoreSettings(data_dir=tmp_path, superusers=("admin",))
-    with pytest.raises(ValidationError, match="no name in a certificate"):
+    with pytest.raises(ValidationError, match="not a valid name"):
         CoreSettings(data_dir=tmp_path, superusers=("User:admin",))

@@ -158,7 +158,7 @@ async def test_a_node_that_lost_its_metadata_does_not_begin_anew_alone(tmp_path:
         await cluster.stop(1)
         lost = tmp_path / "1" / "data" / f"{METADATA_TOPIC}-0"
         lost.rename(tmp_path / "lost")
-        with pytest.raises(PartitionDamaged, match="is gone, and this node is told of no other"):
+        with pytest.raises(PartitionDamaged, match="is missing, and this node knows no other"):
             await cluster.start(1, voters=())
         await join(cluster, 1, 2, 3)
         assert await voters(cluster) == {1, 2, 3}

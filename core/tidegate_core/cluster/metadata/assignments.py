@@ -103,8 +103,8 @@ def check_count(placed: Iterable[Replicas], added: int, replication_factor: int,
     if total > replicas_max * nodes:
         raise KafkaError(
             ErrorCode.policy_violation,
-            f"a node takes {replicas_max} partitions in all (partitions_max), and these would make {total} replicas on "
-            f"{nodes} nodes",
+            f"a node may host at most {replicas_max} partitions (partitions_max), and these would make {total} "
+            f"replicas on {nodes} nodes",
         )
 
 
@@ -115,7 +115,7 @@ def check_room(placed: Iterable[Replicas], replicas_max: int) -> None:
     if count > replicas_max:
         raise KafkaError(
             ErrorCode.policy_violation,
-            f"a node takes {replicas_max} partitions in all (partitions_max), and node {node} would have {count}",
+            f"a node may host at most {replicas_max} partitions (partitions_max), and node {node} would have {count}",
         )
 
 

@@ -151,7 +151,7 @@ def topic_deleted(name: str) -> MetadataRecord:
 
 
 def node_registered(node_id: NodeId, info: NodeInfo) -> MetadataRecord:
-    """The record that says where a node is."""
+    """Return the record that registers a node."""
     return f"{_NODE}{node_id}".encode(), _encode(
         {
             "directory_id": str(info.directory_id),
@@ -169,7 +169,7 @@ def node_unregistered(node_id: NodeId) -> MetadataRecord:
 
 
 def is_about_node(key: bytes | None) -> bool:
-    """Whether a record says where a node is, or that it is gone."""
+    """Return whether a record registers or unregisters a node."""
     return key is not None and key.startswith(_NODE.encode())
 
 
@@ -217,9 +217,9 @@ class Changes:
     """What a series of records changed. `topics` and `nodes` are ordered by the time of the change."""
 
     topics: dict[str, None] = field(default_factory=dict)
-    """Names of topics that were made, changed or deleted."""
+    """The names of topics that were created, changed or deleted."""
     deleted: dict[UUID, str] = field(default_factory=dict)
-    """Ids and names of topics that were deleted; one of the same name may have been made since."""
+    """The ids and names of deleted topics. A new topic with the same name may exist by now."""
     nodes: dict[NodeId, None] = field(default_factory=dict)
     """Nodes that registered, moved or left."""
 

@@ -176,7 +176,11 @@ class VoteJournal:
         else:
             is_clean = self._read(data)
         if self.is_damaged:
-            _logger.error("votes_damaged", path=str(path), hint="this node's votes count again when it has caught up")
+            _logger.error(
+                "votes_damaged",
+                path=str(path),
+                hint="this node's vote counts only in unanimous elections until it has caught up",
+            )
         if is_clean:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         else:

@@ -278,7 +278,7 @@ class LeaderFetcher:
         partition = hosted.partition
         _log.error("records_not_taken", topic=partition.topic, partition=partition.index, error=str(error))
         if isinstance(error, StorageFailed) or partition.failure is not None:
-            return  # the partition told its owner
+            return  # the partition has reported the failure to its owner
         self._changed[hosted.key] = None
 
     def _take_one(self, hosted: HostedReplica, item: FetchedReplica) -> bool:

@@ -282,7 +282,7 @@ class FollowerSessions:
             except OffsetOutOfRange:  # the log's start was raised meanwhile
                 answers.append(self._answer(followed, snapshot_offset=partition.log_start_offset))
                 return 0
-            except PartitionClosed:  # the node stops, or the topic is gone: no damage
+            except PartitionClosed:  # a shutdown or a deleted topic, not damage
                 answers.append(self._answer(followed, error=ErrorCode.not_leader_or_follower))
                 return 0
             except PartitionError as error:

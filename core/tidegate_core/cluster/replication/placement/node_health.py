@@ -155,7 +155,7 @@ class HealthMonitor:
             _log.warning(
                 "node_cut_off",
                 node_id=self._node_id,
-                reason="a majority of the voters is down, or out of this node's reach",
+                reason="a majority of the voters is down, or this node can't reach them",
                 hint=(
                     "this node can't reach a controller, so it disconnects clients: start the other nodes, or "
                     "repair the network"

@@ -59,7 +59,7 @@ _REPLICA: Final = struct.Struct(">16sihiiqqiqqi")
 _KEY_READ: Final = struct.Struct(">20s")
 _POSITION_READ: Final = struct.Struct(">20siqiq")
 _REPLICA_READ: Final = struct.Struct(">20shiiqqiqqi")
-"""As above, with the key as one piece, under which it is remembered."""
+"""The same layout with the key as one field, which is used to look it up in the key cache."""
 
 _CODES: Final[dict[int, ErrorCode]] = {code.value: code for code in ErrorCode}
 

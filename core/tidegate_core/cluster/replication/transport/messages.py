@@ -245,7 +245,7 @@ class Register:
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """The leader of a partition says that its voters are now those a reassignment asked for."""
+    """A partition's leader reports that its voters now match a reassignment's target."""
 
     key: ReplicaKey
     epoch: LeaderEpoch

@@ -145,7 +145,7 @@ class TcpPeerNetwork:
         self._asking: Counter[_Key] = Counter()
         """How many requests wait for an answer, or for their connection."""
         self._tls_failures: dict[NodeId, tuple[str, float]] = {}
-        """What was logged last of a node, and when (loop's clock)."""
+        """The last TLS failure that was logged for each node, with its event loop time."""
 
     def set_name(self, name: PeerName) -> None:
         """Set the name that this node sends, for example after it has joined a cluster."""
