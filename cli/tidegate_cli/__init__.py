@@ -1,1 +1,1 @@
-"""The `tidegate` command: `commands` has what people type, the rest what that does."""
+"""Implements the `tidegate` command. `commands` parses the command line, and the other modules do the work."""

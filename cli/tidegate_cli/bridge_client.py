@@ -14,13 +14,13 @@ from tidegate_runtime.enrolment import ask
 from tidegate_wire.errors import RefusedError, UnreachableError
 
 PAUSES_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)
-"""Between two rounds over all bridges. An election in the core is over by the last round."""
+"""The pauses between rounds over all bridges. They add up to longer than an election in the core takes."""
 _HEAD_START_S: Final = 2.0
-"""How long a silent bridge is waited for before the next one is asked too."""
+"""How long to wait for one bridge before asking the next one as well."""
 
 
 class BridgeClient:
-    """Every request has to be safe to repeat, because several bridges may act on it."""
+    """A client of several bridges. Every request must be idempotent, because more than one bridge may act on it."""
 
     def __init__(
         self, bridges: Iterable[Address], context: ssl.SSLContext, pauses_s: Iterable[float] = PAUSES_S

@@ -28,13 +28,17 @@ from tidegate_runtime.tls.identity import TlsCertificate, read_certificate
 from tidegate_wire.errors import ConfigError, RefusedError
 
 HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")
-"""By the units' ProtectHome and PrivateTmp."""
+"""The directories that the units' ProtectHome and PrivateTmp hide."""
 
 _SECRETS: Final = (
     *("tls_key", "site_authority", "sasl_password_file", "client_properties"),
     *("dsn_password_file", "s3_secret_key_file", "broker_password_file", "broker_key"),
 )
-"""Not password_file: systemd copies a credential once, at the start, and a deleted account has to end at once."""
+"""The files that are passed as systemd credentials.
+
+`password_file` is not one: systemd copies a credential only at start-up, and deleting an account must take effect
+immediately.
+"""
 _PASSWORD_IN_TEXT: Final = re.compile(r"://[^\s/:@]*:(?!PASSWORD@)[^\s\"]*@|password\s*=")
 """The comments that `tidegate init` writes have the placeholder PASSWORD."""
 _IN_CHECKOUT: Final = {"systemd": "packaging", "prometheus": "docs", "grafana": "docs"}
@@ -54,57 +58,64 @@ def holds_password(settings_text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """One part below one root."""
+    """One component's installation under a root directory."""
 
-    part: str
+    component: str
     model: type[BaseModel]
     root: Path
 
     @property
     def words(self) -> list[str]:
         """The words after `tidegate` that run it."""
-        return self.part.split("-")
+        return self.component.split("-")
 
     @property
     def config(self) -> Path:
-        """Its settings."""
-        return self.root / "etc/tidegate" / f"{self.part}.toml"
+        """The settings file."""
+        return self.root / "etc/tidegate" / f"{self.component}.toml"
 
     @property
     def state(self) -> Path:
-        """Its data."""
-        return self.root / "var/lib/tidegate" / self.part
+        """The data directory."""
+        return self.root / "var/lib/tidegate" / self.component
 
     @property
     def renewed(self) -> Path:
-        """Where a node's or bridge's certificate renews itself; not with the data, which goes with its disk."""
-        return self.state.with_name(f"{self.part}-tls") / "certificate.crt"
+        """Where a node or bridge keeps its self-renewing certificate.
+
+        It is outside the data, whose disk may be replaced.
+        """
+        return self.state.with_name(f"{self.component}-tls") / "certificate.crt"
 
     @property
     def unit(self) -> Path:
-        """Written anew by each installation; what is an operator's own stands in drop-ins."""
-        return self.root / "etc/systemd/system" / f"tidegate-{self.part}.service"
+        """The systemd unit. Every installation rewrites it, so an operator's own changes belong in drop-ins."""
+        return self.root / "etc/systemd/system" / f"tidegate-{self.component}.service"
 
     @property
     def has_systemd(self) -> bool:
-        """As sd_booted(3)."""
+        """Whether systemd is running, tested as sd_booted(3) does."""
         return (self.root / "run/systemd/system").is_dir()
 
     def settings(self, file: Path | None = None) -> BaseModel:
-        """As the service has them: the environment of whoever installs is not its own.
+        """Load the settings as the service will, ignoring the installing user's environment.
 
         Raises:
-            ConfigError: they are wrong.
+            ConfigError: they are invalid.
         """
-        return load_settings(self.model, part=self.part, flags={}, environment={}, file=file or self.config).settings
+        return load_settings(
+            self.model, component=self.component, flags={}, environment={}, file=file or self.config
+        ).settings
 
     def settings_with(self, values: Mapping[str, str], defaults: Mapping[str, str]) -> str:
-        """The text of the settings with `values`, and with `defaults` for what is not set; all else stays as it is.
+        """Return the settings file's text with `values` applied, and `defaults` for unset keys.
+
+        The rest is unchanged.
 
         Raises:
-            ConfigError: they would be wrong.
+            ConfigError: the result would be invalid.
         """
-        text = f"# `tidegate init {self.part} --output -` shows all settings.\n"
+        text = f"# `tidegate init {self.component} --output -` shows all settings.\n"
         if "data_dir" in self.model.model_fields:
             defaults = {"data_dir": str(self.state), **defaults}
         if self.config.exists():
@@ -158,7 +169,7 @@ class Installation:
             compileall.compile_dir(sysconfig.get_path("purelib"), quiet=2)
 
     def start(self) -> None:
-        """Start it, now and at every boot; one that runs is started anew.
+        """Enable the service at boot, and start or restart it now.
 
         Raises:
             RefusedError: it does not start.
@@ -168,11 +179,11 @@ class Installation:
         self._systemctl("restart", self.unit.name)
 
     def uninstall(self) -> None:
-        """Stop it and remove its unit.
+        """Stop the service and remove its unit.
 
         Raises:
-            ConfigError: there is none.
-            RefusedError: systemd says no.
+            ConfigError: it is not installed.
+            RefusedError: systemctl failed.
         """
         if not self.unit.exists():
             raise ConfigError(f"nothing is installed: there is no {self.unit}")
@@ -228,7 +239,7 @@ class Installation:
             except ConfigError as error:
                 hint = "copy the certificate and the key that were issued together, then install again"
                 if table["tls_certificate"] == self.renewed:
-                    hint = f"give the key's certificate: tidegate {self.part} install --set tls_certificate=FILE"
+                    hint = f"give the key's certificate: tidegate {self.component} install --set tls_certificate=FILE"
                 raise ConfigError(f"{error}; nothing was installed", hint=hint) from error
 
     def _config_mode(self, settings_text: str) -> int:
@@ -242,12 +253,13 @@ class Installation:
         certificate, lines = values.get("tls_certificate"), []
         if certificate == self.renewed:
             lines.append(f"StateDirectory=tidegate/{self.renewed.parent.name}")
-        elif certificate and "tls_key" in files:  # or a certificate renewed by hand would meet the copy of the old key
+        # Otherwise a manually renewed certificate would be paired with the old key.
+        elif certificate and "tls_key" in files:
             files["tls_certificate"] = certificate
         named_by_properties = {}
         if (properties := values.get("client_properties")) and (named_by_properties := self._files_of(properties)):
             files["client_properties"] = properties  # its files are looked for next to it
-        lines += [f"Environment={variable_for(self.part, name)}=%d/{name}" for name in files]
+        lines += [f"Environment={variable_for(self.component, name)}=%d/{name}" for name in files]
         files |= named_by_properties
         config = _unit_argument(self.config)
         if is_config_private:
@@ -340,7 +352,10 @@ def _with_values(settings_text: str, values: Mapping[str, str]) -> str:
 
 
 def _end_of_setting(lines: list[str], first: int) -> int:
-    """Its last line, counted from 1: a list may go over several."""
+    """Return the last line of the setting that starts at line `first`, counted from 1.
+
+    A list may span several lines.
+    """
     for last in range(first, len(lines) + 1):
         with suppress(tomllib.TOMLDecodeError):
             tomllib.loads("\n".join(lines[first - 1 : last]))
@@ -349,15 +364,15 @@ def _end_of_setting(lines: list[str], first: int) -> int:
 
 
 def copy_monitoring(directory: Path, *, force: bool) -> list[Path]:
-    """Write alert rules, a scrape configuration and the dashboard; returns where.
+    """Write the alert rules, a scrape configuration and the dashboard, and return their paths.
 
     Raises:
-        ConfigError: one is there already, and `force` is not given.
+        ConfigError: one of the files exists, and `force` is not set.
     """
     sources = [shipped("prometheus") / "alerts.yml", shipped("prometheus") / "prometheus.yml"]
     sources.append(shipped("grafana") / "tidegate.json")
     for source in sources:
         if (directory / source.name).exists() and not force:
-            raise ConfigError(f"{directory / source.name} is there already", hint="--force writes over it")
+            raise ConfigError(f"{directory / source.name} already exists", hint="overwrite it with --force")
     directory.mkdir(parents=True, exist_ok=True)
     return [shutil.copyfile(source, directory / source.name) for source in sources]

@@ -1,5 +1,6 @@
-"""An authority for a gateway's own certificates, in a directory: `authority.crt`, which everyone may have, and
-`authority.key`, which stays where it is. Every part, device and reader gets a certificate of it.
+"""Creates a certificate authority (CA) in a directory, and issues certificates for components, devices and consumers.
+
+`authority.crt` is public. `authority.key` must never leave the directory.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from tidegate_wire.errors import ConfigError
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3_650
-"""An authority's successor has to reach every machine: once in ten years is often enough."""
+"""A new CA has to be distributed to every machine, so it should be needed rarely."""
 CLOCK_SLACK: Final = timedelta(hours=1)
-"""Certificates begin so much earlier, for machines whose clock is slow."""
+"""Certificates are backdated by this much, for machines whose clock is slow."""
 SUCCESSORS_MAX: Final = 120
-"""Of a node or bridge: enough for ten years of certificates that last three months."""
+"""The most renewals to pre-issue for a node or bridge: ten years of certificates that last three months."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-"""As edges are named; X.509 has room for 64 characters."""
+"""The same pattern as for edge ids. X.509 allows 64 characters."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,23 +45,23 @@ class IssuedCertificate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CertificateFacts:
-    """What a certificate says."""
+    """The details of a certificate."""
 
     name: str
     role: str | None
     issuer: str
     hosts: tuple[str, ...]
-    """The DNS names and addresses that it may listen on."""
+    """The DNS names and IP addresses that it is valid for as a server."""
     starts: datetime
     ends: datetime
     is_authority: bool
 
 
 def make_authority(directory: Path, *, name: str = "Tidegate authority", days: float = AUTHORITY_DAYS) -> Path:
-    """Make an authority in a directory, which may be new; returns its certificate's file.
+    """Create a CA in a directory, creating that too if needed, and return the path of the CA's certificate.
 
     Raises:
-        ConfigError: there is one.
+        ConfigError: the directory already has a CA.
         OSError: the directory can't be written to.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -70,7 +71,7 @@ def make_authority(directory: Path, *, name: str = "Tidegate authority", days: f
 
 
 def site_authority(directory: Path) -> Path:
-    """The file of the authority that bridges hold, made unless it is there.
+    """Return the file of the site CA, with which bridges sign the certificates of sites. Create it if it is missing.
 
     Raises:
         ConfigError, OSError: as `issue`.
@@ -94,37 +95,38 @@ def issue(
     renew: bool = False,
     role: str | None = None,
 ) -> IssuedCertificate:
-    """Write `NAME.crt` and `NAME.key` beside the authority, and return where they are.
+    """Issue a certificate: write `NAME.crt` and `NAME.key` into the CA's folder, and return their paths.
 
     Args:
-        directory: Where the authority is.
-        name: Whose it is: an edge's has to be its id.
-        hosts: DNS names and addresses under which others connect to it; none for who only connects.
-        days: For how long it is valid, unless the authority ends before.
-        starts: From when on; now by default.
-        renew: Write over the files that are there; without `hosts` or `role`, for those of before.
-        role: What it is to the core. A node's or bridge's comes with its successors.
+        directory: The CA's folder.
+        name: The certificate's name. For an edge, it must be the edge's id.
+        hosts: The DNS names and IP addresses that clients connect to; none for a client certificate.
+        days: How long it is valid, unless the CA expires first.
+        starts: The start of its validity; now by default.
+        renew: Replace the existing files. `hosts` and `role` default to those of the old certificate.
+        role: Its role on the core. A node's or bridge's file also holds its future renewals, encrypted.
 
     Raises:
-        ConfigError: there is no authority, the name can't be one, or there are files and nothing is to be renewed, or
-            the other way round.
+        ConfigError: there is no CA, the name is invalid, or the files exist without `renew` or are missing with it.
         OSError: the directory can't be written to.
     """
     check_name(name)
     if role not in (None, *ROLES):
-        raise ConfigError(f"--role: {role!r} is none of {', '.join(ROLES)}", hint="devices and readers have none")
+        raise ConfigError(
+            f"--role: {role!r} is not one of {', '.join(ROLES)}", hint="leave out --role for devices and consumers"
+        )
     authority = read_authority(directory)
     if renew:
         before = read_certificates(directory / f"{name}.crt")[0]
         hosts, role = hosts or before.hosts, role or before.role
     if role == "node" and not hosts:
-        raise ConfigError("nobody can connect to a node whose certificate names no host", hint="give --host")
+        raise ConfigError("a node's certificate needs a host, or clients can't verify the node", hint="give --host")
     key, starts, lifetime = new_key(), starts or datetime.now(UTC), timedelta(days=days)
     ends = [starts + lifetime]
     if role in ("node", "bridge"):
         while len(ends) <= SUCCESSORS_MAX and ends[-1] < authority.certificate.not_valid_after_utc:
             ends.append(ends[-1] + lifetime / 3)
-    series = [  # all begin at once, so that one revocation voids them all
+    series = [  # all have the same start time, so that one revocation covers them all
         authority.certify(name, key.public_key(), starts=starts - CLOCK_SLACK, ends=end, hosts=hosts, role=role)
         for end in ends
     ]
@@ -132,15 +134,15 @@ def issue(
     return _write(directory, name, pem(series[0]) + b"".join(successors), key, renew=renew)
 
 
-def _sealed(series: Sequence[x509.Certificate], lifetime: timedelta, keeper_file: Path) -> Iterator[bytes]:
-    keeper = Signer.read(keeper_file, keeper_file)
+def _sealed(series: Sequence[x509.Certificate], lifetime: timedelta, site_ca_file: Path) -> Iterator[bytes]:
+    site_ca = Signer.read(site_ca_file, site_ca_file)
     for before, successor in pairwise(series):
         due = before.not_valid_after_utc - lifetime * 2 / 3
-        yield pem_block(keeper.seal(successor, of=before, due_s=int(due.timestamp())), SUCCESSOR)
+        yield pem_block(site_ca.seal(successor, of=before, due_s=int(due.timestamp())), SUCCESSOR)
 
 
 def has_node(directory: Path) -> bool:
-    """Whether a certificate with that role was made here."""
+    """Whether this CA has issued a certificate with the role `node`."""
     for file in directory.glob("*.crt"):
         with suppress(ConfigError):
             if read_certificates(file)[0].role == "node":
@@ -149,7 +151,7 @@ def has_node(directory: Path) -> bool:
 
 
 def read_certificates(file: Path) -> list[CertificateFacts]:
-    """What the certificates in a PEM file say.
+    """Return the details of each certificate in a PEM file.
 
     Raises:
         ConfigError: the file can't be read, or holds none.
@@ -176,15 +178,16 @@ def _common_name(name: x509.Name) -> str:
 
 
 def check_name(name: str) -> None:
-    """Raise `ConfigError` for what can't name a certificate and its files."""
+    """Raise `ConfigError` if the name can't be used for a certificate and its files."""
     if _NAME.fullmatch(name) is None or name in (AUTHORITY, f"site-{AUTHORITY}"):
         raise ConfigError(
-            f"{name!r} can't be in a certificate: a letter or digit, then letters, digits, `.`, `_`, `-`; at most 64"
+            f"{name!r} can't be in a certificate: use at most 64 letters, digits, `.`, `_` and `-`, starting with a"
+            " letter or digit"
         )
 
 
 def read_authority(directory: Path) -> Signer:
-    """The authority of a directory.
+    """Load the CA in a directory.
 
     Raises:
         ConfigError: there is none, or it can't be read.
@@ -193,8 +196,8 @@ def read_authority(directory: Path) -> Signer:
     for file in files:
         if not file.exists():
             raise ConfigError(
-                f"there is no authority in {directory}: {file} is missing",
-                hint=f"`tidegate pki init {directory}` makes one",
+                f"there is no CA in {directory}: {file} is missing",
+                hint=f"create one with `tidegate pki init {directory}`",
             )
     return Signer.read(*files)
 
@@ -205,7 +208,7 @@ def _write(
     issued = IssuedCertificate(certificate=directory / f"{name}.crt", key=directory / f"{name}.key")
     for file in (issued.certificate, issued.key):
         if file.exists() and not renew:
-            raise ConfigError(f"{file} is there already, and is not written over")
+            raise ConfigError(f"{file} already exists, and was not overwritten")
     replace_file(issued.key, pem(key), mode=0o600)
     replace_file(issued.certificate, certificate, mode=0o644)
     return issued

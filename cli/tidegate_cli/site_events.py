@@ -1,7 +1,7 @@
-"""The events of a site that is taken away go with it, and nobody else's.
+"""Deletes one site's events from a stream, without touching those of other sites.
 
-Tidegate's core erases them wherever they stand. Other Kafka clusters can cut a log off before the first record of
-another, and no more.
+Tidegate's core erases them wherever they are in the log. Other Kafka clusters can only truncate the start of a log, up
+to the first record of another site.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ _LOOK_INTERVAL_S: Final = 0.5
 _DELETING: Final = frozenset({Operation.ALTER_CONFIGS, Operation.DELETE})
 """The first is for the built-in core, and the second for other Kafka clusters."""
 _STANDSTILL_S_MAX: Final = 1_800
-"""For a node to write one segment anew, after those of other partitions."""
+"""How long to wait without progress. A node may have to rewrite other partitions' segments first."""
 
 
 class Deleted(NamedTuple):
-    """Of one site's events in one stream."""
+    """How many of a site's events in one stream were deleted, and how many remain."""
 
     gone: int
     left: int = 0
     obstacle: str = ""
-    """Why those are left."""
+    """Why the remaining events could not be deleted."""
 
 
 async def places_of(admin: KafkaAdmin, stream: str) -> list[Place]:
@@ -66,10 +66,10 @@ async def places_of(admin: KafkaAdmin, stream: str) -> list[Place]:
 
 
 async def delete_events(admin: KafkaAdmin, site: str, stream: str) -> Deleted:
-    """Reads the whole stream; it may be done again.
+    """Delete a site's events. This reads the whole stream, and is safe to repeat.
 
     Raises:
-        CoreUnreachable, RequestRefused: the core does not answer, or says no.
+        CoreUnreachable, RequestRefused: the core does not answer, or refuses.
     """
     places, obstacle = await places_of(admin, stream), await _obstacle(admin)
     found = {place: await _survey(admin, place, site) for place in places}
@@ -90,7 +90,7 @@ async def delete_events(admin: KafkaAdmin, site: str, stream: str) -> Deleted:
 
 @dataclass(slots=True)
 class _Found:
-    """A site's events in a partition, and the offset behind them; the same of those that lead it."""
+    """A site's events in a partition: their count and end offset, and the same for those at the start of the log."""
 
     events: int = 0
     end: int = 0
@@ -111,17 +111,17 @@ async def _survey(admin: KafkaAdmin, place: Place, site: str) -> _Found:
 
 
 async def _obstacle(admin: KafkaAdmin) -> str:
-    """A node that does not know the setting must never meet it."""
+    """Return why events can't be erased, or an empty string. Every node must support the erasure setting."""
     cluster = await admin.describe_cluster()
     for node in cluster.nodes:
         if not await try_again(partial(admin.describe_settings, node, ERASES)):
-            return f"node {node} can only cut off a log's beginning: it is an older Tidegate, or another Kafka"
-    return f"node {min(cluster.missing_nodes)} is not there" if cluster.missing_nodes else ""
+            return f"node {node} can only truncate the start of a log: it is an older Tidegate, or another Kafka"
+    return f"node {min(cluster.missing_nodes)} is offline" if cluster.missing_nodes else ""
 
 
 async def _order(admin: KafkaAdmin, places: Sequence[Place], erasure: Erasure) -> None:
-    """Those of before leave the list once retention has passed them."""
-    asking: Any = description  # kio wants a type of its own for every number
+    """Add an erasure to the topic's settings, and drop earlier ones whose events retention has already deleted."""
+    asking: Any = description  # kio has a distinct type for every number
     changing: Any = alteration
     topic = {"resource_type": _TOPIC, "resource_name": places[0].topic}
     asked = asking.DescribeConfigsResource(**topic, configuration_keys=(ERASED,))
@@ -158,7 +158,7 @@ async def _until_erased(admin: KafkaAdmin, place: Place, site: str, offsets: ran
             return
         if record.offset > offsets.start:
             offsets, moved_s = range(record.offset, offsets.stop), time.monotonic()
-    hint = "the nodes keep at it; their logs say `events_erased`, or why not: `upkeep_failed`"
+    hint = "the nodes keep trying; their logs report `events_erased` on success, or `upkeep_failed` with the reason"
     raise CoreUnreachable(f"{place.topic}[{place.partition}] still has events of {site}", hint=hint)
 
 
@@ -166,7 +166,7 @@ async def _records(admin: KafkaAdmin, place: Place, first: int = 0) -> AsyncIter
     start, end = [await try_again(partial(_offset, admin, place, which)) for which in (EARLIEST, LATEST)]
     offset = max(start, first)
     while (asked := offset) < end:
-        with suppress(TornBatch):  # an answer may end inside one
+        with suppress(TornBatch):  # a response may end in the middle of a batch
             for batch in iter_batches(await try_again(partial(admin.fetch_batches, place, asked, _FETCH_BYTES_MAX))):
                 header = check_batch(batch)
                 for record in () if header.is_control else read_records(batch):
@@ -174,7 +174,7 @@ async def _records(admin: KafkaAdmin, place: Place, first: int = 0) -> AsyncIter
                         yield record
                 offset = header.last_offset + 1
         if offset <= asked:
-            raise CoreUnreachable(f"{place.topic}[{place.partition}] gives nothing at offset {asked}")
+            raise CoreUnreachable(f"{place.topic}[{place.partition}] returned no records at offset {asked}")
 
 
 async def _offset(admin: KafkaAdmin, place: Place, which: int) -> int:
@@ -192,7 +192,7 @@ async def _leader(admin: KafkaAdmin, place: Place) -> int:
 
 
 async def _cut(admin: KafkaAdmin, place: Place, offset: int) -> None:
-    schema: Any = deletion  # kio wants a type of its own for every number
+    schema: Any = deletion  # kio has a distinct type for every number
     partition = schema.DeleteRecordsPartition(partition_index=place.partition, offset=offset)
     topic = schema.DeleteRecordsTopic(name=place.topic, partitions=(partition,))
     request = schema.DeleteRecordsRequest(topics=(topic,), timeout=timedelta(seconds=20))

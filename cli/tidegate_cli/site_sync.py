@@ -19,7 +19,7 @@ from tidegate_wire.errors import RefusedError
 
 SITE_LIST_FILE: Final = "site-list.jsonl"
 ORDER_S: Final = 3_600
-"""How long a bridge acts on an order, which is also how far the clocks may differ."""
+"""How long a signed request stays valid, which is also how far the clocks may differ."""
 
 _ENVELOPE_BYTES: Final = 512
 """The part of a `sync` request that is not records."""
@@ -72,12 +72,12 @@ def some_names(names: set[str]) -> str:
 
 
 def starts_now_s() -> int:
-    """When a certificate begins that is issued now. Revocations and versions use the same scale."""
+    """Return the start time of a certificate that is issued now. Revocations and versions use the same scale."""
     return int(time.time() - CLOCK_SLACK.total_seconds())
 
 
 class SiteListSync:
-    """The folder's list and the bridges. All methods raise `TidegateError`, and `OSError` for the folder."""
+    """Syncs the folder's site list through the bridges. Methods raise `TidegateError`, or `OSError` for the folder."""
 
     def __init__(
         self, remembered: StoredSiteList, signer: Signer, authorities: Sequence[x509.Certificate], bridges: BridgeClient

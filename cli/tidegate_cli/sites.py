@@ -1,11 +1,11 @@
-"""Both ends of enrolment that people touch: the authority's directory, and the machine that joins.
+"""Implements the operator's two sides of enrolment: managing sites in the CA's folder, and joining from an edge.
 
-DIR/site-authority.pem        for bridges: it signs sites' certificates (and .crt, for devices that check their edge)
+DIR/site-authority.pem        the site CA, with which bridges sign (and .crt, for devices that verify their edge)
 DIR/sites.json                where new sites join, their uplink, and the join listeners of all bridges
 DIR/site-list.jsonl           every revocation, and every join that a command has read from a cluster
 DIR/sites/SITE/DEVICE.crt     a folder for each site that was added, with the certificates and keys of its devices
 DIR/sites/SITE/DEVICE.added   a device that was given a token instead
-DIR/removed/SITE              so that a removal may be typed again
+DIR/removed/SITE              marks a removed site, so that the removal can be repeated
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _DEVICE_COLUMNS: Final = ("device", "devicename", "deviceid", "name")
 
 
 class SiteOffice:
-    """The directory of an authority. All methods raise `TidegateError`s with hints, and `OSError`."""
+    """Manages the sites in a CA's folder. All methods raise `TidegateError` with a hint, or `OSError`."""
 
     def __init__(
         self,
@@ -68,7 +68,9 @@ class SiteOffice:
         except AddressError as error:
             raise ConfigError(str(error)) from error
         if not url.is_tls or url.password is not None:
-            raise ConfigError("--uplink: sites show their certificates, so it is mqtts://HOST:PORT, without a password")
+            raise ConfigError(
+                "--uplink must be mqtts://HOST:PORT without a password, because sites authenticate with certificates"
+            )
         host_name(url.address.host)
         bridges = [_join_address(join)]
         with suppress(ConfigError):
@@ -78,10 +80,10 @@ class SiteOffice:
         return site_authority(self._directory)
 
     def token(self, name: str, *, hosts: Sequence[str], hours: float) -> str:
-        """Lets one machine join as `name`. No bridge is asked."""
+        """Create a token with which one machine can join as `name`. No bridge is contacted."""
         check_name(name)
         if (other := self._sites().get(name.casefold(), name)) != name:
-            raise ConfigError(f"there is {other}, and names should differ in more than letter case")
+            raise ConfigError(f"the site {other} already exists, and names must differ in more than letter case")
         (join, *_), uplink = self._addresses()
         token = Statement(
             kind="join",
@@ -100,12 +102,17 @@ class SiteOffice:
         return signed
 
     def device_line(self, name: str, *, hours: float) -> str:
-        """The command with which one device has its own key certified as `SITE/DEVICE`. No bridge is asked."""
+        """Return the command with which a device gets its own key certified as `SITE/DEVICE`.
+
+        No bridge is contacted.
+        """
         asked, _, device = name.partition("/")
         check_name(device)
         site = self._sites().get(asked.casefold())
         if site is None or not (self._directory / "sites" / site).is_dir():
-            raise ConfigError(f"{asked!r} is no site that joins by a token", hint="`tidegate site add SITE` makes one")
+            raise ConfigError(
+                f"{asked!r} is not a site that was added with a token", hint="add it with `tidegate site add SITE`"
+            )
         token = Statement(
             kind="enrol",
             name=f"{site}/{device}",
@@ -120,8 +127,9 @@ class SiteOffice:
         return shlex.join(["curl", "-sS", "--fail-with-body", "--retry", "5", *files, url, "-u", login])
 
     def revoke(self, name: str, *, remove: bool, force: bool) -> None:
-        """Void all certificates and tokens that were made for `name` until now. To `remove` a site voids those of its
-        devices too, and deletes their files here. The cluster is then synced with this folder.
+        """Revoke every certificate and token issued for `name` so far, and sync the cluster with this folder.
+
+        With `remove`, also revoke the site's devices and delete their files from the folder.
         """
         if remove and "/" in name:
             raise ConfigError(f"{name} is a device", hint=f"tidegate site revoke {name}")
@@ -130,12 +138,12 @@ class SiteOffice:
         places = (f"{name}.crt", f"sites/{name}", f"sites/{name}.crt", f"sites/{name}.added", f"removed/{name}")
         if not force and not any((self._directory / place).exists() for place in places):
             raise ConfigError(
-                f"{self._directory} knows no {name}",
-                hint="`tidegate site list` names the sites; a device is SITE/DEVICE; --force takes any name",
+                f"the CA in {self._directory} has no record of {name}",
+                hint="`tidegate site list` shows the sites; write a device as SITE/DEVICE; --force accepts any name",
             )
         by_hand = self._directory / f"{name}.crt"
         if remove and by_hand.exists() and (role := read_certificate(by_hand).role) not in (None, "edge"):
-            raise ConfigError(f"{name} is no site: its role is {role}", hint=f"tidegate site revoke {name}")
+            raise ConfigError(f"{name} is not a site: its role is {role}", hint=f"tidegate site revoke {name}")
         try:
             self._site_list.revoke(name, remove=remove)
         except UnreachableError as error:
@@ -159,7 +167,10 @@ class SiteOffice:
                 shutil.rmtree(self._directory / "sites" / name)
 
     def states(self) -> dict[str, str]:
-        """By name: added, joined, revoked or removed. Warns if the cluster lacks something that this folder has."""
+        """Return each name's state: added, joined, revoked or removed.
+
+        Warn if the cluster lacks a record of this folder.
+        """
         with suppress(BridgeTooOldError):
             if (difference := self.compare()).needs_sync:
                 self._warn(f"{difference.describe()}; run `tidegate site sync`")
@@ -196,7 +207,7 @@ class SiteOffice:
         return difference
 
     def issue_devices(self, file: Path, *, days: int, renew: bool) -> dict[Path, bool]:
-        """Certificates for a CSV list of sites and devices, or none if it has a mistake; for each whether it is new."""
+        """Issue certificates for a CSV list of devices, and return whether each one is new. A mistake issues none."""
         now, issued = datetime.now(UTC), {}
         for site, device in self._read_devices(file):
             path = self._directory / "sites" / site / f"{device}.crt"
@@ -223,7 +234,9 @@ class SiteOffice:
             if site is None and (row.is_total or row.cells == header.cells):
                 continue
             if site is None:
-                mistakes.append(f"{file}:{row.line}: {row.cell(site_at)!r} is no site; `tidegate site add` makes one")
+                mistakes.append(
+                    f"{file}:{row.line}: {row.cell(site_at)!r} is not a known site; add it with `tidegate site add`"
+                )
                 continue
             try:
                 check_name(device)
@@ -235,7 +248,10 @@ class SiteOffice:
         return list(devices)
 
     def _sites(self) -> dict[str, str]:
-        """By their names in small letters; who got a certificate by hand may be an edge too."""
+        """Return the site names, keyed by their case-folded form.
+
+        Any certificate from `pki issue` may be an edge's too.
+        """
         names = [path.stem for path in self._directory.glob("*.crt")]
         return {name.casefold(): name for name in (*names, *(path.name for path in self._directory.glob("sites/*")))}
 
@@ -245,7 +261,9 @@ class SiteOffice:
             noted = json.loads(read_text(self._directory / "sites.json"))
             return [Address.parse(one) for one in (noted["join"], *noted.get("bridges", ()))], noted["uplink"]
         except (ConfigError, ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ConfigError(f"{self._directory} knows no bridge: {error}", hint="tidegate site init") from error
+            raise ConfigError(
+                f"{self._directory} has no bridge address: {error}", hint="run `tidegate site init`"
+            ) from error
 
     @cached_property
     def _site_list(self) -> SiteListSync:
@@ -271,10 +289,10 @@ def _join_address(text: str) -> Address:
 
 
 def site_settings(token: str, directory: Path) -> dict[str, str]:
-    """The settings of the edge that `enrol` makes.
+    """Return the settings of the edge that `enrol` sets up.
 
     Raises:
-        RefusedError: it is no token.
+        RefusedError: the token is not a site's join token.
     """
     claimed = Statement.unverified(token)
     if claimed.kind != "join":
@@ -285,11 +303,12 @@ def site_settings(token: str, directory: Path) -> dict[str, str]:
 
 
 def enrol(token: str, directory: Path) -> None:
-    """Make a key in `directory`, and have it certified. It may be done again after any failure, and touches the files
-    of an earlier time only once the new certificate is here.
+    """Generate a key in `directory` and have a bridge certify it.
+
+    This is safe to repeat after any failure. Existing files are replaced only once the new certificate has arrived.
 
     Raises:
-        RefusedError, UnreachableError: the bridge is not the token's, says no, or does not answer.
+        RefusedError, UnreachableError: the bridge has another CA than the token, refuses, or does not answer.
         OSError: the directory can't be written.
     """
     claimed = Statement.unverified(token)
@@ -308,14 +327,17 @@ def enrol(token: str, directory: Path) -> None:
     replace_file(directory / "site.crt", answer["certificate"].encode(), mode=0o644)
     for earlier in set(directory.glob("token-*.key")) - {pending}:
         earlier.unlink()
-    if os.geteuid() == 0:  # the edge renews the certificate, as whoever owns its data
+    if os.geteuid() == 0:  # the edge must be able to renew the certificate as the owner of its data
         owner = directory.parent.stat()
         for path in (directory, *directory.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _pinned(bridge: Address, wanted: str) -> ssl.SSLContext:
-    """A context that believes the token's authority alone. To fetch that, nothing is believed, and nothing is told."""
+    """Return a TLS context that trusts only the CA whose fingerprint is in the token.
+
+    The CA certificate is fetched over an unverified connection, on which no secret is sent.
+    """
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
     offered = str(BridgeClient([bridge], anybody).ask({"ask": "authorities"}).get("authorities"))
@@ -323,4 +345,7 @@ def _pinned(bridge: Address, wanted: str) -> ssl.SSLContext:
         for certificate in x509.load_pem_x509_certificates(offered.encode()):
             if fingerprint(certificate) == wanted:
                 return ssl.create_default_context(cadata=pem(certificate).decode())
-    raise RefusedError(f"{bridge} is of another authority than the token", hint="does its name lead to your bridge?")
+    raise RefusedError(
+        f"{bridge} uses a different CA than the one that issued the token",
+        hint="check that this name resolves to your bridge",
+    )

@@ -1,4 +1,4 @@
-"""HOST:PORT, mqtt://HOST:PORT and mqtts://HOST:PORT as people type them."""
+"""Parses network addresses: HOST:PORT, mqtt://HOST:PORT and mqtts://HOST:PORT."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 MQTT_PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
-"""As IANA registered them, without TLS and with it."""
+"""The default ports, as registered with IANA."""
 
 _HOST_PORT = re.compile(r"(?P<host>\[[0-9a-fA-F:.]+\]|[^\[\]:/\s]+):(?P<port>[0-9]{1,5})")
 _PORT_MAX: Final = 65535
 _PASSWORD = re.compile(r"""(://[^/:@\s"']*):[^\s"']*@""")
 _PASSWORD_PARAMETER = re.compile(r"""(password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|[^\s"\\])+)""")
-"""As in PostgreSQL's connection strings."""
+"""Matches a password in a PostgreSQL connection string."""
 
 
 class AddressError(ValueError):
@@ -30,7 +30,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Read `HOST:PORT`; an IPv6 host stands in brackets.
+        """Parse `HOST:PORT`. An IPv6 host is written in brackets.
 
         Raises:
             AddressError: the text has another form, or the port is above 65535.
@@ -59,7 +59,7 @@ class Address:
 
 @dataclass(frozen=True, slots=True)
 class MqttUrl:
-    """Where an MQTT server is, whether it is spoken to in TLS, and as whom. As text it is without the password."""
+    """An MQTT server's address, whether to use TLS, and the credentials. Its text form leaves out the credentials."""
 
     address: Address
     is_tls: bool = False
@@ -68,22 +68,23 @@ class MqttUrl:
 
     @classmethod
     def parse(cls, text: str) -> MqttUrl:
-        """Read `mqtt://[USER[:PASSWORD]@]HOST[:PORT]`, or `mqtts://...`; the ports are 1883 and 8883 where none is
-        named. In user name and password %40 stands for @, and so on.
+        """Parse `mqtt://[USER[:PASSWORD]@]HOST[:PORT]` or `mqtts://...`.
+
+        The default ports are 1883 and 8883. The user name and password are percent-encoded, so %40 means @.
 
         Raises:
             AddressError: the scheme is another one, or the rest is not an address.
         """
         scheme, separator, rest = text.strip().partition("://")
         if scheme not in MQTT_PORTS or not separator:
-            place = text.rpartition("@")[2]  # what stands before may be a password
+            place = text.rpartition("@")[2]  # the text before @ may be a password
             raise AddressError(
                 f"{place!r} is not mqtt://HOST:PORT, for example mqtt://127.0.0.1:1883, or mqtts://HOST:PORT with TLS"
             )
         login, at, place = rest.rstrip("/").rpartition("@")
         username, colon, password = login.partition(":")
         if at and not username:
-            raise AddressError(f"no user name stands before @{place}: mqtt://USER:PASSWORD@HOST:PORT")
+            raise AddressError(f"the user name is missing before @{place}: mqtt://USER:PASSWORD@HOST:PORT")
         has_port = re.search(r":[0-9]+$", place) is not None and not place.endswith("]")
         return cls(
             Address.parse(place if has_port else f"{place}:{MQTT_PORTS[scheme]}"),
@@ -94,7 +95,7 @@ class MqttUrl:
 
     @property
     def secret_text(self) -> str:
-        """With the password, as `parse` reads it."""
+        """The URL including the password, in the form that `parse` reads."""
         if self.username is None:
             return str(self)
         password = "" if self.password is None else f":{quote(self.password, safe='')}"
@@ -109,5 +110,5 @@ class MqttUrl:
 
 
 def hide_password(text: str) -> str:
-    """Any text, JSON too, with stars for the passwords of URLs and connection strings in it."""
+    """Replace the passwords of URLs and connection strings with asterisks. The text may be JSON."""
     return _PASSWORD_PARAMETER.sub(r"\1***", _PASSWORD.sub(r"\1:***@", text))

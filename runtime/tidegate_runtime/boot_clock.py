@@ -1,4 +1,4 @@
-"""The time since the machine booted. Nobody can set it, and all processes of one boot agree on it."""
+"""Measures the time since the machine booted. This clock can't be set, and all processes of one boot agree on it."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ UPTIME_PATH = Path("/proc/uptime")
 
 
 class BootClock:
-    """Readings can be compared across restarts of a process as long as `boot_id` is the same.
+    """A clock whose readings can be compared across process restarts, as long as `boot_id` is the same.
 
-    Where the kernel's files are hidden, every process counts as a new boot.
+    If the kernel's files in /proc are hidden, every process counts as a new boot.
     """
 
     def __init__(self) -> None:

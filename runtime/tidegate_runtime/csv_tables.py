@@ -1,4 +1,4 @@
-"""CSV files as spreadsheets and people write them: any separator, titles above the table, empty rows, local numbers."""
+"""Reads CSV files as spreadsheets and people write them: with any separator, titles, empty rows and local numbers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tidegate_runtime.files import TEXT_BYTES_MAX, read_text
 from tidegate_wire.errors import ConfigError
 
 _SEPARATORS: Final = "\t;|,"
-"""Of those that fit equally well the first wins: beside any other, commas are decimal ones."""
+"""If several separators fit equally well, the first wins. The comma is last because it may be a decimal mark."""
 _SAMPLE_LINES: Final = 200
 _TOTAL: Final = re.compile(r"(?i)(grand |sub-?)?(totals?|sum|summe|gesamt|average|mean|min|max|count)\s*:?")
 _NUMBERS: Final = {
@@ -27,35 +27,35 @@ _TYPOGRAPHY: Final = str.maketrans("\u2212\u2019", "-'")
 
 
 class Row(NamedTuple):
-    """A row that has something in it; its cells are stripped."""
+    """A non-empty row, with whitespace stripped from its cells."""
 
     line: int
     cells: list[str]
 
     def cell(self, column: int) -> str:
-        """Empty where the row ends before it."""
+        """Return a cell, or an empty string if the row is too short."""
         return self.cells[column] if column < len(self.cells) else ""
 
     @property
     def is_total(self) -> bool:
-        """Whether it sums up the rows above it."""
+        """Whether this is a summary row, such as a total or an average."""
         return _TOTAL.fullmatch(next(filter(None, self.cells))) is not None
 
     def column_of(self, *names: str) -> int | None:
-        """As a header: the column with the first of these names that it has, however spelt, with a unit or without."""
+        """Find the first of `names` in this header row, ignoring case, punctuation and a unit in brackets."""
         plain = [re.sub(r"[(\[].*|[\W_]", "", cell).casefold() for cell in self.cells]
         return next((plain.index(name) for name in names if name in plain), None)
 
 
 def read_rows(path: Path, *, bytes_max: int = TEXT_BYTES_MAX) -> list[Row]:
-    """All rows of a file, titles and header too, but for empty ones and `#` comments.
+    """Return all rows of a file, including titles and the header, except empty rows and `#` comments.
 
     Raises:
-        ConfigError: it can't be read, or is no CSV.
+        ConfigError: the file can't be read, or is not valid CSV.
     """
     lines = io.StringIO(read_text(path, bytes_max=bytes_max, code_page="cp1252")).readlines()
     lines = ["\n" if line.startswith("# ") else line for line in lines]
-    if lines and (told := re.fullmatch(r'"?sep=(.)"?\n', lines[0])):  # Excel's
+    if lines and (told := re.fullmatch(r'"?sep=(.)"?\n', lines[0])):  # Excel's way to declare the separator
         separator, lines[0] = told[1], "\n"
     else:
         separator = _separator(lines[:_SAMPLE_LINES])
@@ -65,7 +65,7 @@ def read_rows(path: Path, *, bytes_max: int = TEXT_BYTES_MAX) -> list[Row]:
         if reader.line_num and _ends_in_quotes(lines[rows[-2].line if rows[1:] else 0 :], separator):
             raise ConfigError(f'{path}:{rows[-2].line + 1 if rows[1:] else 1}: a " is opened and never closed')
     except csv.Error as error:
-        raise ConfigError(f"{path}:{reader.line_num}: is no CSV: {error}") from error
+        raise ConfigError(f"{path}:{reader.line_num}: is not valid CSV: {error}") from error
     return [row for row in rows if any(row.cells)]
 
 
@@ -84,15 +84,15 @@ def _separator(lines: Sequence[str]) -> str:
 
 
 def is_number(text: str) -> bool:
-    """Whether it is a finite one, with either decimal mark."""
+    """Whether the text is a finite number, with either decimal mark."""
     return any(_number(text, mark) is not None for mark in _NUMBERS)
 
 
 def read_numbers(rows: Sequence[Row], column: int, *, source: str) -> list[float]:
-    """A column's numbers. The first cell that can be read in one way only tells the decimal mark of all.
+    """Parse a column of numbers. The first unambiguous cell determines the decimal mark for all of them.
 
     Raises:
-        ConfigError: a cell holds no number, or nothing tells what its comma means.
+        ConfigError: a cell is not a number, or the meaning of its comma is ambiguous.
     """
     fitting = ([mark for mark in _NUMBERS if _number(row.cell(column), mark) is not None] for row in rows)
     mark = next((marks[0] for marks in fitting if len(marks) == 1), None)

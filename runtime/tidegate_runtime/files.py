@@ -1,4 +1,4 @@
-"""Files: as editors write them, as they change while a part reads them, and how many may be open."""
+"""Reads text files in the encodings that editors save, replaces files atomically, and raises the open-file limit."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from typing import Final
 from tidegate_wire.errors import ConfigError
 
 TEXT_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Accounts of 100,000 devices take a quarter of it; whoever passes more has named the wrong file."""
+"""The accounts of 100,000 devices take a quarter of this, so a larger file must be the wrong one."""
 
-_MARKS: Final = (  # UTF-32's begin like UTF-16's
+_MARKS: Final = (  # UTF-32 first, because its mark starts like UTF-16's
     (codecs.BOM_UTF32_LE, "UTF-32"),
     (codecs.BOM_UTF32_BE, "UTF-32"),
     (codecs.BOM_UTF16_LE, "UTF-16"),
@@ -24,10 +24,10 @@ _MARKS: Final = (  # UTF-32's begin like UTF-16's
 
 
 def read_text(path: Path, *, bytes_max: int = TEXT_BYTES_MAX, code_page: str | None = None) -> str:
-    """The text of a file that a person saved; see `decode_text`.
+    """Read a text file that a person saved; see `decode_text`.
 
     Raises:
-        ConfigError: it can't be read, is too large, or is no text; the message begins with the path.
+        ConfigError: the file can't be read, is too large, or is not text. The message starts with the path.
     """
     try:
         with path.open("rb") as stream:
@@ -40,13 +40,13 @@ def read_text(path: Path, *, bytes_max: int = TEXT_BYTES_MAX, code_page: str | N
 
 
 def decode_text(content: bytes, *, source: str, code_page: str | None = None) -> str:
-    """UTF-8, -16 or -32, with a byte-order mark or without, as text whose lines all end in a line feed alone.
+    """Decode UTF-8, UTF-16 or UTF-32, with or without a byte-order mark, and end every line with a line feed.
 
-    Bytes don't say which code page they are in, and a name read in the wrong one is another name. So what is no Unicode
-    is refused, but for lines that are `#` comments, and unless the caller names a `code_page` to fall back on.
+    Other encodings are refused, because a code page can't be detected and a wrong guess would silently change names.
+    There are two exceptions: `#` comment lines, and a caller that gives a `code_page` to fall back on.
 
     Raises:
-        ConfigError: it is no such text; the message begins with `source` and the line.
+        ConfigError: the content is not text in such an encoding. The message starts with `source` and the line.
     """
     if content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"{\\rtf")):
         raise ConfigError(f"{source}: is an office document or an archive, not text; save it as plain text or CSV")
@@ -54,12 +54,14 @@ def decode_text(content: bytes, *, source: str, code_page: str | None = None) ->
         try:
             content = content.decode(encoding).encode()
         except UnicodeDecodeError as error:
-            raise ConfigError(f"{source}: begins as {encoding}, but byte {error.start} is not; save it anew") from error
+            raise ConfigError(
+                f"{source}: starts as {encoding}, but byte {error.start} is invalid; save it as UTF-8"
+            ) from error
     lines = []
     for number, marked in enumerate(content.removesuffix(b"\x1a").splitlines(), 1):  # DOS ends a file with Ctrl-Z
-        line = marked.removeprefix(codecs.BOM_UTF8)  # files that were joined have several marks
+        line = marked.removeprefix(codecs.BOM_UTF8)  # concatenated files have several marks
         if b"\0" in line:
-            raise ConfigError(f"{source}:{number}: holds a zero byte: it is no text, or damaged")
+            raise ConfigError(f"{source}:{number}: holds a zero byte: it is not text, or is damaged")
         try:
             lines.append(line.decode())
         except UnicodeDecodeError as error:
@@ -75,7 +77,7 @@ def _wide_encoding(content: bytes) -> str | None:
     for mark, encoding in _MARKS:
         if content.startswith(mark):
             return encoding
-    # Without a mark, UTF-16 shows in Latin letters and digits: every other byte is zero.
+    # Without a mark, UTF-16 is recognizable from Latin letters and digits, in which every other byte is zero.
     even, odd = content[:200:2], content[1:200:2]
     if odd.count(0) > len(odd) / 2 and 0 not in even:
         return "UTF-16-LE"
@@ -85,7 +87,7 @@ def _wide_encoding(content: bytes) -> str | None:
 
 
 def file_stamp(path: Path) -> tuple[int, int, int] | None:
-    """Differs once the file was replaced or written to; None: it is not there."""
+    """Return a value that changes when the file is replaced or modified, or None if the file does not exist."""
     try:
         status = path.stat()
     except OSError:
@@ -94,8 +96,9 @@ def file_stamp(path: Path) -> tuple[int, int, int] | None:
 
 
 def replace_file(path: Path, content: bytes, *, mode: int) -> None:
-    """Write a file at once, so that nobody reads half of it, and nobody else ever a secret. One that is there keeps its
-    owner and mode: the part that reads it goes on reading it.
+    """Replace a file atomically and durably. Its content is never visible with wider permissions than intended.
+
+    An existing file keeps its owner and mode, so that the component that uses it can still read it.
     """
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
@@ -116,9 +119,9 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
 
 
 def allow_open_files() -> int:
-    """Take as many as the system lets this process have, and say how many.
+    """Raise the soft limit on open files to the hard limit, and return it.
 
-    The limit that a process starts with, usually 1,024, protects programs that call select(), which none of ours does.
+    The usual soft limit of 1,024 protects programs that call select(), which Tidegate does not.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -40,7 +40,7 @@ def create_private_file(path: Path) -> None:
 
 
 def _restrict(path: Path) -> None:
-    """Another user's path keeps its mode, as a mounted volume's does. So does one on a file system without modes."""
+    """Remove group and other permissions, unless another user owns the path or the file system has no modes."""
     with suppress(OSError):
         status = path.stat()
         if status.st_mode & 0o077 and status.st_uid == os.geteuid():

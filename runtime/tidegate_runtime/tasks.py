@@ -1,4 +1,4 @@
-"""How tasks begin at once, and end together and in time."""
+"""Provides asyncio helpers: eager tasks, racing coroutines, and a timeout that works during cancellation."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 
 
 def begin(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-    """Run a coroutine now; only if it has to wait, it goes on as a task, as with `eager_start` of Python 3.12.
+    """Start a coroutine immediately, and make it a task only if it has to wait, like `eager_start` in Python 3.12.
 
-    Until then the current task is the caller's, so it may set no timeout; and what it raises is raised here.
+    Until its first wait it runs in the caller's task, so it must not set a timeout, and its exceptions are raised here.
     """
     try:
         awaited = coroutine.send(None)
@@ -21,7 +21,7 @@ def begin(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
 
 
 class _Begun(Coroutine[Any, Any, None]):
-    """Gives a task what the coroutine waits for already, and is that coroutine from then on."""
+    """Wraps a started coroutine for a task: it first yields what the coroutine is waiting for, and then delegates."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], awaited: asyncio.Future[Any] | None) -> None:
         self._coroutine = coroutine
@@ -45,7 +45,7 @@ class _Begun(Coroutine[Any, Any, None]):
 
 
 async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
-    """Wait for the first to end, and end the others; a failure is raised."""
+    """Run the coroutines until the first one finishes, cancel the others, and raise its exception if it failed."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -59,10 +59,10 @@ async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
 
 @asynccontextmanager
 async def closing_timeout(delay_s: float) -> AsyncIterator[None]:
-    """`asyncio.timeout` for what a task does after it was cancelled.
+    """An `asyncio.timeout` for clean-up code in a task that has been cancelled.
 
-    There Python before 3.11.3 raises CancelledError when the time is up, and the rest of the closing is left out.
-    Debian 12 and its Raspberry Pi OS have 3.11.2.
+    In such a task, Python before 3.11.3 raises CancelledError instead of TimeoutError, which skips the rest of the
+    clean-up. Debian 12 and the Raspberry Pi OS based on it have 3.11.2.
     """
     timeout = asyncio.timeout(delay_s)
     try:

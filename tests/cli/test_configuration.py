@@ -51,7 +51,7 @@ class GateSettings(BaseModel):
 def load(
     *, file: Path | None = None, environment: dict[str, str] | None = None, **flags: Any
 ) -> LoadedSettings[GateSettings]:
-    return load_settings(GateSettings, part="gate", flags=flags, environment=environment or {}, file=file)
+    return load_settings(GateSettings, component="gate", flags=flags, environment=environment or {}, file=file)
 
 
 def mistakes(*, file: Path | None = None, environment: dict[str, str] | None = None, **flags: Any) -> list[str]:
@@ -98,7 +98,7 @@ def test_tables_come_from_the_file(tmp_path: Path) -> None:
     streams = load(file=file).settings.streams
     assert streams == (StreamSettings(name="a"), StreamSettings(name="b", filters=("x/#",)))
     assert mistakes(node_id="1", environment={"TIDEGATE_GATE_STREAMS": "a"}) == [
-        "TIDEGATE_GATE_STREAMS: streams holds tables, which only a --config file can"
+        "TIDEGATE_GATE_STREAMS: streams holds tables, so it can be set only in a --config file"
     ]
 
 
@@ -217,7 +217,7 @@ def test_a_former_name_counts_in_every_place_with_that_places_rank(tmp_path):
 
     def pause(flags, **environment):
         return load_settings(
-            RenamedSettings, part="gate", flags=flags, environment=environment, file=file
+            RenamedSettings, component="gate", flags=flags, environment=environment, file=file
         ).settings.pause_s
 
     assert pause({}) == 2
@@ -225,5 +225,5 @@ def test_a_former_name_counts_in_every_place_with_that_places_rank(tmp_path):
     assert pause({"pause_seconds": "4"}, TIDEGATE_GATE_PAUSE_S="3") == 4
     with pytest.raises(ConfigError, match="--pause-seconds: 'x' is not an integer"):
         pause({"pause_seconds": "x"})
-    with pytest.raises(ConfigError, match="are one setting, pause_s"):
+    with pytest.raises(ConfigError, match="are the same setting, pause_s"):
         pause({"pause_seconds": "4", "pause_s": "5"})

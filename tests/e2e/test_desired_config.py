@@ -80,7 +80,7 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
     text = "[groups.g]\nsites = ['edge-*']\nlocal = ['private/#']\n[sites.edge-1.devices.valve]\nsetpoint = 21"
     changes = ["  + devices.valve.setpoint = 21", '  + local = ["private/#"]']
     assert config(gateway, "apply", text, "--group", "g") == (0, ["edge-1 (version 1): applied", *changes])
-    assert config(gateway, "diff", text) == (0, ["edge-1 (version 1): in step", "  no word from valve"])
+    assert config(gateway, "diff", text) == (0, ["edge-1 (version 1): in step", "  no answer from valve"])
     says(gateway, "valve", b'{"version": 1, "error": "too warm"}', b"no JSON", b'{"version": 1e99}')
     says(gateway, "meter", b'{"version": 1}')
     gateway.kill("edge")
@@ -102,7 +102,7 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
         str(gateway.data_dir("edge")),
     )
     assert (
-        'local = ["private/#"]\n    from wanted settings, version 1'
+        'local = ["private/#"]\n    from desired configuration, version 1'
         in tidegate("config", "explain", "edge", *own, timeout_s=TIMEOUT_S).stdout
     )
     code, lines = config(gateway, "apply", text + ".5", "--all")

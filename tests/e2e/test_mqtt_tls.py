@@ -103,8 +103,8 @@ def test_events_come_from_devices_to_the_core_and_nobody_else_s(site: Site, tmp_
     for options, reason in (
         ([], "it does not speak TLS"),
         (device[:2], "it shows no certificate"),
-        (as_mosquitto_takes_it(believing), "its certificate is not of an authority in tls_authorities"),
-        (as_mosquitto_takes_it(stranger), "it does not believe the authority of our certificate"),
+        (as_mosquitto_takes_it(believing), "its certificate is not signed by a CA in tls_authorities"),
+        (as_mosquitto_takes_it(stranger), "it does not trust the CA that signed our certificate"),
         (as_mosquitto_takes_it(late), "its certificate is not accepted: certificate has expired"),
     ):
         assert mosquitto_pub(edge, "nothing", *options).returncode != 0
@@ -140,7 +140,7 @@ def test_an_edge_speaks_for_itself_alone(site: Site) -> None:
 def test_a_certificate_that_is_renewed_is_used_at_once(site: Site) -> None:
     bridge = site.start_bridge("--listen", "127.0.0.1:0")
     edge = site.start_edge("oslo-3", f"mqtts://{bridge}", site.authority.identity("oslo-3", age_days=31))
-    site.wait_for_log("oslo-3", "it says that our certificate is out of date")
+    site.wait_for_log("oslo-3", "it says that our certificate has expired")
     site.wait_for_log("bridge", "certificate has expired")
     device = as_mosquitto_takes_it(site.authority.identity("boiler"))
     assert mosquitto_pub(edge, "nothing", *device).returncode != 0

@@ -86,7 +86,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
         line = json.dumps(question).encode() + b"\n"
         assert words in heard(gateway.ready["bridge-2"]["join_listen"], TlsTrust(gateway.authority.certificate), line)
     for bad, words in (
-        (foreign, "another authority"),
+        (foreign, "a different CA"),
         (gateway.office.token("late", hosts=[], hours=0), "the token ended"),
         (token[:-9], "not signed|no token"),
         (token[:99], "no token"),

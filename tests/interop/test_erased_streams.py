@@ -67,5 +67,5 @@ async def test_a_cluster_that_does_not_erase_loses_only_what_leads_its_log(core,
     async with KafkaAdmin(core) as admin:
         gone, left, obstacle = await site_events.delete_events(admin, "west", "shared")
     assert (gone, left) == (3, 41)
-    assert "can only cut off" in obstacle
+    assert "can only truncate" in obstacle
     assert by_librdkafka(core, 44) == list(range(3, 47))

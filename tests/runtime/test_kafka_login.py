@@ -131,7 +131,7 @@ def test_javas_key_stores_hold_what_the_pem_files_hold(tmp_path):
         login = read(tmp_path, text + "changeit")
         assert login.believed.certificates() == identity.authorities.read_text()
         assert login.shown.certificates() == identity.certificate.read_text()
-        with pytest.raises(ConfigError, match="its password is another one"):
+        with pytest.raises(ConfigError, match="the password is wrong"):
             read(tmp_path, text + "wrong")
     on_one_line = identity.authorities.read_text().replace("\n", " ")
     assert KeyStore((on_one_line,)).certificates() == identity.authorities.read_text()

@@ -161,7 +161,7 @@ async def test_who_is_refused_is_told_why_and_so_are_we(
             (
                 stranger,
                 "ALERT_UNKNOWN_CA",
-                "its certificate is not of an authority in tls_authorities (it names 'oslo-3')",
+                "its certificate is not signed by a CA in tls_authorities (it names 'oslo-3')",
             ),
             (
                 late,
@@ -196,7 +196,7 @@ async def test_a_client_that_does_not_believe_us_is_told_of(authority: Authority
         )
         await process.wait()
         await listener.has_refused.wait()
-        assert listener.refused == ["it does not believe the authority of our certificate"]
+        assert listener.refused == ["it does not trust the CA that signed our certificate"]
 
 
 async def test_a_handshake_that_stalls_ends(authority: Authority) -> None:

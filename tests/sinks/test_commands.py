@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from tests.sinks.rig import tidegate
 from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.components import PARTS
+from tidegate_cli.commands.components import COMPONENTS
 from tidegate_cli.configuration.loading import load_settings
 from tidegate_runtime.address import hide_password
 from tidegate_sinks.mqtt.settings import MqttSettings
@@ -30,13 +30,13 @@ def test_install_writes_private_settings_and_a_unit_that_hands_them_over(tmp_pat
     assert 'dsn = "host=127.0.0.1 password=***"' in explained.stdout
 
 
-@pytest.mark.parametrize("part", [part for part in PARTS if part.is_sink], ids=lambda part: part.name)
+@pytest.mark.parametrize("part", [part for part in COMPONENTS if part.is_sink], ids=lambda part: part.name)
 def test_the_compose_service_has_valid_settings(part):
     command = yaml.safe_load((Path(__file__).parents[2] / "compose.yaml").read_text())["services"][part.name]["command"]
     assert command[:2] == part.words
     flags = {flag[2:].replace("-", "_"): value for flag, _, value in (word.partition("=") for word in command[2:])}
     assert flags.keys() <= settings_model(part).model_fields.keys()
-    load_settings(settings_model(part), part=part.name, flags=flags, environment={}, file=None)
+    load_settings(settings_model(part), component=part.name, flags=flags, environment={}, file=None)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,7 @@
-"""The `tidegate` command. Data goes to stdout, talk to stderr; `failures` lists the exit codes."""
+"""Defines the `tidegate` command and imports each subcommand only when it is needed.
+
+Data goes to stdout, and messages go to stderr. The module `failures` lists the exit codes.
+"""
 
 from __future__ import annotations
 
@@ -11,99 +14,106 @@ from typing import Annotated, Final
 import typer
 
 from tidegate_cli.commands import completion, components
-from tidegate_cli.commands.component_spec import Part
+from tidegate_cli.commands.component_spec import Component
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage, write_data_whole
+from tidegate_cli.commands.help_layout import CommandsByHeading
 
-HELP = """\b
+HELP = """Tidegate is a store-and-forward gateway from MQTT to Kafka.
+
+At each site, an edge stores the devices' MQTT messages on disk. It forwards them through a bridge to the core, which is
+either Tidegate's built-in cluster or your own Kafka. Each event arrives exactly once and in order per device,
+even after an outage.
+
+\b
 Examples:
   tidegate dev
   tidegate demo
-  tidegate core --node-id 1 --listen 127.0.0.1:9092 --data-dir ./core
-  tidegate bridge --listen 127.0.0.1:1884 --core 127.0.0.1:9092
-  tidegate edge --id plant-7 --listen 127.0.0.1:1883 --uplink mqtt://127.0.0.1:1884 --data-dir ./edge
-  tidegate tail events --core 127.0.0.1:9092
-  tidegate tui --core 127.0.0.1:9092
+  tidegate tail events --core 127.0.0.1:19092
+  tidegate tui --core 127.0.0.1:19092
+"""
 
-Tidegate takes sensor events in over MQTT and lets them run to a cluster of logs that speaks the Kafka protocol:
-every event once, in order per device, none lost.
+_EPILOG = """Run `tidegate COMMAND --help` for a command's examples and options.
 
 Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
 """
 
 COMMANDS: Final = {
-    "tail": ("tail.tail", "Print the events of a stream as they come."),
-    "command": ("command.make_app", "Send commands to devices."),
-    "tui": ("tui.tui", "Watch events on their way."),
-    "verify": ("verify.verify", "Compare what was acknowledged with what the core has."),
-    "demo": ("dev.demo", "Run the whole path with an outage, and prove it."),
-    "passwd": ("passwd.passwd", "Set the password of a device's account."),
-    "doctor": ("doctor.doctor", "Look for what would go wrong here."),
-    "version": ("version.version", "See who runs which version."),
+    "tail": ("tail.tail", "Print a stream's events as they arrive."),
+    "command": ("command.make_app", "Send commands to devices and track their delivery."),
+    "tui": ("tui.tui", "Monitor edges, streams and the cluster in a terminal."),
+    "verify": ("verify.verify", "Check that every simulated event arrived exactly once."),
+    "demo": ("dev.demo", "Simulate an outage and check that no event is lost."),
+    "passwd": ("passwd.passwd", "Set a device's MQTT password."),
+    "doctor": ("doctor.doctor", "Check the machine, settings and connections."),
+    "version": ("version.version", "Show this version, or that of every component."),
     "init": ("config.init", "Write a commented configuration file."),
-    "completion": ("completion.completion", "Print the script for completion in your shell."),
-    "dev": ("dev.make_app", "Run a whole Tidegate on this machine."),
-    "cluster": ("cluster.make_cluster_app", "See how the core is, restart it, back it up."),
-    "node": ("cluster.make_node_app", "Add a core node, or empty one."),
-    "quorum": ("quorum.make_app", "Choose which core nodes vote."),
-    "user": ("access.make_user_app", "Choose who can log in to the core."),
-    "acl": ("access.make_acl_app", "Choose who may do what on the core."),
-    "monitoring": ("machine.monitoring", "Write alert rules and the dashboard."),
-    "site": ("site.make_app", "Let sites join, and shut them out."),
-    "pki": ("pki.make_app", "Make certificates for TLS."),
+    "completion": ("completion.completion", "Print a shell completion script."),
+    "dev": ("dev.make_app", "Run every component on this machine, for development."),
+    "cluster": ("cluster.make_cluster_app", "Check, restart, back up or restore the core cluster."),
+    "node": ("cluster.make_node_app", "Add a core node, or drain one."),
+    "quorum": ("quorum.make_app", "Show or change the voters of the metadata quorum."),
+    "user": ("access.make_user_app", "Manage the users who can log in to the core."),
+    "acl": ("access.make_acl_app", "Manage the core's access control lists (ACLs)."),
+    "monitoring": ("machine.monitoring", "Write Prometheus alert rules and a Grafana dashboard."),
+    "site": ("site.make_app", "Add, list and revoke sites and their devices."),
+    "pki": ("pki.make_app", "Create a certificate authority and TLS certificates."),
 }
-"""Each command's `module.function` in this package, and its summary. A function `make_...` returns a group of commands;
-any other is the command, and its help is the module's `FUNCTION_HELP`, or else its `HELP`."""
+"""Each command's `module.function` in this package, and its summary.
+
+A function named `make_...` returns a group of commands. Any other function is the command itself, and its help text is
+the module's `FUNCTION_HELP`, or else its `HELP`.
+"""
 
 _SERVICE: Final = {
-    "install": ("machine.install", "Make it a service of this machine."),
-    "uninstall": ("machine.uninstall", "Remove the service, and keep the data."),
+    "install": ("machine.install", "Install and start the systemd service."),
+    "uninstall": ("machine.uninstall", "Remove the systemd service and keep the data."),
 }
-PART_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
+COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "core": _SERVICE,
     "bridge": _SERVICE,
     "edge": {
-        "join": ("machine.join", "Become a site, with a token."),
+        "join": ("machine.join", "Enrol this machine as a site, using a join token."),
         **_SERVICE,
-        "import": ("edge_import.convert", "Turn a mosquitto.conf into settings."),
-        "backup": ("machine.backup", "Copy the event log into a file."),
-        "restore": ("machine.restore", "Put a backup back."),
+        "import": ("edge_import.convert", "Convert a mosquitto.conf into edge settings."),
+        "backup": ("machine.backup", "Back up the event log to a file."),
+        "restore": ("machine.restore", "Restore the event log from a backup."),
     },
 }
-"""As `COMMANDS`, for those that follow the name of a part."""
+"""Like `COMMANDS`, for the subcommands of a component, such as `tidegate edge join`."""
 
 
 def main() -> None:
-    """Run the command with the process's arguments; ends the process."""
+    """Run the command with the process's arguments, then exit the process."""
     write_data_whole()
-    gc.disable()  # loading makes no garbage
+    gc.disable()  # importing creates no garbage
     try:
         command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))
     finally:
-        gc.freeze()  # or the first collections would look at all of it
+        gc.freeze()  # otherwise the first collections would scan everything that was imported
         gc.enable()
     try:
         code = command.main(prog_name="tidegate", standalone_mode=False)
     except USAGE_ERROR as error:
         code = report_usage(error)
-    except typer.Abort:  # a question was answered with Ctrl-C
+    except typer.Abort:  # the user pressed Ctrl-C at a prompt
         code = EXIT_INTERRUPTED
-    gc.freeze()  # or Python would end by searching all that the command has loaded for garbage
+    gc.freeze()  # otherwise Python would scan everything that was imported before it exits
     sys.exit(code if isinstance(code, int) else 0)
 
 
 def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> typer.Typer:
-    """The command. Where the words `called` name one of its commands it has that alone, so that no other is imported.
+    """Build the command. If the arguments in `called` name a subcommand, only that one is imported and added.
 
-    A part is imported only if it is called, or among the words that a shell wants `completed`.
+    A component is imported only if it is called, or if it is among the words that a shell wants `completed`.
     """
     app = components.command_group(HELP)
-    app.callback()(_tidegate)
+    app.callback(cls=CommandsByHeading, epilog=_EPILOG)(_tidegate)
     first = called[0] if called else ""
-    wants_all = first not in {*COMMANDS, *(part.words[0] for part in components.PARTS)}
+    wants_all = first not in {*COMMANDS, *(component.words[0] for component in components.COMPONENTS)}
     sinks = components.command_group(components.SINK_HELP)
-    for part in components.PARTS:
-        if wants_all or part.words[0] == first:
-            _add_part(sinks if part.is_sink else app, part, completed, called)
+    for component in components.COMPONENTS:
+        if wants_all or component.words[0] == first:
+            _add_component(sinks if component.is_sink else app, component, completed, called)
     if wants_all or first == "sink":
         app.add_typer(sinks, name="sink", short_help="Copy events into PostgreSQL, Parquet or MQTT.")
     _add(app, {name: row for name, row in COMMANDS.items() if wants_all or name == first})
@@ -111,21 +121,23 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
         from tidegate_cli.commands import config  # noqa: PLC0415 # as those of the table
 
         explain = config.make_app(completed=completed)
-        app.add_typer(explain, name="config", short_help="See each setting, and why it is so.")
+        app.add_typer(explain, name="config", short_help="Explain settings, or roll them out to sites.")
     return app
 
 
-def _add_part(app: typer.Typer, part: Part, completed: Container[str], called: Sequence[str]) -> None:
-    is_called = list(called[: len(part.words)]) == part.words
-    is_completed = part.name in completed or all(word in completed for word in part.words)
-    following = called[len(part.words) :]
+def _add_component(app: typer.Typer, component: Component, completed: Container[str], called: Sequence[str]) -> None:
+    is_called = list(called[: len(component.words)]) == component.words
+    is_completed = component.name in completed or all(word in completed for word in component.words)
+    following = called[len(component.words) :]
     group = components.command_group()
     if not is_called or "--help" in called or (following and following[0][:1].isalpha()):
-        _add(group, _SERVICE if part.is_sink else PART_COMMANDS.get(part.name, {}), part)
-    components.add_runner(app, part, group, at_once=is_completed or is_called, called=() if is_completed else called)
+        _add(group, _SERVICE if component.is_sink else COMPONENT_COMMANDS.get(component.name, {}), component)
+    components.add_runner(
+        app, component, group, at_once=is_completed or is_called, called=() if is_completed else called
+    )
 
 
-def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], part: Part | None = None) -> None:
+def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], component: Component | None = None) -> None:
     for name, (where, summary) in commands.items():
         module_name, _, function_name = where.rpartition(".")
         module = importlib.import_module(f"{__name__}.{module_name}")
@@ -134,9 +146,9 @@ def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], part: Part |
             app.add_typer(function(), name=name, short_help=summary)
         else:
             words = getattr(module, f"{function_name.upper()}_HELP", None) or module.HELP
-            if part is not None:
-                words = words.replace("tidegate {part}", f"tidegate {' '.join(part.words)}").replace(
-                    "{part}", part.name
+            if component is not None:
+                words = words.replace("tidegate {component}", f"tidegate {' '.join(component.words)}").replace(
+                    "{component}", component.name
                 )
             app.command(name, help=words, short_help=summary)(function)
 
@@ -151,7 +163,7 @@ def _print_version(wanted: bool) -> None:
 
 def _tidegate(
     *,
-    version: Annotated[  # its callback acts on it
+    version: Annotated[  # handled by its callback
         bool, typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:

@@ -1,4 +1,4 @@
-"""`tidegate user` and `tidegate acl`: who may log in to the core, and what each may do."""
+"""Implements `tidegate user` and `tidegate acl`, which manage the core's users and their permissions."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ Examples:
   tidegate user list --core 127.0.0.1:9092
   tidegate user remove anna --core 127.0.0.1:9092
 
-Users log in with PLAIN or SCRAM at those of the core's listeners that are sasl_ssl or sasl_plaintext.
+Manage the users who can log in to the core. Users log in with SASL PLAIN or SCRAM, at the core's sasl_ssl and
+sasl_plaintext listeners.
 """
 
 USER_ADD_HELP = """\b
@@ -35,21 +36,22 @@ Examples:
   tidegate user add anna --core 127.0.0.1:9092
   tidegate user add bridge-1 --password-file bridge-1.password --core 127.0.0.1:9092
 
-Add a user, or give one a new password. It is asked for, unless a file or stdin has it.
+Add a user, or change a user's password. The command prompts for the password, unless it comes from a file or stdin.
 """
 
 USER_LIST_HELP = """\b
 Examples:
   tidegate user list --core 127.0.0.1:9092
 
-Each user, with the mechanisms that it has a password for; PLAIN goes with either.
+List the users and the SCRAM mechanisms that each has a password for. PLAIN works with either mechanism.
 """
 
 USER_REMOVE_HELP = """\b
 Examples:
   tidegate user remove anna --core 127.0.0.1:9092
 
-Remove a user. The core ends its connections within five seconds. Its ACLs stay: tidegate acl remove NAME --all.
+Remove a user. The core closes the user's connections within five seconds. The user's ACLs are kept: remove them with
+`tidegate acl remove NAME --all`.
 """
 
 ACL_HELP = """\b
@@ -58,8 +60,8 @@ Examples:
   tidegate acl list --core 127.0.0.1:9092
   tidegate acl remove anna --all --core 127.0.0.1:9092
 
-Say what users and certificates may do. ACLs are in force on a closed core (docs/how-to/access-control.md);
-what none allows is refused.
+Manage what users and certificates may do. ACLs are enforced on a closed core, which is one with access rules
+(docs/how-to/access-control.md). There, anything that no ACL allows is refused.
 """
 
 ACL_ADD_HELP = """\b
@@ -67,9 +69,9 @@ Examples:
   tidegate acl add anna --allow read --stream 'plant-*' --group dashboards --core 127.0.0.1:9092
   tidegate acl add bridge-1 --role bridge --core 127.0.0.1:9092
 
-Allow or deny each operation on each stream, group or the cluster. A name that ends in * stands for all that begin so.
-What is denied stays so, whatever is allowed. Operations: read, write, create, delete, alter, describe,
-describe-configs, alter-configs, idempotent-write, all.
+Allow or deny operations on streams, consumer groups or the cluster. A name that ends in * matches every name with that
+prefix. A deny rule overrides any allow rule. The operations are read, write, create, delete, alter, describe,
+describe-configs, alter-configs, idempotent-write and all.
 """
 
 ACL_LIST_HELP = """\b
@@ -77,7 +79,7 @@ Examples:
   tidegate acl list --core 127.0.0.1:9092
   tidegate acl list anna --json --core 127.0.0.1:9092
 
-The ACLs of one name, or all.
+List all ACLs, or those of one user or certificate.
 """
 
 ACL_REMOVE_HELP = """\b
@@ -85,7 +87,7 @@ Examples:
   tidegate acl remove anna --allow read --stream events --core 127.0.0.1:9092
   tidegate acl remove anna --all --core 127.0.0.1:9092
 
-Take back what the same words added, or all ACLs of a name.
+Remove the ACLs that `tidegate acl add` creates with the same options, or with --all every ACL of a name.
 """
 
 _ROLES = {
@@ -108,32 +110,38 @@ _ROLES = {
 }
 
 User = Annotated[str, typer.Argument(help="The user's name.", show_default=False)]
-Who = Annotated[str, typer.Argument(help="A user's or a certificate's name; * is everybody.", show_default=False)]
-Allow = Annotated[list[str] | None, typer.Option(help="What is allowed.", metavar="OPERATION[,...]")]
-Deny = Annotated[list[str] | None, typer.Option(help="What is denied.", metavar="OPERATION[,...]")]
-Streams = Annotated[list[str] | None, typer.Option("--stream", "--topic", help="On this stream.", metavar="NAME")]
-Groups = Annotated[list[str] | None, typer.Option(help="On this consumer group.", metavar="NAME")]
-Cluster = Annotated[bool, typer.Option("--cluster", help="On the cluster.")]
-Role = Annotated[str | None, typer.Option(help="All that such a client needs.", metavar="|".join(_ROLES))]
-Host = Annotated[str, typer.Option(help="From this IP address alone.", metavar="ADDRESS", show_default=False)]
+Who = Annotated[str, typer.Argument(help="The name of a user or certificate; * means everyone.", show_default=False)]
+Allow = Annotated[list[str] | None, typer.Option(help="The operations to allow.", metavar="OPERATION[,...]")]
+Deny = Annotated[list[str] | None, typer.Option(help="The operations to deny.", metavar="OPERATION[,...]")]
+Streams = Annotated[
+    list[str] | None, typer.Option("--stream", "--topic", help="The stream that the rule applies to.", metavar="NAME")
+]
+Groups = Annotated[list[str] | None, typer.Option(help="The consumer group that the rule applies to.", metavar="NAME")]
+Cluster = Annotated[bool, typer.Option("--cluster", help="Apply the rule to the cluster.")]
+Role = Annotated[
+    str | None, typer.Option(help="The full set of ACLs that this kind of client needs.", metavar="|".join(_ROLES))
+]
+Host = Annotated[
+    str, typer.Option(help="Apply the rule only to clients at this IP address.", metavar="ADDRESS", show_default=False)
+]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 
 def make_user_app() -> typer.Typer:
-    """`tidegate user`."""
+    """Build the `tidegate user` command group."""
     app = command_group(USER_HELP)
     app.command("add", help=USER_ADD_HELP, short_help="Add a user, or change a password.")(_add_user)
-    app.command("list", help=USER_LIST_HELP, short_help="Who can log in.")(_list_users)
+    app.command("list", help=USER_LIST_HELP, short_help="List the users.")(_list_users)
     app.command("remove", help=USER_REMOVE_HELP, short_help="Remove a user.")(_remove_user)
     return app
 
 
 def make_acl_app() -> typer.Typer:
-    """`tidegate acl`."""
+    """Build the `tidegate acl` command group."""
     app = command_group(ACL_HELP)
-    app.command("add", help=ACL_ADD_HELP, short_help="Allow or deny something.")(_add_acls)
-    app.command("list", help=ACL_LIST_HELP, short_help="Who may do what.")(_list_acls)
-    app.command("remove", help=ACL_REMOVE_HELP, short_help="Take ACLs back.")(_remove_acls)
+    app.command("add", help=ACL_ADD_HELP, short_help="Allow or deny operations.")(_add_acls)
+    app.command("list", help=ACL_LIST_HELP, short_help="List the ACLs.")(_list_acls)
+    app.command("remove", help=ACL_REMOVE_HELP, short_help="Remove ACLs.")(_remove_acls)
     return app
 
 
@@ -142,8 +150,8 @@ def _add_user(
     name: User,
     *,
     core: Core,
-    password_file: Annotated[Path | None, typer.Option(help="Holds the new password.")] = None,
-    password_stdin: Annotated[bool, typer.Option("--password-stdin", help="A line of stdin holds it.")] = False,
+    password_file: Annotated[Path | None, typer.Option(help="Read the new password from this file.")] = None,
+    password_stdin: Annotated[bool, typer.Option("--password-stdin", help="Read the password from stdin.")] = False,
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
@@ -158,7 +166,7 @@ def _add_user(
         else:
             password = typer.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=True, err=True)
         if not password or not password.isprintable():
-            raise ConfigError("a password is one line of text, and not empty", hint="give --password-file FILE")
+            raise ConfigError("the password must be a single, non-empty line of text", hint="give --password-file FILE")
         ask_core(core, login, lambda admin: set_password(admin, name, password))
         say(f"{printable(name)} can log in")
 
@@ -208,7 +216,7 @@ def _add_acls(
 
 @with_login
 def _list_acls(
-    name: Annotated[str | None, typer.Argument(help="Only those of this name.", show_default=False)] = None,
+    name: Annotated[str | None, typer.Argument(help="List only this name's ACLs.", show_default=False)] = None,
     *,
     core: Core,
     as_json: Json = False,
@@ -232,7 +240,7 @@ def _remove_acls(
     name: Who,
     *,
     core: Core,
-    everything: Annotated[bool, typer.Option("--all", help="All ACLs of this name.")] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Remove every ACL of this name.")] = False,
     allow: Allow = None,
     deny: Deny = None,
     stream: Streams = None,
@@ -251,12 +259,15 @@ def _remove_acls(
             rules = _rules(role, allow, deny, streams=stream, groups=group, cluster=cluster)
             filters = [AclFilter(*acl) for acl in _acls(name, host, rules)]
         elif allow or deny or stream or group or cluster or role or host != "*":
-            raise ConfigError("--all takes back every ACL of the name", hint="leave out --all, or the other options")
+            raise ConfigError(
+                "--all removes every ACL of the name, so it takes no other rule options",
+                hint="leave out --all, or the other options",
+            )
         else:
             filters = [AclFilter(principal=_principal(name))]
         removed = ask_core(core, login, lambda admin: remove_acls(admin, filters))
         if not removed:
-            raise RefusedError(f"{name} has no such ACL", hint=f"tidegate acl list --core {core}")
+            raise RefusedError(f"{name} has no such ACL", hint=f"list the ACLs with: tidegate acl list --core {core}")
         _show(removed)
 
 
@@ -267,7 +278,7 @@ def _principal(name: str) -> str:
 def _rules(
     role: Role, allow: Allow, deny: Deny, *, streams: Streams, groups: Groups, cluster: bool
 ) -> list[tuple[str, ...]]:
-    """Permission, operations, type of resource and pattern, in words."""
+    """Turn the options into rules, as text: permission, operations, resource type and name pattern."""
     if role is not None and role not in _ROLES:
         raise ConfigError(f"--role: {role!r} is not {' or '.join(_ROLES)}")
     said = [("ALLOW", words) for words in allow or ()] + [("DENY", words) for words in deny or ()]
@@ -287,7 +298,7 @@ def _acls(who: str, host: str, rules: Iterable[tuple[str, ...]]) -> list[Acl]:
     for permission, operations, kind, pattern in rules:
         resource = ResourceType[kind]
         if "*" in pattern[:-1]:
-            raise ConfigError(f"{pattern!r}: * can stand at the end of a name only")
+            raise ConfigError(f"{pattern!r}: * is allowed only at the end of a name")
         name = CLUSTER if resource is ResourceType.CLUSTER else pattern.removesuffix("*") or pattern
         matching = PatternType.PREFIXED if pattern == f"{name}*" else PatternType.LITERAL
         possible = {one.name.replace("_", ""): one for one in (*OPERATIONS[resource], Operation.ALL)}
@@ -295,7 +306,7 @@ def _acls(who: str, host: str, rules: Iterable[tuple[str, ...]]) -> list[Acl]:
             operation = possible.get("".join(filter(str.isalpha, word.upper())))
             if operation is None:
                 words = ", ".join(_word(one.name) for one in possible.values())
-                raise ConfigError(f"{word!r} is no operation on a {_word(kind)}", hint=f"there are {words}")
+                raise ConfigError(f"{word!r} is not an operation on a {_word(kind)}", hint=f"use one of: {words}")
             acls.append(Acl(resource, matching, name, _principal(who), host, operation, Permission[permission]))
     return acls
 

@@ -1,4 +1,4 @@
-"""`tidegate cluster backup` and `restore`: typed on each node, since they work on its files."""
+"""Implements `tidegate cluster backup` and `restore`, which are run on each node because they work on its files."""
 
 # ruff: noqa: PLC0415  # `tidegate --help` must not load the core
 from __future__ import annotations
@@ -19,7 +19,8 @@ Examples:
   tidegate cluster backup /mnt/backup/monday
   tidegate cluster backup /mnt/backup/monday --data-dir ./core
 
-Copy this machine's node into FOLDER/node-N, while it runs or not. The nodes need not do it at the same moment.
+Copy the data of this machine's core node into FOLDER/node-N. The node may be running or stopped. Run this on every
+node; the copies need not be made at the same moment.
 """
 
 RESTORE_HELP = """\b
@@ -27,18 +28,21 @@ Examples:
   tidegate cluster restore /mnt/backup/monday --check
   tidegate cluster restore /mnt/backup/monday --node-id 1 --data-dir ./core
 
-Put this machine's node back, and say what a cluster of the copies in FOLDER lacks. Stop the bridges and all nodes
-first. With --check the exit code is 5 if a copy is damaged, or a partition is in none.
+Restore this machine's core node, and report what a cluster restored from FOLDER would be missing. Stop the bridges and
+all nodes first. With --check, the exit code is 5 if a copy is damaged or a partition is missing from every copy.
 """
 
-Folder = Annotated[Path, typer.Argument(help="The backup: a folder for the copies of all nodes.", show_default=False)]
-DataDir = Annotated[Path | None, typer.Option(help="The node's; else from --config.", envvar="TIDEGATE_CORE_DATA_DIR")]
-Config = Annotated[Path, typer.Option(help="The node's settings.", envvar="TIDEGATE_CORE_CONFIG")]
+Folder = Annotated[Path, typer.Argument(help="The backup folder, which holds one copy per node.", show_default=False)]
+DataDir = Annotated[
+    Path | None,
+    typer.Option(help="The node's data directory; by default, the one in --config.", envvar="TIDEGATE_CORE_DATA_DIR"),
+]
+Config = Annotated[Path, typer.Option(help="The node's settings file.", envvar="TIDEGATE_CORE_CONFIG")]
 _CONFIG: Final = Path("/etc/tidegate/core.toml")
 
 
 def back_up(folder: Folder, *, data_dir: DataDir = None, config: Config = _CONFIG, debug: Debug = False) -> None:
-    """Copy a node."""
+    """Back up a node."""
     with failures_reported(debug=debug, prints_data=True), extra_required("cluster backup", "core"):
         from tidegate_core.cluster import backup
 
@@ -50,16 +54,17 @@ def back_up(folder: Folder, *, data_dir: DataDir = None, config: Config = _CONFI
 def restore(
     folder: Folder,
     *,
-    check: Annotated[bool, typer.Option("--check", help="Read all copies, report, and change nothing.")] = False,
-    replace: Annotated[bool, typer.Option("--replace", help="Move data that is there aside.")] = False,
+    check: Annotated[bool, typer.Option("--check", help="Check all copies and change nothing.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Move existing data aside first.")] = False,
     node_id: Annotated[
-        int | None, typer.Option(help="Whose copy; else from --config.", envvar="TIDEGATE_CORE_NODE_ID")
+        int | None,
+        typer.Option(help="The node to restore; by default, the one in --config.", envvar="TIDEGATE_CORE_NODE_ID"),
     ] = None,
     data_dir: DataDir = None,
     config: Config = _CONFIG,
     debug: Debug = False,
 ) -> None:
-    """Put a node back."""
+    """Restore a node."""
     with failures_reported(debug=debug, prints_data=True), extra_required("cluster restore", "core"):
         from tidegate_core.cluster import backup
 
@@ -71,7 +76,9 @@ def restore(
             for copy in copies:
                 backup.check(folder, copy)
             if not is_complete:
-                raise IntegrityError(f"{folder} lacks whole partitions", hint="put the copies of all nodes into it")
+                raise IntegrityError(
+                    f"{folder} lacks whole partitions", hint="put the copies of all nodes into that folder"
+                )
             typer.echo(f"{folder}: every file is as it was written")
             return
         settings = _settings(config) if data_dir is None else {}
@@ -80,7 +87,7 @@ def restore(
         wanted = next((one for one in told if one is not None), None)
         fitting = [copy for copy in copies if wanted is None or str(wanted) == str(copy.node_id)]  # "1" is 1
         if len(fitting) != 1:
-            what = "which node is this?" if fitting else f"there is no copy of node {wanted}:"
+            what = "can't tell which node to restore:" if fitting else f"there is no copy of node {wanted}:"
             raise ConfigError(f"{what} {folder} has {', '.join(copy.name for copy in copies)}", hint="give --node-id")
         backup.restore(folder, fitting[0], directory, replace=replace)
         typer.echo(f"{directory}: node {fitting[0].node_id} is restored; start all nodes, then the bridges")
@@ -91,5 +98,7 @@ def _settings(config: Path) -> Mapping[str, object]:
 
     values = read_toml(config).values if config.exists() else {}
     if not isinstance(values.get("data_dir"), str):
-        raise ConfigError(f"{config} is not there, or names no data_dir", hint="give the core's --config or --data-dir")
+        raise ConfigError(
+            f"{config} does not exist, or does not set data_dir", hint="give the core's --config or --data-dir"
+        )
     return values

@@ -1,4 +1,4 @@
-"""`tidegate node` and `tidegate cluster`: add and empty core nodes, see how they are, restart them in turn."""
+"""Implements `tidegate node` and `tidegate cluster`: adding and draining nodes, health checks, rolling restarts."""
 
 # ruff: noqa: PLC0415  # `tidegate --help` must not load a client
 from __future__ import annotations
@@ -27,17 +27,17 @@ if TYPE_CHECKING:
 WATCH_S: Final = 1.0
 
 ANSWER_S: Final = 10.0
-"""For one question of `health`: a machine that hangs must not hold its own report up."""
+"""The timeout for each request of `health`, so that a hung machine does not delay the report about it."""
 
 GONE_S: Final = 30.0
-"""For a node to stop, after the command that restarts it has ended."""
+"""How long a node may take to stop after the command that restarts it has exited."""
 
 NODE_HELP = """\b
 Examples:
   tidegate node add 4 --core 127.0.0.1:9092
   tidegate node drain 3 --core 127.0.0.1:9092
 
-Move partitions onto a node of the core, or off it, while events go on coming in.
+Move partitions onto a core node or off it. The cluster keeps accepting events meanwhile.
 """
 
 ADD_HELP = """\b
@@ -45,15 +45,15 @@ Examples:
   tidegate node add 4 --core 127.0.0.1:9092 --plan
   tidegate node add 2 --core 127.0.0.1:9092 --replicas 3
 
-Give a node that runs as a part of the cluster its share of the replicas and leaders.
+Move a fair share of the replicas and partition leaders to a node. The node must already be running in the cluster.
 """
 
 DRAIN_HELP = """\b
 Examples:
   tidegate node drain 3 --core 127.0.0.1:9092
 
-Move a node's partitions and its vote to other nodes, and take it off the list; it may run or be dead. If the command
-is interrupted, the moves go on: type it again for the rest.
+Move a node's partitions and its quorum vote to other nodes, then remove it from the cluster. The node may be running or
+dead. If you interrupt the command, the moves that have started continue; run it again to finish.
 """
 
 CLUSTER_HELP = """\b
@@ -61,7 +61,7 @@ Examples:
   tidegate cluster health --core 127.0.0.1:9092 --watch
   tidegate cluster restart --core 127.0.0.1:9092
 
-See whether the core can spare a node, restart its nodes one after the other, back it up and restore it.
+Check the health of the core cluster, restart its nodes one at a time, back it up or restore it.
 """
 
 HEALTH_HELP = """\b
@@ -69,7 +69,7 @@ Examples:
   tidegate cluster health --core 127.0.0.1:9092
   tidegate cluster health --core 127.0.0.1:9092 --watch
 
-Whether all nodes answer, all partitions are led and all replicas are in step; if not, the exit code is 3.
+Check that all nodes answer, all partitions have a leader and all replicas are in sync. If not, the exit code is 3.
 """
 
 RESTART_HELP = """\b
@@ -77,28 +77,31 @@ Examples:
   tidegate cluster restart --core 127.0.0.1:9092
   tidegate cluster restart --core 127.0.0.1:9092 --command 'ssh {host} sudo systemctl restart tidegate-core'
 
-Say which node to restart, wait until it was away and has caught up, then name the next; the controller comes last.
+Do a rolling restart. The command names a node for you to restart (or runs --command), waits until that node has stopped
+and caught up again, and then names the next. The controller is restarted last.
 """
 
-Node = Annotated[int, typer.Argument(help="The node's number.", min=0, show_default=False)]
-Plan = Annotated[bool, typer.Option("--plan", help="Show the moves, and make none.")]
+Node = Annotated[int, typer.Argument(help="The node's id.", min=0, show_default=False)]
+Plan = Annotated[bool, typer.Option("--plan", help="Show the planned moves without making them.")]
 
 
 def make_node_app() -> typer.Typer:
-    """`tidegate node` with its subcommands."""
+    """Build the `tidegate node` command group."""
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=NODE_HELP)
-    app.command("add", help=ADD_HELP, short_help="Give a new node its share.")(add)
-    app.command("drain", help=DRAIN_HELP, short_help="Empty a node, and take it out.")(drain)
+    app.command("add", help=ADD_HELP, short_help="Move a share of the partitions to a new node.")(add)
+    app.command("drain", help=DRAIN_HELP, short_help="Move everything off a node and remove it.")(drain)
     return app
 
 
 def make_cluster_app() -> typer.Typer:
-    """`tidegate cluster` with its subcommands."""
+    """Build the `tidegate cluster` command group."""
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=CLUSTER_HELP)
-    app.command("health", help=HEALTH_HELP, short_help="Whether all is well.")(health)
-    app.command("restart", help=RESTART_HELP, short_help="Restart the nodes in turn.")(restart)
-    app.command("backup", help=backup.BACKUP_HELP, short_help="Copy this node into a backup.")(backup.back_up)
-    app.command("restore", help=backup.RESTORE_HELP, short_help="Put this node back.")(backup.restore)
+    app.command("health", help=HEALTH_HELP, short_help="Check the nodes, partition leaders and replicas.")(health)
+    app.command("restart", help=RESTART_HELP, short_help="Restart the nodes one at a time.")(restart)
+    app.command("backup", help=backup.BACKUP_HELP, short_help="Back up this machine's node.")(backup.back_up)
+    app.command("restore", help=backup.RESTORE_HELP, short_help="Restore this machine's node from a backup.")(
+        backup.restore
+    )
     return app
 
 
@@ -109,12 +112,12 @@ def add(
     core: Core,
     plan: Plan = False,
     replicas: Annotated[
-        int, typer.Option(min=1, help="Partitions with fewer replicas get one more, on this node.")
+        int, typer.Option(min=1, help="Add a replica on this node to partitions with fewer replicas than this.")
     ] = 1,
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Give a node its share."""
+    """Move a share of the partitions to a node."""
 
     async def run(admin: KafkaAdmin) -> None:
         if not _find(await nodes.check_health(admin), node).answers:
@@ -124,7 +127,7 @@ def add(
         _show_plan(placement, moves)
         if not plan:
             await _tell(nodes.move(admin, moves))
-            typer.echo(f"node {node} has its share")
+            typer.echo(f"node {node} now has its share of the partitions")
 
     with failures_reported(debug=debug, prints_data=True), extra_required("node", "admin"):
         from tidegate.kafka_admin import nodes
@@ -134,7 +137,7 @@ def add(
 
 @with_login
 def drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions, debug: Debug = False) -> None:
-    """Empty a node, and take it out."""
+    """Move everything off a node and remove it from the cluster."""
 
     async def run(admin: KafkaAdmin) -> None:
         found = await nodes.check_health(admin)
@@ -142,7 +145,7 @@ def drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions, de
         others = [one.node for one in found.nodes if one.answers and one.node != node]
         for problem in found.problems:
             typer.echo(f"note: {problem}")
-        while True:  # again for streams that were made meanwhile
+        while True:  # repeat for streams that were created in the meantime
             placement = await nodes.read_placement(admin)
             moves = nodes.plan_drain(placement, node, others)
             _show_plan(placement, moves)
@@ -152,7 +155,7 @@ def drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions, de
             if not any(node in replicas for replicas in (await nodes.read_placement(admin)).values()):
                 break
         await _tell(nodes.retire(admin, node))
-        typer.echo(f"node {node} is out of the cluster: stop it for good, or it joins again at its next start")
+        typer.echo(f"node {node} is out of the cluster: stop it permanently, or it will rejoin the next time it starts")
 
     with failures_reported(debug=debug, prints_data=True), extra_required("node", "admin"):
         from tidegate.kafka_admin import nodes
@@ -164,12 +167,12 @@ def drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions, de
 def health(
     *,
     core: Core,
-    watch: Annotated[bool, typer.Option("--watch", help="Go on, and print every change.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Keep running, and print every change.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object for each report.")] = False,
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Whether all is well."""
+    """Check the cluster's health."""
 
     def report(found: Health) -> str:
         return json.dumps(dataclasses.asdict(found)) if as_json else _table(found)
@@ -212,12 +215,15 @@ def restart(
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Restart the nodes in turn."""
+    """Restart the nodes one at a time."""
 
     async def run(admin: KafkaAdmin) -> None:
         found = await nodes.check_health(admin)
         if found.fragile:
-            typer.echo(f"note: {found.fragile} partitions have fewer than three replicas, and pause with their nodes")
+            typer.echo(
+                f"note: {found.fragile} partitions have fewer than three replicas, and are unavailable while their"
+                " nodes restart"
+            )
         for one in sorted(found.nodes, key=lambda one: one.node == found.controller):
             await _tell(nodes.until_healthy(admin))
             address = (await admin.known_cluster()).nodes[one.node]
@@ -228,7 +234,7 @@ def restart(
             finally:
                 gone.cancel()
         await _tell(nodes.until_healthy(admin))
-        typer.echo(f"all {len(found.nodes)} nodes were restarted, and are in step")
+        typer.echo(f"all {len(found.nodes)} nodes were restarted, and are in sync")
 
     with failures_reported(debug=debug, prints_data=True), extra_required("cluster", "admin"):
         from tidegate.kafka_admin import nodes
@@ -238,9 +244,9 @@ def restart(
 
 async def _restart_by(command: str, node: int, address: Address, gone: asyncio.Task[None]) -> None:
     filled = command.replace("{node}", str(node)).replace("{host}", shlex.quote(address.host))
-    hint = "the nodes after it were not touched"
+    hint = "the remaining nodes were not restarted"
     if code := await (await asyncio.create_subprocess_shell(filled)).wait():
-        raise RefusedError(f"`{filled}` ended with exit code {code}", hint=hint)
+        raise RefusedError(f"`{filled}` exited with code {code}", hint=hint)
     try:
         await asyncio.wait_for(gone, GONE_S)
     except TimeoutError:

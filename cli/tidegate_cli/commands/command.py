@@ -1,4 +1,4 @@
-"""`tidegate command`: send commands to devices and edges, and see what came of them."""
+"""Implements `tidegate command`, which sends commands to devices and edges and reports their outcomes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ Examples:
   tidegate command send plant-7 valve-3 '{"open": true}' --core 127.0.0.1:9092
   tidegate command list --open --core 127.0.0.1:9092
 
-Send commands to devices and edges. A command waits until its device is there, and ends as delivered, answered,
-expired or refused.
+Send commands to devices and edges. A command stays queued until its device is connected. Its final outcome is
+delivered, answered, expired or refused.
 """
 
 SEND_HELP = """\b
@@ -34,7 +34,8 @@ Examples:
   tidegate command send '*' - hello --topic ping --core 127.0.0.1:9092
   tidegate command send plant-7 '*' 21.5 --topic heating/setpoint --retain --core 127.0.0.1:9092
 
-Send a command, and print how it ends. Exit codes: 0 delivered or answered, 3 still on its way, 4 expired or refused.
+Send a command and print its outcome. The exit code is 0 if it was delivered or answered, 3 if it is still pending, and
+4 if it expired or was refused.
 """
 
 LIST_HELP = """\b
@@ -42,40 +43,47 @@ Examples:
   tidegate command list --core 127.0.0.1:9092
   tidegate command list --edge plant-7 --json --core 127.0.0.1:9092
 
-The audit trail. A line is: when, id, sender, edge, device, payload, and how far the command is.
+Print the audit trail of commands. Each line has the time, id, sender, edge, device, payload and status.
 """
 
 _SHOWN_BYTES = 60
 
 Channel = Annotated[str, typer.Option(help="Use the stream tidegate.commands.NAME.", metavar="NAME")]
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
 Timeout = Annotated[float, typer.Option(min=1, max=300, help="How long to try to reach the core, in seconds.")]
 
 
 def make_app() -> typer.Typer:
-    """The command with its subcommands."""
+    """Build the `tidegate command` command group."""
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
-    app.command("send", help=SEND_HELP, short_help="Send a command, and wait for its end.")(send)
-    app.command("list", help=LIST_HELP, short_help="Who sent what, and what came of it.")(list_commands)
+    app.command("send", help=SEND_HELP, short_help="Send a command and wait for its outcome.")(send)
+    app.command("list", help=LIST_HELP, short_help="List the commands that were sent, with outcomes.")(list_commands)
     return app
 
 
 @with_login
-def send(  # one for each option
+def send(  # one parameter per option
     *,
-    edges: Annotated[str, typer.Argument(help="Ids of edges, with commas; * for all.", show_default=False)],
+    edges: Annotated[str, typer.Argument(help="Comma-separated edge ids; * for all.", show_default=False)],
     device: Annotated[str, typer.Argument(help="A client id; * for all; - for the edge itself.", show_default=False)],
-    payload: Annotated[str, typer.Argument(help="What the device gets; - reads standard input.", show_default=False)],
+    payload: Annotated[str, typer.Argument(help="The payload to deliver; - reads stdin.", show_default=False)],
     core: Core,
-    expires_s: Annotated[float, typer.Option(help="After so many seconds it is not delivered.")] = EXPIRES_S,
-    once: Annotated[bool, typer.Option("--once", help="In doubt give it up, not deliver it again.")] = False,
-    answer: Annotated[bool, typer.Option("--answer", help="It ends with the device's answer.")] = False,
-    topic: Annotated[str, typer.Option(help="Where the device listens, if not on its command topic.")] = "",
+    expires_s: Annotated[float, typer.Option(help="Do not deliver the command after this many seconds.")] = EXPIRES_S,
+    once: Annotated[
+        bool, typer.Option("--once", help="Deliver at most once: never retry an uncertain delivery.")
+    ] = False,
+    answer: Annotated[
+        bool, typer.Option("--answer", help="Wait for the device's answer, not just the delivery.")
+    ] = False,
+    topic: Annotated[str, typer.Option(help="Publish to this topic instead of the device's command topic.")] = "",
     retain: Annotated[
         bool, typer.Option("--retain", help="Retain it on --topic for devices that connect later; DEVICE is *.")
     ] = False,
-    name: Annotated[str | None, typer.Option("--id", help="With the same id it is the same command.")] = None,
-    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for its end; 0 prints only its id.")] = 30.0,
+    name: Annotated[
+        str | None,
+        typer.Option("--id", help="An idempotency key: sending the same id again does not repeat the command."),
+    ] = None,
+    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the outcome; 0 prints only the id.")] = 30.0,
     channel: Channel = "",
     as_json: Json = False,
     timeout: Timeout = 10.0,
@@ -103,16 +111,16 @@ def send(  # one for each option
         if payload == "-" and len(data := sys.stdin.buffer.read(PAYLOAD_BYTES_MAX + 1)) > PAYLOAD_BYTES_MAX:
             raise ConfigError(f"PAYLOAD has more than {PAYLOAD_BYTES_MAX} bytes")
         if not run_until_stopped(run(_gateway(core, channel, timeout, login), data)):
-            raise UnreachableError("interrupted; the command may be on its way", hint="see `tidegate command list`")
+            raise UnreachableError("interrupted; the command may have been sent", hint="see `tidegate command list`")
 
 
 @with_login
 def list_commands(
     *,
     core: Core,
-    edge: Annotated[str | None, typer.Option(help="Only those to this edge.", show_default=False)] = None,
-    only_open: Annotated[bool, typer.Option("--open", help="Only those that have not ended.")] = False,
-    count: Annotated[int, typer.Option(min=1, help="Look at the last so many commands.")] = 100_000,
+    edge: Annotated[str | None, typer.Option(help="List only the commands to this edge.", show_default=False)] = None,
+    only_open: Annotated[bool, typer.Option("--open", help="List only the commands that are still pending.")] = False,
+    count: Annotated[int, typer.Option(min=1, help="Read only this many of the latest commands.")] = 100_000,
     channel: Channel = "",
     as_json: Json = False,
     timeout: Timeout = 10.0,
@@ -151,7 +159,7 @@ async def _print_ends(gateway: Gateway, sent: Sent, wait_s: float, *, as_json: b
 
 
 async def _why_not_fetched(gateway: Gateway, sent: Sent) -> str:
-    """A sentence about the edge that the timeout's message names, if the command is still in the core for it."""
+    """Explain why the edge that the timeout message names has not fetched the command; empty if it has."""
     edge = min((edge for edge in sent.edges if edge not in sent.last or not sent.last[edge].final), default=None)
     if edge is None or edge in sent.last:
         return ""
@@ -177,7 +185,7 @@ def _line(command: Command, outcomes: list[Outcome]) -> str:
     who = printable(f"{command.id} {command.sender or '-'} {command.edge} {command.device or '-'}")
     payload = printable(command.payload[:_SHOWN_BYTES]) + "..." * (len(command.payload) > _SHOWN_BYTES)
     latest = [outcome for outcome in outcomes if outcome.final] or outcomes
-    return f"{time} {who} {payload} {_in_words(latest[-1]) if latest else 'waits in the core'}"
+    return f"{time} {who} {payload} {_in_words(latest[-1]) if latest else 'queued in the core'}"
 
 
 def _in_words(outcome: Outcome) -> str:

@@ -1,4 +1,4 @@
-"""`tidegate completion`: the script that has a shell complete commands and options."""
+"""Implements `tidegate completion`, which prints a shell script that completes commands and options."""
 
 from __future__ import annotations
 
@@ -14,40 +14,40 @@ Examples:
   tidegate completion zsh > ~/.zfunc/_tidegate
   tidegate completion fish > ~/.config/fish/completions/tidegate.fish
 
-Print the script with which a shell completes commands, parts and options. For this shell alone:
+Print a script with which your shell completes commands, components and options. To use it in the current shell only:
 
 \b
   source <(tidegate completion bash)
 """
 
 _VARIABLE: Final = "_TIDEGATE_COMPLETE"
-"""Set by the script when it asks; typer's name for a program called tidegate."""
+"""The variable that the script sets to ask for completions. Typer derives the name from the program's name."""
 
 _WORDS: Final = ("COMP_WORDS", "_TYPER_COMPLETE_ARGS")
-"""Where the scripts (bash's, and the others') put what was typed so far."""
+"""The variables in which the scripts pass the words typed so far: one for bash, one for the other shells."""
 
 
 class Shell(Enum):
-    """A shell that can complete."""
+    """A supported shell."""
 
     BASH = "bash"
     ZSH = "zsh"
     FISH = "fish"
 
 
-def completion(*, shell: Annotated[Shell, typer.Argument(help="Whose script.", show_default=False)]) -> None:
-    """Print a script for completion in your shell."""
-    # Typer has no public place for it; only this command needs it.
+def completion(*, shell: Annotated[Shell, typer.Argument(help="The shell.", show_default=False)]) -> None:
+    """Print a shell completion script."""
+    # Typer has no public import path for this function, and only this command needs it.
     from typer.completion import get_completion_script  # type: ignore[attr-defined] # noqa: PLC0415
 
     typer.echo(get_completion_script(prog_name="tidegate", complete_var=_VARIABLE, shell=shell.value))
 
 
 def words_to_complete() -> frozenset[str]:
-    """What was typed so far, if a shell asks for completions; empty if this is a plain call."""
+    """Return the words typed so far if a shell is asking for completions, and nothing for an ordinary call."""
     if _VARIABLE not in os.environ:
         return frozenset()
-    # Typer knows the shells only once this was called; without add_completion it does not call it itself.
+    # This call registers the shells with Typer. Without add_completion, Typer does not make it itself.
     from typer.completion import get_completion_inspect_parameters  # noqa: PLC0415 # as above
 
     get_completion_inspect_parameters()

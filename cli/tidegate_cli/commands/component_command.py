@@ -1,7 +1,7 @@
-"""A command whose options are made from a part's settings model: the one that runs the part, and those about settings.
+"""Builds commands whose options come from a component's settings model.
 
-So a setting is described in one place, and may be given as flag, as environment variable and as a key of the
-`--config` file.
+These are the command that runs the component, and `config explain`. Each setting is therefore described in one place,
+and can be given as an option, as an environment variable or as a key in the `--config` file.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import typer
 from pydantic import BaseModel, create_model
 from pydantic.fields import FieldInfo
 
-from tidegate_cli.commands.component_spec import Part
+from tidegate_cli.commands.component_spec import Component
 from tidegate_cli.commands.failures import extra_required, failures_reported, left_out, run_until_stopped
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.logs import LogSettings, configure_logs
@@ -33,63 +33,63 @@ from tidegate_runtime.tls.identity import watch_certificates
 from tidegate_wire.errors import ConfigError
 
 _UNUSABLE: Final = {
-    errno.EROFS: "give a --data-dir on a disk that can be written; if this one could be, dmesg says what happened",
-    errno.EACCES: "give it to the user that runs the part (chown -R), or name another place",
-    errno.ENOTDIR: "a file stands where a directory is needed: name another place",
-    errno.EEXIST: "a file stands where a directory is needed: name another place",
+    errno.EROFS: "give a --data-dir on a writable disk; if this disk should be writable, look for errors in dmesg",
+    errno.EACCES: "give it to the user that runs this component (chown -R), or choose another path",
+    errno.ENOTDIR: "a file is where a directory is needed: choose another path",
+    errno.EEXIST: "a file is where a directory is needed: choose another path",
 }
-"""What to do about errors of the system that are mistakes of a setup, and neither ours nor a disk's."""
+"""Hints for the operating system errors that point to a mistake in the setup, not to a bug or a failing disk."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PartCall:
-    """A part, and what was said about its settings on the command line."""
+class ComponentCall:
+    """A component, with the settings and the settings file that were given on the command line."""
 
-    part: Part
+    component: Component
     model: type[BaseModel]
     flags: Mapping[str, Any]
     file: Path | None
 
     def gather(self) -> GatheredSettings[BaseModel]:
-        """The settings, and all that is wrong with them.
+        """Collect the settings and every mistake in them.
 
         Raises:
             ConfigError: the file can't be read.
         """
         return gather_settings(
-            self.model, part=self.part.name, flags=self.flags, environment=os.environ, file=self.file
+            self.model, component=self.component.name, flags=self.flags, environment=os.environ, file=self.file
         )
 
     def load(self) -> BaseModel:
-        """The settings.
+        """Return the validated settings.
 
         Raises:
-            ConfigError: something is wrong.
+            ConfigError: a setting is missing or invalid.
         """
         loaded = load_settings(
-            self.model, part=self.part.name, flags=self.flags, environment=os.environ, file=self.file
+            self.model, component=self.component.name, flags=self.flags, environment=os.environ, file=self.file
         )
         return loaded.settings
 
 
-def make(part: Part, called: Sequence[str] = ()) -> Callable[..., None]:
-    """The command that runs `part`, with the options that the words `called` need, and its help as docstring.
+def make(component: Component, called: Sequence[str] = ()) -> Callable[..., None]:
+    """Build the command that runs the component, with the options that the arguments in `called` need.
 
     Raises:
-        ConfigError: a package that the part's settings need is not installed.
+        ConfigError: a package that the component's settings need is not installed.
     """
-    return make_function(part, _run, help_text=_help(part), called=called)
+    return make_function(component, _run, help_text=_help(component), called=called)
 
 
-def _run(call: PartCall) -> None:
+def _run(call: ComponentCall) -> None:
     settings = call.load()
     assert isinstance(settings, LogSettings)
     configure_logs(settings)
-    gc.disable()  # loading makes no garbage
-    # The Kafka schemas register themselves with hypothesis where that is installed, as for our own tests.
-    with extra_required(" ".join(call.part.words), call.part.name), left_out("hypothesis"), compiled_on_use():
-        service = importlib.import_module(f"{call.part.package}.service")
-    gc.freeze()  # and what it made stays: no later collection needs to look at it
+    gc.disable()  # importing creates no garbage
+    # The Kafka schemas import hypothesis if it is installed, as it is for the tests, which slows the start.
+    with extra_required(" ".join(call.component.words), call.component.name), left_out("hypothesis"), compiled_on_use():
+        service = importlib.import_module(f"{call.component.package}.service")
+    gc.freeze()  # imported objects live forever, so later collections need not scan them
     gc.enable()
     allow_open_files()
     try:
@@ -102,7 +102,7 @@ def _run(call: PartCall) -> None:
 
 async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseModel) -> None:
     watchers = [asyncio.create_task(feed_watchdog()), asyncio.create_task(watch_certificates())]
-    await asyncio.sleep(0)  # they begin before the part does
+    await asyncio.sleep(0)  # let the watchers start before the component does
     try:
         await run(settings)
     finally:
@@ -110,20 +110,20 @@ async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseMo
             watcher.cancel()
 
 
-def settings_model(part: Part) -> type[BaseModel]:
-    """The model of all of a part's settings, those about logs included.
+def settings_model(component: Component) -> type[BaseModel]:
+    """Return the model of all of a component's settings, including the log settings.
 
     Raises:
         ConfigError: a package that the settings need is not installed.
     """
-    with extra_required(" ".join(part.words), part.name):
-        module = importlib.import_module(f"{part.package}.settings")
-    model: type[BaseModel] = getattr(module, part.settings_name)
-    return create_model(part.settings_name, __base__=(LogSettings, model))
+    with extra_required(" ".join(component.words), component.name):
+        module = importlib.import_module(f"{component.package}.settings")
+    model: type[BaseModel] = getattr(module, component.settings_name)
+    return create_model(component.settings_name, __base__=(LogSettings, model))
 
 
 def make_function(
-    part: Part,
+    component: Component,
     act: Callable[..., None],
     *,
     help_text: str,
@@ -131,32 +131,32 @@ def make_function(
     prints_data: bool = False,
     called: Sequence[str] = (),
 ) -> Callable[..., None]:
-    """A function whose parameters are the part's settings, as typer reads them.
+    """Build a function whose signature Typer reads as one option for each of the component's settings.
 
     Args:
-        part: The part.
-        act: What it does; given a `PartCall`, and the command's own options by name.
+        component: The component.
+        act: The command's action. It receives a `ComponentCall`, and the command's own options by name.
         help_text: Its docstring.
         own: Options of the command itself, by flag; they hide the setting that has the same flag.
         prints_data: A closed stdout is no error.
         called: The words of the one call that it is made for, if they are known.
 
     Raises:
-        ConfigError: a package that the part's settings need is not installed.
+        ConfigError: a package that the component's settings need is not installed.
     """
-    model = settings_model(part)
+    model = settings_model(component)
     own = own or {}
 
     def command(*, context: typer.Context, config: Path | None, debug: bool, **options: Any) -> None:
         with failures_reported(debug=debug, prints_data=prints_data):
             if named := context.invoked_subcommand:
                 if config or any(value is not None for value in options.values()):
-                    raise ConfigError(f"options go behind the command: {context.command_path} {named} OPTIONS")
+                    raise ConfigError(f"options go after the subcommand: {context.command_path} {named} OPTIONS")
                 return
             mine = {parameter.name: options.pop(parameter.name) for parameter in own.values()}
-            file = config or config_file_from_environment(part)
+            file = config or config_file_from_environment(component)
             flags = {name: ",".join(value) if isinstance(value, list) else value for name, value in options.items()}
-            act(PartCall(part=part, model=model, flags=flags, file=file), **mine)
+            act(ComponentCall(component=component, model=model, flags=flags, file=file), **mine)
 
     settings = [_option(name, field) for name, field in model.model_fields.items() if flag_for(name) not in own]
     settings += [_option(former, model.model_fields[name], hidden=True) for former, name in former_names(model).items()]
@@ -172,40 +172,47 @@ def make_function(
         ]
     )
     command.__doc__ = help_text
-    command.__signature__ = signature  # type: ignore[attr-defined] # where inspect, and so typer, looks for it
+    command.__signature__ = signature  # type: ignore[attr-defined] # inspect, and so Typer, reads it here
     command.__annotations__ = {name: parameter.annotation for name, parameter in signature.parameters.items()}
     return command
 
 
 def _needed(options: list[inspect.Parameter], called: Sequence[str]) -> list[inspect.Parameter]:
-    """Those that a call names: the others would take a tenth of a start. All for help, or to suggest the right one."""
+    """Return only the options that the call uses, because building the rest would add a tenth to the start-up time.
+
+    If the call has an unknown option or `--help`, return them all, for the help text or a spelling suggestion.
+    """
     flags = {word.partition("=")[0] for word in called if word.startswith("-")} - {"--config", "--debug"}
     named = [option for option in options if flag_for(option.name) in flags]
     return named if called and len(named) == len(flags) else options
 
 
 def keyword(name: str, annotation: Any, default: Any) -> inspect.Parameter:
-    """An option, as typer finds it in a signature."""
+    """Build a keyword parameter, which Typer turns into an option."""
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
 
 
-def config_file_from_environment(part: Part) -> Path | None:
-    """The file that `TIDEGATE_<PART>_CONFIG` names."""
-    path = os.environ.get(variable_for(part.name, "config"))
+def config_file_from_environment(component: Component) -> Path | None:
+    """Return the file that `TIDEGATE_<COMPONENT>_CONFIG` names, if any."""
+    path = os.environ.get(variable_for(component.name, "config"))
     return Path(path) if path else None
 
 
-def _help(part: Part) -> str:
-    examples = "\n".join(f"  {example}" for example in part.examples)
+def _help(component: Component) -> str:
+    examples = "\n".join(f"  {example}" for example in component.examples)
     return (
-        f"\b\nExamples:\n{examples}\n\n{part.summary}\n\n"
-        f"A setting is taken from its option, else from the environment variable {variable_for(part.name, 'OPTION')},"
-        " else from the --config file (TOML; the same names with underscores), else its default."
+        f"\b\nExamples:\n{examples}\n\n{component.summary}\n\n"
+        f"Each setting comes from the first of these that has it: its option, the environment variable"
+        f" {variable_for(component.name, 'OPTION')}, the --config file (TOML, with underscores in the names), its"
+        " default."
     )
 
 
 def _option(name: str, field: FieldInfo, *, hidden: bool = False) -> inspect.Parameter | None:
-    """A field as typer's option, every value as text for the model to check; None if only a file can hold it."""
+    """Turn a setting into a Typer option; None if it can be set only in a file.
+
+    Values stay text, for the model to validate.
+    """
     shape = shape_of(field)
     if shape.kind is SettingKind.TABLES:
         return None

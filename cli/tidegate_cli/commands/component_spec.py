@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Part:
-    """A part that the command can run: `PACKAGE.settings.SETTINGS_NAME` and `PACKAGE.service.run(settings)`."""
+class Component:
+    """A component that the command can run, given by `PACKAGE.settings.SETTINGS_NAME` and `PACKAGE.service.run`."""
 
     name: str
     package: str

@@ -1,4 +1,7 @@
-"""The commands that run a part: `tidegate core`, `bridge`, `edge`, `sim`, `sink`; none is imported before it runs."""
+"""Lists the components (core, bridge, edge, sim and the sinks) and registers the commands that run them.
+
+A component is imported only when it runs.
+"""
 
 from __future__ import annotations
 
@@ -11,52 +14,52 @@ from typing import Final
 
 import typer
 
-from tidegate_cli.commands.component_spec import Part
+from tidegate_cli.commands.component_spec import Component
 from tidegate_cli.commands.failures import failures_reported
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_wire.errors import ConfigError
 
-PARTS: Final = (
-    Part(
+COMPONENTS: Final = (
+    Component(
         name="core",
         package="tidegate_core",
         settings_name="CoreSettings",
-        summary="Run a core node: partitioned logs that speak the Kafka protocol.",
+        summary="Run a core node: a Kafka-compatible broker for events.",
         examples=(
             "tidegate core --node-id 1 --listen 127.0.0.1:9092 --data-dir /var/lib/tidegate/core",
             "tidegate core --config /etc/tidegate/core.toml --log-level debug",
         ),
     ),
-    Part(
+    Component(
         name="bridge",
         package="tidegate_bridge",
         settings_name="BridgeSettings",
-        summary="Run a bridge: uplinks of edges in, Produce requests to the core out.",
+        summary="Run a bridge: write the edges' events to the core or Kafka.",
         examples=(
             "tidegate bridge --listen 127.0.0.1:1884 --core 127.0.0.1:9092",
             "tidegate bridge --broker mqtt://127.0.0.1:1883 --core 127.0.0.1:9092",
         ),
     ),
-    Part(
+    Component(
         name="edge",
         package="tidegate_edge",
         settings_name="EdgeSettings",
-        summary="Run an edge: MQTT from devices in, onto its own disk, up to the core.",
+        summary="Run an edge: a site's store-and-forward MQTT broker.",
         examples=(
             "tidegate edge --id plant-7 --listen 127.0.0.1:1883 --uplink mqtt://127.0.0.1:1884 --data-dir ./edge",
             "TIDEGATE_EDGE_ID=plant-7 tidegate edge --config /etc/tidegate/edge.toml",
         ),
     ),
-    Part(
+    Component(
         name="sim",
         package="tidegate_sim",
         settings_name="SimSettings",
-        summary="Run simulated devices that keep a ledger of what they published.",
+        summary="Run simulated devices that record what they publish.",
         examples=(
             "tidegate sim --target mqtt://127.0.0.1:1883 --devices 100 --rate 10 --seconds 30 --ledger ledger.jsonl",
         ),
     ),
-    Part(
+    Component(
         name="sink-postgres",
         package="tidegate_sinks.postgres",
         settings_name="PostgresSettings",
@@ -66,7 +69,7 @@ PARTS: Final = (
             "tidegate sink postgres --config /etc/tidegate/sink-postgres.toml --stream events --table readings",
         ),
     ),
-    Part(
+    Component(
         name="sink-parquet",
         package="tidegate_sinks.parquet",
         settings_name="ParquetSettings",
@@ -76,7 +79,7 @@ PARTS: Final = (
             "tidegate sink parquet --core 127.0.0.1:9092 --to s3://sensors/archive --until-end",
         ),
     ),
-    Part(
+    Component(
         name="sink-mqtt",
         package="tidegate_sinks.mqtt",
         settings_name="MqttSettings",
@@ -96,8 +99,8 @@ Run a sink: a service that copies streams from the core into a database, files o
 """
 
 
-class PartName(Enum):
-    """A part, as people name it."""
+class ComponentName(Enum):
+    """A component's name on the command line."""
 
     CORE = "core"
     BRIDGE = "bridge"
@@ -108,13 +111,13 @@ class PartName(Enum):
     SINK_MQTT = "sink-mqtt"
 
 
-def part_named(name: PartName) -> Part:
-    """The part."""
-    return next(part for part in PARTS if part.name == name.value)
+def component_named(name: ComponentName) -> Component:
+    """Return the component with this name."""
+    return next(component for component in COMPONENTS if component.name == name.value)
 
 
 def command_group(words: str | None = None) -> typer.Typer:
-    """An empty group of commands, plain as all of ours; called without one it shows `words`, if it has any."""
+    """Create an empty command group with plain-text help. If `words` is given, a call without a subcommand shows it."""
     return typer.Typer(
         add_completion=False,
         rich_markup_mode=None,
@@ -124,59 +127,67 @@ def command_group(words: str | None = None) -> typer.Typer:
     )
 
 
-def add_runner(app: typer.Typer, part: Part, group: typer.Typer, *, at_once: bool, called: Sequence[str] = ()) -> None:
-    """Register the command that runs a part; `at_once` with its options, and with the commands of `group` below it."""
+def add_runner(
+    app: typer.Typer, component: Component, group: typer.Typer, *, at_once: bool, called: Sequence[str] = ()
+) -> None:
+    """Register the command that runs a component.
+
+    With `at_once`, build its options and the subcommands of `group` now.
+    """
     if at_once and group.registered_commands:
-        with suppress(ConfigError):  # its packages are missing, which the plain command says
-            run = _runner(part)
+        with suppress(ConfigError):  # its packages are missing, which the lazy command below reports
+            run = _runner(component)
             group.callback(invoke_without_command=True, help=run.__doc__, subcommand_metavar="[COMMAND]")(run)
-            app.add_typer(group, name=part.words[-1], short_help=part.summary)
+            app.add_typer(group, name=component.words[-1], short_help=component.summary)
             return
     make = partial(_runner, called=called)
-    *prefix, name = "tidegate", *part.words
-    completed = [part.name] if at_once else []
-    add_part_command(app, part, part.summary, make, prefix=" ".join(prefix), completed=completed, name=name)
+    *prefix, name = "tidegate", *component.words
+    completed = [component.name] if at_once else []
+    add_component_command(
+        app, component, component.summary, make, prefix=" ".join(prefix), completed=completed, name=name
+    )
 
 
-def add_part_command(
+def add_component_command(
     app: typer.Typer,
-    part: Part,
+    component: Component,
     summary: str,
-    make: Callable[[Part], Callable[..., None]],
+    make: Callable[[Component], Callable[..., None]],
     *,
     prefix: str,
     completed: Container[str],
     name: str | None = None,
 ) -> None:
-    """Register a command that takes the settings of a part as its options.
+    """Register a command that takes a component's settings as its options.
 
-    What is registered takes whatever follows its name, and hands it to a second one, made by `make` once the command
-    is chosen; so `tidegate --help` names every part and imports none. Only where a shell wants to know the options of
-    this part are they made at once.
+    The registered command accepts any arguments and passes them to the real command, which `make` builds only when it
+    is called. That is how `tidegate --help` lists every component without importing any. The real command is built
+    immediately only if a shell wants to complete this component's options.
     """
-    name = name or part.name
-    if part.name in completed:
-        with suppress(ConfigError):  # its packages are missing: then its options are not known here
-            app.command(name, short_help=summary)(make(part))
+    name = name or component.name
+    if component.name in completed:
+        with suppress(ConfigError):  # its packages are missing, so its options are unknown
+            app.command(name, short_help=summary)(make(component))
             return
 
     def command(context: typer.Context) -> None:
         with failures_reported(debug="--debug" in context.args):
             chosen = command_group()
-            chosen.command()(make(part))
+            chosen.command()(make(component))
         chosen(args=context.args, prog_name=f"{prefix} {name}")
 
     app.command(
         name,
         help=summary,
+        short_help=summary,
         add_help_option=False,
         context_settings={"allow_extra_args": True, "ignore_unknown_options": True},
     )(command)
 
 
-def _runner(part: Part, called: Sequence[str] = ()) -> Callable[..., None]:
-    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # or it reads the metadata of every installed package
+def _runner(component: Component, called: Sequence[str] = ()) -> Callable[..., None]:
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # otherwise pydantic reads every package's metadata
     with compiled_on_use():
-        from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+        from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
 
-        return component_command.make(part, called)
+        return component_command.make(component, called)

@@ -1,4 +1,4 @@
-"""The commands about settings."""
+"""Implements `tidegate config`, which explains settings, and `tidegate init`, which writes a settings file."""
 
 from __future__ import annotations
 
@@ -12,18 +12,24 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tidegate_cli.commands import desired_config
-from tidegate_cli.commands.component_spec import Part
-from tidegate_cli.commands.components import PARTS, PartName, add_part_command, command_group, part_named
+from tidegate_cli.commands.component_spec import Component
+from tidegate_cli.commands.components import (
+    COMPONENTS,
+    ComponentName,
+    add_component_command,
+    command_group,
+    component_named,
+)
 from tidegate_cli.commands.failures import failures_reported, say
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
 
-# `tidegate config explain`: each setting of a part, its value, and where the value comes from.
+# `tidegate config explain` prints each setting of a component, its value, and where the value comes from.
 
 
 if TYPE_CHECKING:
-    from tidegate_cli.commands.component_command import PartCall
+    from tidegate_cli.commands.component_command import ComponentCall
     from tidegate_cli.configuration.facts import SettingFacts
     from tidegate_cli.configuration.loading import GatheredSettings
 
@@ -33,7 +39,7 @@ Examples:
   tidegate config explain core --json
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --site plant-7
 
-See what the parts would run with, and change the settings of sites from afar.
+Show the settings that a component would run with, or change the settings of sites remotely.
 """
 
 EXPLAIN_HELP = """\b
@@ -42,57 +48,60 @@ Examples:
   tidegate config explain bridge --core 127.0.0.1:9092 --listen 127.0.0.1:1884
   tidegate config explain core --json
 
-Print each setting of a part: its value, where that comes from (option, environment variable, line of the file, or
-default), what it means, and what else it may be. Give the options with which you would run the part.
+Print each setting of a component: its value, where the value comes from (option, environment variable, line of the
+file, or default), its meaning and its allowed values. Give the same options that you would run the component with.
 """
 
 
 def make_app(*, completed: Container[str] = ()) -> typer.Typer:
-    """`tidegate config` and what belongs to it; `completed` are words that a shell wants completed."""
+    """Build the `tidegate config` command group. `completed` holds the words that a shell wants completed."""
     app, explain = command_group(HELP), command_group(EXPLAIN_HELP)
-    for part in PARTS:
-        add_part_command(
+    for component in COMPONENTS:
+        add_component_command(
             explain,
-            part,
-            f"Print each setting of `tidegate {' '.join(part.words)}`, and where it comes from.",
+            component,
+            f"Print each setting of `tidegate {' '.join(component.words)}`, and where it comes from.",
             _explainer,
             prefix="tidegate config explain",
             completed=completed,
         )
-    app.add_typer(explain, name="explain", short_help="Print each setting of a part, and where it comes from.")
-    app.command("diff", help=desired_config.DIFF_HELP, short_help="Compare sites with their wanted settings.")(
+    app.add_typer(explain, name="explain", short_help="Print a component's settings and where each comes from.")
+    app.command("diff", help=desired_config.DIFF_HELP, short_help="Compare sites with their desired configuration.")(
         desired_config.diff
     )
-    app.command("apply", help=desired_config.APPLY_HELP, short_help="Send sites their wanted settings.")(
+    app.command("apply", help=desired_config.APPLY_HELP, short_help="Send sites their desired configuration.")(
         desired_config.apply
     )
     return app
 
 
-def _explainer(part: Part) -> Callable[..., None]:
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+def _explainer(component: Component) -> Callable[..., None]:
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
 
     words = (
-        f"\b\nExamples:\n  tidegate config explain {part.name} --config {part.name}.toml\n"
-        f"  tidegate config explain {part.name} --json\n\n"
-        f"Print each setting of `tidegate {' '.join(part.words)}`: its value, where that comes from, what it"
-        " means, and what else it may be. Exit code 2 if something is wrong with them."
+        f"\b\nExamples:\n  tidegate config explain {component.name} --config {component.name}.toml\n"
+        f"  tidegate config"
+        f" explain {component.name} --json\n\n"
+        f"Print each setting of `tidegate {' '.join(component.words)}`: its value, where"
+        " the value comes from, its meaning and its allowed values. The exit code is 2 if a setting is missing or"
+        " invalid."
     )
     as_json = typer.Option("--json", help="Print one JSON object.")
     own = {"--json": component_command.keyword("print_json", Annotated[bool, as_json], False)}
-    return component_command.make_function(part, _explain, help_text=words, own=own, prints_data=True)
+    return component_command.make_function(component, _explain, help_text=words, own=own, prints_data=True)
 
 
-def _explain(call: PartCall, *, print_json: bool) -> None:
+def _explain(call: ComponentCall, *, print_json: bool) -> None:
     from tidegate_cli.configuration.facts import former_facts, setting_facts  # noqa: PLC0415 # as above
 
-    gathered = with_wanted(call.gather()) if call.part.name == "edge" else call.gather()
-    facts = setting_facts(call.model, gathered, part=call.part.name)
+    gathered = with_wanted(call.gather()) if call.component.name == "edge" else call.gather()
+    facts = setting_facts(call.model, gathered, component=call.component.name)
     if print_json:
         answer = {
-            "part": call.part.name,
+            "part": call.component.name,
             "file": None if call.file is None else str(call.file),
-            "settings": [one.as_dict() for one in facts] + former_facts(call.model, facts, part=call.part.name),
+            "settings": [one.as_dict() for one in facts]
+            + former_facts(call.model, facts, component=call.component.name),
             "mistakes": list(gathered.mistakes),
         }
         typer.echo(hide_password(json.dumps(answer, ensure_ascii=False)))
@@ -103,7 +112,7 @@ def _explain(call: PartCall, *, print_json: bool) -> None:
 
 
 def with_wanted(gathered: GatheredSettings[Any]) -> GatheredSettings[Any]:
-    """An edge's settings as it would run with them: the wanted ones that it keeps take the place of its own."""
+    """Return an edge's effective settings: its stored desired configuration overrides its local settings."""
     from tidegate_cli.configuration.loading import Origin, Provenance  # noqa: PLC0415 # as above
     from tidegate_edge.configuration.desired import TODAYS_NAMES, DesiredConfiguration  # noqa: PLC0415 # as above
 
@@ -131,7 +140,7 @@ def _text(fact: SettingFacts) -> str:
     return "\n".join(lines)
 
 
-# `tidegate init`: a commented configuration file to begin with.
+# `tidegate init` writes a commented settings file to start from.
 
 
 INIT_HELP = """\b
@@ -140,19 +149,23 @@ Examples:
   tidegate init core --output /etc/tidegate/core.toml
   tidegate init bridge --output - | less
 
-Write a TOML file with every setting of a part: what it means, what it may be, its default commented out. What has to be
-given stands there with an example; look through that, then run the part with --config.
+Write a TOML file that lists every setting of a component with its meaning, its allowed values and its default,
+commented out. Required settings are filled in with examples. Review those, then run the component with --config.
 """
 
 
 def init(
     *,
-    part: Annotated[PartName, typer.Argument(help="Whose settings.", show_default=False)],
+    component: Annotated[
+        ComponentName, typer.Argument(help="The component to write settings for.", show_default=False)
+    ],
     output: Annotated[
         str | None,
-        typer.Option(help="Where to; - is stdout.  [default: PART.toml]", metavar="FILE", show_default=False),
+        typer.Option(
+            help="The file to write; - is stdout.  [default: COMPONENT.toml]", metavar="FILE", show_default=False
+        ),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite a file that is there.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Write a commented configuration file."""
@@ -160,14 +173,17 @@ def init(
         from tidegate_cli.commands.component_command import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
         from tidegate_cli.configuration.facts import config_template  # noqa: PLC0415 # as above
 
-        text = config_template(settings_model(part_named(part)), part=part.value)
+        text = config_template(settings_model(component_named(component)), component=component.value)
         if output == "-":
             sys.stdout.write(text)
             sys.stdout.flush()
             return
-        path = Path(output or f"{part.value}.toml")
+        path = Path(output or f"{component.value}.toml")
         _write(path, text, force=force)
-        say(f"{path} written; look through it, then: tidegate {' '.join(part_named(part).words)} --config {path}")
+        say(
+            f"{path} written; review it, then run:"
+            f" tidegate {' '.join(component_named(component).words)} --config {path}"
+        )
 
 
 def _write(path: Path, text: str, *, force: bool) -> None:
@@ -178,7 +194,7 @@ def _write(path: Path, text: str, *, force: bool) -> None:
             file.write(text)
     except FileExistsError as error:
         raise ConfigError(
-            f"--output: {path} is there already", hint="write elsewhere with --output FILE, or over it with --force"
+            f"--output: {path} already exists", hint="choose another file, or overwrite it with --force"
         ) from error
     except OSError as error:
         raise ConfigError(f"--output: {path}: can't be written: {error.strerror}") from error

@@ -1,4 +1,4 @@
-"""`tidegate config diff` and `apply`: the settings that are wanted of sites."""
+"""Implements `tidegate config diff` and `apply`, which compare and roll out the desired configuration of sites."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ Examples:
   tidegate config diff fleet.toml --core 127.0.0.1:9092
   tidegate config diff fleet.toml --core 127.0.0.1:9092 --site plant-7 --json
 
-Print what sites run with (-) where the file wants something else (+), and why a site refused. The file has the tables
-[all], [groups.NAME] and [sites.NAME], with settings of edges and devices.
+Print each setting where a site's reported configuration (-) differs from the desired configuration in the file (+), and
+the reason if a site refused a change. The file has the tables [all], [groups.NAME] and [sites.NAME], with settings for
+edges and devices.
 """
 
 APPLY_HELP = """\b
@@ -38,25 +39,26 @@ Examples:
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --group cellular
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --all
 
-Send sites what the file wants of them. An edge tries new settings, and goes back by itself unless its uplink holds.
-Exit code 4 if a site refused or went back, else 3 if one has not answered yet: its settings wait for 30 days.
+Send sites the desired configuration in the file. An edge runs new settings on trial, and rolls them back by itself
+unless its uplink stays connected. The exit code is 4 if a site refused or rolled back. Otherwise it is 3 if a site has
+not answered yet; that site's settings stay queued for 30 days.
 """
 
 _WAY_BACK_S: Final = 120.0
-"""Waited beyond a trial, for an edge that went back to connect and say so."""
+"""Extra time to wait after a trial, so that an edge that rolled back can reconnect and report it."""
 
-File = Annotated[Path, typer.Argument(help="The wanted settings (TOML).", show_default=False)]
-Sites = Annotated[list[str] | None, typer.Option(help="This site; may be repeated.", metavar="NAME")]
-Groups = Annotated[list[str] | None, typer.Option(help="This group of the file; may be repeated.", metavar="NAME")]
-Everyone = Annotated[bool, typer.Option("--all", help="Every site that has reported, or that the file names.")]
-Channel = Annotated[
-    str, typer.Option(help="The channel of commands that the edges take settings from.", metavar="NAME")
+File = Annotated[Path, typer.Argument(help="The desired configuration (TOML).", show_default=False)]
+Sites = Annotated[list[str] | None, typer.Option(help="Select this site; may be repeated.", metavar="NAME")]
+Groups = Annotated[
+    list[str] | None, typer.Option(help="Select this group from the file; may be repeated.", metavar="NAME")
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object a site.")]
+Everyone = Annotated[bool, typer.Option("--all", help="Select every site that has reported or is in the file.")]
+Channel = Annotated[str, typer.Option(help="The command channel on which the edges accept settings.", metavar="NAME")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object per site.")]
 
 
 @with_login
-def diff(  # its options
+def diff(  # one parameter per option
     file: File,
     *,
     core: Core,
@@ -68,7 +70,7 @@ def diff(  # its options
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Print what differs."""
+    """Print the differences between the reported and the desired configuration."""
 
     async def compare() -> Counter[str]:
         chosen = _chosen(site, group, everyone=everyone or not (site or group))
@@ -83,22 +85,26 @@ def diff(  # its options
 
 
 @with_login
-def apply(  # its options
+def apply(  # one parameter per option
     file: File,
     *,
     core: Core,
     site: Sites = None,
     group: Groups = None,
     everyone: Everyone = False,
-    hold_s: Annotated[float, typer.Option(help="An edge keeps them once its uplink has held so long.")] = HOLD_S,
-    trial_s: Annotated[float, typer.Option(help="It goes back if that has not happened after so long.")] = TRIAL_S,
+    hold_s: Annotated[
+        float, typer.Option(help="Keep new settings once the uplink has been up this many seconds.")
+    ] = HOLD_S,
+    trial_s: Annotated[
+        float, typer.Option(help="Roll back if that has not happened within this many seconds.")
+    ] = TRIAL_S,
     wait: Annotated[bool, typer.Option(help="Wait for the answers of the sites that are online.")] = True,
     channel: Channel = "",
     as_json: AsJson = False,
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Send what differs."""
+    """Send the desired configuration to the sites that differ from it."""
     states: Counter[str] = Counter()
 
     def tell(standing: Standing) -> None:
@@ -108,23 +114,23 @@ def apply(  # its options
     async def send() -> Counter[str]:
         chosen = _chosen(site, group, everyone=everyone)
         async with _rollout(file, chosen, core, login, channel, hold_s=hold_s, trial_s=trial_s) as (rollout, version):
-            say(f"an edge whose settings change tries them for {hold_s:g} to {trial_s:g} s, also if you stop waiting")
+            say(f"an edge runs changed settings on trial for {hold_s:g} to {trial_s:g} s, even if you stop waiting")
             await rollout.apply(version, trial_s + _WAY_BACK_S if wait else 0, tell)
         return states
 
     with failures_reported(debug=debug):
         _sum_up(send())
         if states["refused"]:
-            raise RefusedError("not every site took its settings; those that refused go on as before")
+            raise RefusedError("not every site accepted its settings; those that refused keep their previous settings")
         if wait and states["on its way"]:
             raise UnreachableError(
-                "not every site has answered yet", hint=f"later: tidegate config diff {file} --core {core}"
+                "not every site has answered yet", hint=f"check later with: tidegate config diff {file} --core {core}"
             )
 
 
 def _chosen(sites: list[str] | None, groups: list[str] | None, *, everyone: bool) -> tuple[list[str], list[str]]:
     if everyone == bool(sites or groups):
-        raise ConfigError("say which sites: either --all, or --site NAME and --group NAME")
+        raise ConfigError("select the sites with either --all, or --site NAME and --group NAME")
     return sites or [], groups or []
 
 
@@ -132,7 +138,7 @@ def _chosen(sites: list[str] | None, groups: list[str] | None, *, everyone: bool
 async def _rollout(
     file: Path, chosen: tuple[list[str], list[str]], core: str, login: LoginOptions, channel: str, **trial: float
 ) -> AsyncIterator[tuple[Rollout, int]]:
-    """With the version that the next documents get."""
+    """Yield the planned rollout, and the version number for the next configuration documents."""
     with extra_required("config", "sdk,edge"):
         from tidegate import Consumer, Gateway  # noqa: PLC0415 # `tidegate --help` needs none of these
         from tidegate_cli.configuration import fleet, loading, rollout  # noqa: PLC0415 # as above
@@ -165,7 +171,7 @@ def _print(standing: Standing, *, as_json: bool) -> None:
     for line in standing.changes:
         typer.echo(styled(f"  {printable(line)}", sys.stdout, color="green" if line[0] == "+" else "red"))
     if (devices := standing.devices) is not None:
-        groups = {"applied by": devices.applied, "no word from": devices.silent}
+        groups = {"applied by": devices.applied, "no answer from": devices.silent}
         lines = [f"{what} {', '.join(names)}" for what, names in groups.items() if names]
         for line in (*lines, *(f"refused by {name}: {reason}" for name, reason in devices.refused.items())):
             typer.echo(f"  {printable(line)}")

@@ -1,4 +1,4 @@
-"""`tidegate doctor`: what would go wrong here, and what to do about it."""
+"""Implements `tidegate doctor`, which runs the checks and prints each finding with its remedy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate_cli.commands.components import PartName, part_named
+from tidegate_cli.commands.components import ComponentName, component_named
 from tidegate_cli.commands.failures import extra_required, failures_reported, say
 from tidegate_cli.commands.terminal import is_live, printable, styled
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
@@ -33,17 +33,19 @@ Examples:
   tidegate doctor sink-postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors
   tidegate doctor --core 127.0.0.1:9092 --json
 
-Look for what would go wrong here, and say what to do: versions, settings, the data directory and whether its disk
-writes what it says it wrote, the clock, ports, limits, and whether a real MQTT CONNECT and real Kafka requests are
-answered. With a part, its settings say what to look at; without one, the options do. A part without any
-option is the one of /etc/tidegate.
+Find problems before they cause an outage, and print how to fix each one. The checks cover versions, settings, the data
+directory and whether its disk really syncs, the clock, ports and resource limits. They also send a real MQTT CONNECT
+and real Kafka requests.
+
+If you name a component, its settings determine what is checked. Otherwise the options do. A component without any
+option means the one that is installed in /etc/tidegate.
 
 \b
-Exit code, that of the first check that failed:
-  0  all is well, or only warnings
-  2  settings or versions are wrong
-  3  something that is needed does not answer
-  4  the other side refuses, or this machine does (a port that is taken, a disk that is full)
+The exit code is that of the first check that failed:
+  0  no check failed; there may be warnings
+  2  a setting or a version is wrong
+  3  a required service does not answer
+  4  a service refused, or this machine has a problem (port in use, disk full)
 """
 
 _COLORS: Final = {"ok": "green", "warning": "yellow", "failed": "red", "skipped": "blue"}
@@ -53,21 +55,24 @@ _COLORS: Final = {"ok": "green", "warning": "yellow", "failed": "red", "skipped"
 def doctor(
     *,
     context: typer.Context,
-    part: Annotated[PartName | None, typer.Argument(help="The part that would run here.", show_default=False)] = None,
-    config: Annotated[Path | None, typer.Option(help="The part's TOML file.", show_default=False)] = None,
+    component: Annotated[
+        ComponentName | None, typer.Argument(help="The component to check.", show_default=False)
+    ] = None,
+    config: Annotated[Path | None, typer.Option(help="The component's settings file.", show_default=False)] = None,
     core: Annotated[
         str | None,
         typer.Option(help="Addresses of the core, HOST:PORT[,...].", metavar="HOST:PORT", show_default=False),
     ] = None,
     uplink: Annotated[
-        str | None, typer.Option(help="A bridge or broker.", metavar="mqtt://HOST:PORT", show_default=False)
+        str | None,
+        typer.Option(help="The bridge or broker to connect to.", metavar="mqtt://HOST:PORT", show_default=False),
     ] = None,
     listen: Annotated[
-        str | None, typer.Option(help="Where to listen.", metavar="HOST:PORT", show_default=False)
+        str | None, typer.Option(help="The address to listen on.", metavar="HOST:PORT", show_default=False)
     ] = None,
-    data_dir: Annotated[Path | None, typer.Option(help="Where data would be.", show_default=False)] = None,
+    data_dir: Annotated[Path | None, typer.Option(help="The data directory.", show_default=False)] = None,
     edge_id: Annotated[str | None, typer.Option("--id", help="The edge's id.", show_default=False)] = None,
-    node_id: Annotated[int | None, typer.Option(help="The node's number.", show_default=False)] = None,
+    node_id: Annotated[int | None, typer.Option(help="The core node's id.", show_default=False)] = None,
     dsn: Annotated[str | None, typer.Option(help="The PostgreSQL sink's database.", show_default=False)] = None,
     table: Annotated[str | None, typer.Option(help="The PostgreSQL sink's table.", show_default=False)] = None,
     to: Annotated[str | None, typer.Option(help="The Parquet sink's folder or URL.", show_default=False)] = None,
@@ -76,9 +81,9 @@ def doctor(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
-    """Look for what would go wrong here, and say what to do."""
+    """Check the machine, settings and connections, and print how to fix each problem."""
     with failures_reported(debug=debug, prints_data=True):
-        if part is not None:  # TIDEGATE_TLS_* and the like say who the operator is; a part does not read them
+        if component is not None:  # TIDEGATE_TLS_* and the like identify the operator; components ignore them
             sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
             login = LoginOptions({name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"})
         given = {
@@ -96,21 +101,26 @@ def doctor(
         }
         options = {name: value for name, value in given.items() if value is not None}
         raise typer.Exit(
-            examine(part, config if config or part is None else _file_of(part, options), options, as_json=as_json)
+            examine(
+                component,
+                config if config or component is None else _file_of(component, options),
+                options,
+                as_json=as_json,
+            )
         )
 
 
-def _file_of(part: PartName, options: dict[str, str]) -> Path | None:
-    """Who names nothing but the part means the one that is installed here."""
-    from tidegate_cli.commands.component_command import config_file_from_environment  # noqa: PLC0415 # `--help` needs no part
+def _file_of(component: ComponentName, options: dict[str, str]) -> Path | None:
+    """Return the component's settings file: the one in the environment, or without options the installed one."""
+    from tidegate_cli.commands.component_command import config_file_from_environment  # noqa: PLC0415 # `--help` needs no component
 
-    installed = Path(os.environ.get("TIDEGATE_ROOT", "/"), f"etc/tidegate/{part.value}.toml")
+    installed = Path(os.environ.get("TIDEGATE_ROOT", "/"), f"etc/tidegate/{component.value}.toml")
     is_meant = not options and os.access(installed, os.F_OK)
-    return config_file_from_environment(part_named(part)) or (installed if is_meant else None)
+    return config_file_from_environment(component_named(component)) or (installed if is_meant else None)
 
 
 def examine(
-    part: PartName | None,
+    component: ComponentName | None,
     config: Path | None,
     options: dict[str, str],
     *,
@@ -125,18 +135,18 @@ def examine(
     from tidegate_cli.doctor.checks import Check, checks, make_plan  # noqa: PLC0415 # `--help` must not load the checks
     from tidegate_cli.doctor.findings import Verdict  # noqa: PLC0415 # as above
 
-    about_settings, settings = _settings(part, config, options)
+    about_settings, settings = _settings(component, config, options)
     findings = list(about_settings)
     for finding in about_settings:
         _show(finding, as_json=as_json)
     destination: list[Check] = []
-    if part is not None and part_named(part).is_sink:
+    if component is not None and component_named(component).is_sink:
         settings.pop("broker", None)  # the sink's own check logs in there, with the broker's certificate settings
         if all(finding.verdict is Verdict.OK for finding in about_settings):
             destination = [
-                Check(doing="connecting to the destination", run=partial(_destination, part, config, options))
+                Check(doing="connecting to the destination", run=partial(_destination, component, config, options))
             ]
-    plan = make_plan(None if part is None else part.value, settings, config)
+    plan = make_plan(None if component is None else component.value, settings, config)
     for check in chain(checks(plan, asks_running=asks_running), destination):
         with _doing(check.doing):
             found = check.run()
@@ -152,51 +162,56 @@ def examine(
     return exit_code
 
 
-def _destination(name: PartName, file: Path | None, options: dict[str, str]) -> list[Finding]:
+def _destination(name: ComponentName, file: Path | None, options: dict[str, str]) -> list[Finding]:
     """Check the destination of a sink whose settings are valid."""
-    from tidegate_cli.commands.component_command import PartCall, settings_model  # noqa: PLC0415 # `--help` needs no part
+    from tidegate_cli.commands.component_command import ComponentCall, settings_model  # noqa: PLC0415 # `--help` needs no component
     from tidegate_cli.doctor.sink import judge_destination  # noqa: PLC0415 # as above
 
-    part = part_named(name)
-    model = settings_model(part)
+    component = component_named(name)
+    model = settings_model(component)
     flags = {setting: value for setting, value in options.items() if setting in model.model_fields}
-    with extra_required(" ".join(part.words), part.name):
-        service = importlib.import_module(f"{part.package}.service")
-    return judge_destination(service.make_target(PartCall(part=part, model=model, flags=flags, file=file).load()))
+    with extra_required(" ".join(component.words), component.name):
+        service = importlib.import_module(f"{component.package}.service")
+    return judge_destination(
+        service.make_target(ComponentCall(component=component, model=model, flags=flags, file=file).load())
+    )
 
 
 def _settings(
-    part: PartName | None, file: Path | None, options: dict[str, str]
+    component: ComponentName | None, file: Path | None, options: dict[str, str]
 ) -> tuple[Sequence[Finding], dict[str, Any]]:
-    """What there is to say about the settings, and the settings, as plain values."""
-    if part is None:
+    """Return the findings about the settings, and the settings as plain values."""
+    if component is None:
         if file is not None:
-            raise ConfigError("--config: whose settings are these?", hint=f"tidegate doctor edge --config {file}")
+            raise ConfigError(
+                "--config needs the name of the component that the file is for",
+                hint=f"tidegate doctor edge --config {file}",
+            )
         if 0 < sum(name.startswith("tls_") for name in options) < 3:
             raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
         return [], dict(options)
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the part: `--help` needs neither
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
     from tidegate_cli.commands.config import with_wanted  # noqa: PLC0415 # as above
     from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # as above
     from tidegate_cli.configuration.loading import gather_settings  # noqa: PLC0415 # as above
     from tidegate_cli.doctor.findings import EXIT_SETTINGS, failed, ok, skipped  # noqa: PLC0415 # as above
 
-    chosen = part_named(part)
+    chosen = component_named(component)
     try:
         model = component_command.settings_model(chosen)
         mine = {name: value for name, value in options.items() if name in model.model_fields}
-        gathered = gather_settings(model, part=chosen.name, flags=mine, environment=os.environ, file=file)
+        gathered = gather_settings(model, component=chosen.name, flags=mine, environment=os.environ, file=file)
     except ConfigError as error:
         return [failed("settings", str(error), error.hint, EXIT_SETTINGS)], dict(options)
     if chosen.name == "edge":
         gathered = with_wanted(gathered)
-    values = {fact.name: fact.value for fact in setting_facts(model, gathered, part=chosen.name)} | {
+    values = {fact.name: fact.value for fact in setting_facts(model, gathered, component=chosen.name)} | {
         name: value for name, value in options.items() if name not in mine
     }
     how = f"tidegate config explain {chosen.name}" + (f" --config {file}" if file else "")
     if not gathered.mistakes:
         where = f"{file}" if file else "options, environment and defaults"
-        return [ok("settings", f"{where}: {len(model.model_fields)} settings, all well")], values
+        return [ok("settings", f"{where}: {len(model.model_fields)} settings, all valid")], values
     missing_alone = all(" is missing: " in mistake for mistake in gathered.mistakes)
     if file is None and missing_alone:
         names = ", ".join(mistake.split()[1] for mistake in gathered.mistakes)
@@ -215,7 +230,7 @@ def _show(finding: Finding, *, as_json: bool) -> None:
 
 @contextmanager
 def _doing(what: str) -> Iterator[None]:
-    """Say what is waited for, on a terminal, and take it back."""
+    """On a terminal, show what is being checked, and erase the line afterwards."""
     if not is_live(sys.stderr):
         yield
         return

@@ -1,4 +1,4 @@
-"""`tidegate edge import`: converts a mosquitto configuration into an edge's settings."""
+"""Implements `tidegate edge import`, which converts a mosquitto configuration into an edge's settings."""
 
 # ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load the edge
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""How a command runs and ends: signals, exit codes, one line of what happened and one of what to do.
+"""Runs a command until a signal stops it, and turns its errors into an `error:` line, a `hint:` line and an exit code.
 
-0 ok   1 our own bug   2 usage   3 unreachable   4 refused   5 integrity failure   130 interrupted
+The exit codes are 0 success, 1 bug, 2 usage, 3 unreachable, 4 refused, 5 integrity failure and 130 interrupted.
 """
 
 from __future__ import annotations
@@ -21,23 +21,25 @@ import typer
 from tidegate_wire.errors import ConfigError, TidegateError
 
 EXIT_INTERRUPTED: Final = 130
-"""What a shell reports for a program that Ctrl-C ended."""
+"""The exit code that shells report for a program stopped by Ctrl-C."""
 
 
 USAGE_ERROR: Final[type[Any]] = next(kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "UsageError")
-"""What typer raises for words that are no call of a command; it has no public name for it."""
+"""The exception that Typer raises for invalid arguments. Typer has no public name for it."""
 
 Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 
 
 def say(line: str) -> None:
-    """One line of talk, on stderr; stdout belongs to data."""
+    """Print a message on stderr. Stdout is reserved for data."""
     typer.echo(line, err=True)
 
 
 def write_data_whole() -> None:
-    """Where PYTHONUNBUFFERED is set, as in many containers, Python drops the rest of a write that a signal interrupts:
-    Ctrl-Z on a full pipe would cost lines. A buffer that is emptied at each line writes as soon, and all of it.
+    """Make sure that a signal can't truncate a write to stdout.
+
+    If PYTHONUNBUFFERED is set, as in many containers, Python drops the rest of a write that a signal interrupts, so
+    Ctrl-Z on a full pipe would lose lines. A line-buffered stream writes just as promptly, and writes everything.
     """
     stdout = sys.__stdout__
     if stdout is not None and stdout is sys.stdout and isinstance(stdout.buffer, io.RawIOBase):
@@ -47,16 +49,16 @@ def write_data_whole() -> None:
 
 @contextmanager
 def failures_reported(*, debug: bool, prints_data: bool = False) -> Iterator[None]:
-    """Turn the errors that people may see into their lines and exit code; our own bugs keep their traceback.
+    """Print expected errors as messages and exit with their code. Bugs keep their traceback.
 
-    With `prints_data`, a closed stdout is no error: whoever read our output has seen enough.
+    With `prints_data`, a closed stdout is not an error: the reader, such as `head`, has seen enough.
     """
     try:
         yield
     except KeyboardInterrupt:
         _silence_stdout()
         raise typer.Exit(EXIT_INTERRUPTED) from None
-    except OSError as error:  # the disk, mostly; what was wrong is in its words, not in our code
+    except OSError as error:  # usually a disk problem, which the message explains better than a traceback
         _silence_stdout()
         if prints_data and isinstance(error, BrokenPipeError):
             raise typer.Exit(0) from None
@@ -78,9 +80,9 @@ def failures_reported(*, debug: bool, prints_data: bool = False) -> Iterator[Non
 
 
 def report_usage(error: Any) -> int:
-    """Say what was wrong with the words of a call, with an example that works, and return the exit code.
+    """Print a usage error with a working example, and return the exit code.
 
-    A command that does nothing by itself shows its help instead.
+    A command group that was called without a subcommand shows its help instead.
     """
     context = error.ctx
     if context is None or type(error).__name__ == "NoArgsIsHelpError":
@@ -89,13 +91,13 @@ def report_usage(error: Any) -> int:
     message = " ".join(error.format_message().replace("Value error, ", "").split()).removesuffix(".")
     say(f"error: {message[:1].lower()}{message[1:]}")
     lines = (line.strip() for line in (context.command.help or "").splitlines())
-    example = next((f"`{line}`, for example; " for line in lines if line.startswith("tidegate ")), "")
+    example = next((f"for example `{line}`; " for line in lines if line.startswith("tidegate ")), "")
     say(f"hint: {example}`{context.command_path} --help` says more")
     return int(error.exit_code)
 
 
 def _first_failure(error: BaseException) -> TidegateError | None:
-    """The first error for people in what a task group raised; None if it holds a bug of ours as well."""
+    """Return the first expected error in an exception group, or None if the group also contains a bug."""
     if isinstance(error, BaseExceptionGroup):
         failures = [_first_failure(member) for member in error.exceptions]
         return None if None in failures else failures[0]
@@ -103,16 +105,18 @@ def _first_failure(error: BaseException) -> TidegateError | None:
 
 
 def _silence_stdout() -> None:
-    """What is still buffered can't be written either, and must not raise again when Python exits."""
+    """Point stdout at /dev/null, so that flushing buffered output does not raise again when Python exits."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-# Telling people which extra to install where an import fails.
+# Missing optional dependencies.
 
 
 @contextmanager
 def extra_required(command: str, extra: str) -> Iterator[None]:
-    """Around an import: another project's package that is missing is said in one line; ours missing is a bug.
+    """Wrap an import, and name the extra to install if a third-party package is missing.
+
+    A missing Tidegate package is a bug, and keeps its traceback.
 
     Raises:
         ConfigError: a package of the extra is not installed.
@@ -128,15 +132,15 @@ def extra_required(command: str, extra: str) -> Iterator[None]:
         ) from error
 
 
-# Imports without the optional packages that libraries load wherever they find them: half of a part's start.
+# Some libraries import optional packages whenever they are installed, which doubles a component's start-up time.
 
 
 @contextmanager
 def left_out(*packages: str) -> Iterator[None]:
-    """What is imported in here finds `packages` not installed, unless they are loaded already."""
+    """Make `packages` look uninstalled to imports inside the block, unless they are already loaded."""
     absent = [package for package in packages if package not in sys.modules]
     for package in absent:
-        sys.modules[package] = None  # type: ignore[assignment] # how the import system is told that there is none
+        sys.modules[package] = None  # type: ignore[assignment] # None makes the import fail
     try:
         yield
     finally:
@@ -148,10 +152,10 @@ T = TypeVar("T")
 
 
 def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
-    """Run `job` to its end; SIGTERM and Ctrl-C cancel it, so that it shuts down cleanly.
+    """Run `job` until it finishes. SIGTERM and Ctrl-C cancel it, so that it shuts down cleanly.
 
-    A second Ctrl-C ends the process at once; a second SIGTERM changes nothing, as init systems and impatient scripts
-    may send several.
+    A second Ctrl-C kills the process immediately. A second SIGTERM is ignored, because init systems and scripts may
+    send several.
 
     Returns:
         What `job` returned; None where a signal ended it.

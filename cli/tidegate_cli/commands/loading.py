@@ -1,8 +1,8 @@
-"""Has the methods of dataclasses compiled when they are first used, and not when a part is imported.
+"""Speeds up start-up by compiling the methods of dataclasses on first use instead of at import.
 
-Python 3.11 and 3.12 compile each method by itself, six for a frozen class, and keep no bytecode of them: a quarter of
-an edge's start, for methods of which few are ever called. Both do it in `dataclasses._create_fn`. Later versions have
-no such function, compile a class's methods together, and are left as they are.
+Python 3.11 and 3.12 compile each generated method separately (six for a frozen class) in `dataclasses._create_fn`, and
+cache no bytecode for them. That takes a quarter of an edge's start-up time, although few of the methods are ever
+called. Later versions compile a class's methods together and have no such function, so they are left alone.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 
 @contextmanager
 def compiled_on_use() -> Iterator[None]:
-    """Dataclasses that are defined in here get the very methods that they always do, only later."""
+    """Defer compiling the methods of the dataclasses defined inside the block. The methods themselves are unchanged."""
     names = vars(dataclasses)
     create = names.get("_create_fn")
     if not isinstance(create, FunctionType):
@@ -31,7 +31,7 @@ def compiled_on_use() -> Iterator[None]:
 
 
 class _Method:
-    """Stands in a class until it is looked up, and then puts the method in its own place."""
+    """A placeholder that compiles the real method when it is first looked up, and replaces itself with it."""
 
     def __init__(self, create: Callable[..., FunctionType], name: str, /, *source: Any, **scope: Any) -> None:
         self.__name__ = name
@@ -47,7 +47,7 @@ class _Method:
         return function.__get__(instance, owner)
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        """`__repr__` is not looked up, but called by its guard against recursion."""
+        """Support `__repr__`, which its recursion guard calls directly, without an attribute lookup."""
         return self._compiled()(*arguments, **keywords)
 
     def _compiled(self) -> FunctionType:

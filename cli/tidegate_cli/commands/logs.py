@@ -1,4 +1,7 @@
-"""Logs go to stderr: for people on a terminal, one JSON object a line everywhere else. They never hold payloads."""
+"""Configures logging to stderr: readable lines on a terminal, one JSON object per line elsewhere.
+
+Logs never contain payloads.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from pydantic import BaseModel, Field
 
 from tidegate_cli.commands.failures import left_out
 
-with left_out("rich"):  # for tracebacks with the values of variables, which no log of ours shows
+with left_out("rich"):  # rich would show local variables in tracebacks, which logs must not contain
     import structlog
     from structlog.typing import EventDict, ExcInfo, Processor, WrappedLogger
 
@@ -21,10 +24,10 @@ LogFormat = Literal["auto", "console", "json"]
 
 
 class LogSettings(BaseModel):
-    """The settings about logs that every part has."""
+    """The log settings that every component has."""
 
-    log_level: LogLevel = Field("info", description="The least important log line to write.")
-    log_format: LogFormat = Field("auto", description="auto writes for people on a terminal, and JSON elsewhere.")
+    log_level: LogLevel = Field("info", description="The lowest level that is logged.")
+    log_format: LogFormat = Field("auto", description="auto means console on a terminal, and json elsewhere.")
 
 
 def configure_logs(settings: LogSettings) -> None:
@@ -64,13 +67,15 @@ def configure_logs(settings: LogSettings) -> None:
 
 
 def _make_printable(_logger: WrappedLogger, _method: str, fields: EventDict) -> EventDict:
-    """Escape what a terminal would obey: names and reasons come from peers."""
+    """Escape terminal control characters, because names and reasons come from peers."""
     return {key: _printable(value) if isinstance(value, str) else value for key, value in fields.items()}
 
 
 def _write_traceback(out: TextIO, error: ExcInfo) -> None:
-    """Lines of code only. The renderer's own would show the values of local variables, payloads among them, as soon as
-    the package rich is installed."""
+    """Write a plain traceback.
+
+    If the package rich is installed, structlog's own formatter shows local variables, which may include payloads.
+    """
     for line in "".join(traceback.format_exception(*error)).splitlines():
         out.write(f"\n{_printable(line)}")
 

@@ -1,6 +1,9 @@
-"""What is typed on a part's own machine: `install`, `uninstall`, an edge's `join`, `backup` and `restore`."""
+"""Implements the commands that are run on a component's own machine.
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must load no part
+These are `install` and `uninstall`, the edge's `join`, `backup` and `restore`, and `monitoring`.
+"""
+
+# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
 from __future__ import annotations
 
 import os
@@ -10,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.components import PARTS, PartName
+from tidegate_cli.commands.components import COMPONENTS, ComponentName
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
 from tidegate_wire.errors import ConfigError
 
@@ -19,18 +22,18 @@ if TYPE_CHECKING:
 
 INSTALL_HELP = """\b
 Examples:
-  sudo tidegate {part} install
-  sudo tidegate {part} install --set metrics_listen=0.0.0.0:9100
+  sudo tidegate {component} install
+  sudo tidegate {component} install --set metrics_listen=0.0.0.0:9100
 
-Make it a service of systemd that starts at every boot, with the settings in /etc/tidegate/{part}.toml, and start it.
-After an upgrade of the package, the same command brings the unit up to date and restarts it. Data stays as it is.
+Install and start a systemd service that runs at every boot, with the settings in /etc/tidegate/{component}.toml.
+After you upgrade the package, run this command again to update the unit and restart the service. Data is not changed.
 """
 
 UNINSTALL_HELP = """\b
 Examples:
-  sudo tidegate {part} uninstall
+  sudo tidegate {component} uninstall
 
-Stop the service and remove its unit. Settings and data stay.
+Stop the service and remove its systemd unit. Settings and data are kept.
 """
 
 JOIN_HELP = """\b
@@ -38,8 +41,9 @@ Examples:
   sudo tidegate edge join TOKEN
   sudo tidegate edge join TOKEN --set listen=0.0.0.0:1883
 
-Become the site that `tidegate site add` made the token for: make a key, have a bridge sign it, write the settings, run
-`doctor`, install and start the service, and send a first event. After a failure the same line may be typed again.
+Enrol this machine as the site that `tidegate site add` created the token for. The command generates a key, has a bridge
+sign its certificate, writes the settings, runs `doctor`, installs and starts the service, and sends a first event. If
+it fails, you can run it again with the same token.
 """
 
 BACKUP_HELP = """\b
@@ -47,14 +51,14 @@ Examples:
   sudo tidegate edge backup /mnt/usb/plant-7.db
   tidegate edge backup plant-7.db --data-dir ./edge
 
-Copy the event log into one file, while the edge runs or not.
+Copy the edge's event log into one file. The edge may be running or stopped.
 """
 
 RESTORE_HELP = """\b
 Examples:
   sudo tidegate edge restore /mnt/usb/plant-7.db
 
-Make a backup the event log of an edge that is stopped.
+Restore the edge's event log from a backup. Stop the edge first.
 """
 
 MONITORING_HELP = """\b
@@ -66,18 +70,21 @@ Write the alert rules and a scrape configuration for Prometheus, and the dashboa
 
 _SYSTEM: Final = Path("/")
 _METRICS_LISTEN: Final = "127.0.0.1:9466"
-"""Of an edge that joins: there `doctor` asks it how it does."""
+"""The default `metrics_listen` of an edge that joins. `doctor` reads the edge's status there."""
 
-Root = Annotated[Path, typer.Option(help="Below which etc/ and var/ are.", envvar="TIDEGATE_ROOT")]
+Root = Annotated[Path, typer.Option(help="The directory that contains etc/ and var/.", envvar="TIDEGATE_ROOT")]
 Values = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="A setting; may be repeated.")]
-File = Annotated[Path, typer.Argument(help="The backup.", show_default=False)]
-DataDir = Annotated[Path | None, typer.Option(help="The edge's; else from --config.", envvar="TIDEGATE_EDGE_DATA_DIR")]
-Config = Annotated[Path, typer.Option(help="The edge's settings.", envvar="TIDEGATE_EDGE_CONFIG")]
+File = Annotated[Path, typer.Argument(help="The backup file.", show_default=False)]
+DataDir = Annotated[
+    Path | None,
+    typer.Option(help="The edge's data directory; by default, the one in --config.", envvar="TIDEGATE_EDGE_DATA_DIR"),
+]
+Config = Annotated[Path, typer.Option(help="The edge's settings file.", envvar="TIDEGATE_EDGE_CONFIG")]
 _CONFIG: Final = Path("/etc/tidegate/edge.toml")
 
 
 def install(context: typer.Context, *, values: Values = None, root: Root = _SYSTEM, debug: Debug = False) -> None:
-    """Make a part a service."""
+    """Install a component as a service."""
     with failures_reported(debug=debug):
         installation = _installation(context, root)
         installation.install(installation.settings_with(_parsed(values), {}))
@@ -85,22 +92,22 @@ def install(context: typer.Context, *, values: Values = None, root: Root = _SYST
 
 
 def uninstall(context: typer.Context, *, root: Root = _SYSTEM, debug: Debug = False) -> None:
-    """Remove a part's service."""
+    """Remove a component's service."""
     with failures_reported(debug=debug):
         installation = _installation(context, root)
         installation.uninstall()
-        say(f"{installation.unit.stem} is removed; {installation.config} and {installation.state} stay")
+        say(f"{installation.unit.stem} is removed; {installation.config} and {installation.state} are kept")
 
 
 def join(
     context: typer.Context,
-    token: Annotated[str, typer.Argument(help="Of `tidegate site add`.", show_default=False)],
+    token: Annotated[str, typer.Argument(help="The token from `tidegate site add`.", show_default=False)],
     *,
     values: Values = None,
     root: Root = _SYSTEM,
     debug: Debug = False,
 ) -> None:
-    """Become a site."""
+    """Enrol this machine as a site."""
     with failures_reported(debug=debug), extra_required("edge join", "edge"):
         from tidegate_cli.commands.doctor import examine
         from tidegate_cli.doctor.running import send_first_event
@@ -113,7 +120,7 @@ def join(
         enrol(token, files)
         installation.install(text)
         say(f"{own['id']} has joined; its settings are in {installation.config}")
-        if exit_code := examine(PartName.EDGE, installation.config, {}, asks_running=False):
+        if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
             say("hint: fix what failed, then run the same command again")
             raise typer.Exit(exit_code)
         if _start(installation):
@@ -121,7 +128,7 @@ def join(
 
 
 def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG, debug: Debug = False) -> None:
-    """Copy an event log."""
+    """Back up the event log."""
     with failures_reported(debug=debug), extra_required("edge backup", "edge"):
         from tidegate_edge.event_log.backup import back_up
 
@@ -132,13 +139,15 @@ def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG, de
 def restore(
     file: File,
     *,
-    replace: Annotated[bool, typer.Option("--replace", help="Move an event log that is there aside.")] = False,
-    resend: Annotated[bool, typer.Option("--resend", help="Send its backlog even if it was delivered.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Move an existing event log aside first.")] = False,
+    resend: Annotated[
+        bool, typer.Option("--resend", help="Send the backup's backlog even if it was already delivered.")
+    ] = False,
     data_dir: DataDir = None,
     config: Config = _CONFIG,
     debug: Debug = False,
 ) -> None:
-    """Put a backup back."""
+    """Restore the event log from a backup."""
     with failures_reported(debug=debug), extra_required("edge restore", "edge"):
         from tidegate_edge.event_log.backup import restore
 
@@ -148,9 +157,9 @@ def restore(
 
 
 def monitoring(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Where to.", show_default=False)],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The directory to write to.", show_default=False)],
     *,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite files that are there.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
     debug: Debug = False,
 ) -> None:
     """Write alert rules and the dashboard."""
@@ -167,17 +176,17 @@ def _installation(context: typer.Context, root: Path) -> Installation:
     if root == _SYSTEM and os.geteuid() != 0:
         raise ConfigError("only root may change the services of this machine", hint=f"sudo {context.command_path} ...")
     assert context.parent is not None
-    part = next(part for part in PARTS if part.words[-1] == context.parent.info_name)
-    return Installation(part.name, settings_model(part), root.absolute())
+    component = next(component for component in COMPONENTS if component.words[-1] == context.parent.info_name)
+    return Installation(component.name, settings_model(component), root.absolute())
 
 
 def _start(installation: Installation) -> bool:
     if installation.has_systemd:
         installation.start()
-        say(f"{installation.unit.stem} runs, and starts at every boot")
+        say(f"{installation.unit.stem} is running, and starts at every boot")
     else:
         command = shlex.join(["tidegate", *installation.words, "--config", str(installation.config)])
-        say(f"no systemd runs here; start it with: {command}")
+        say(f"systemd is not running here; start it with: {command}")
     return installation.has_systemd
 
 
@@ -197,5 +206,7 @@ def _data_dir(config: Path) -> Path:
 
     named = read_toml(config).values.get("data_dir") if config.exists() else None
     if not isinstance(named, str):
-        raise ConfigError(f"{config} is not there, or names no data_dir", hint="give the edge's --config or --data-dir")
+        raise ConfigError(
+            f"{config} does not exist, or does not set data_dir", hint="give the edge's --config or --data-dir"
+        )
     return Path(named)

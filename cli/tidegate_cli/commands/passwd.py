@@ -1,4 +1,4 @@
-"""`tidegate passwd`: accounts of devices, for those without mosquitto's tools."""
+"""Implements `tidegate passwd`, which sets device passwords without needing mosquitto's tools."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ Examples:
   tidegate passwd ./passwords boiler
   tidegate passwd /etc/tidegate/passwords boiler --password-stdin
 
-Set the password of a device's account, a new one or one that is there, in the file that an edge has as password_file.
-The edge takes it up within seconds. The file is mosquitto's: its own mosquitto_passwd does the same. To delete an
-account, delete its line.
+Add a device account, or change its password, in the file that an edge uses as its password_file. The edge reloads the
+file within seconds. The file has mosquitto's format, so mosquitto_passwd works too. To delete an account, delete its
+line.
 """
 
 
 def passwd(
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="The password file; it is made if need be.", show_default=False)
+        Path, typer.Argument(metavar="FILE", help="The password file; created if it is missing.", show_default=False)
     ],
     username: Annotated[str, typer.Argument(metavar="USER", help="The device's user name.", show_default=False)],
     *,
     password_stdin: Annotated[
-        bool, typer.Option("--password-stdin", help="Read the password from a line of stdin, and ask nobody.")
+        bool, typer.Option("--password-stdin", help="Read the password from stdin instead of prompting.")
     ] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
@@ -45,7 +45,9 @@ def passwd(
         else:
             password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
         if not password:
-            raise ConfigError("an empty password lets everybody in", hint="--password-stdin reads the first line")
+            raise ConfigError(
+                "an empty password lets everybody in", hint="the password is empty, which would let anyone in"
+            )
         text = read_text(file) if file.exists() else ""
         kept = password_file.PasswordHash.of(password.encode(), os.urandom(password_file.SALT_BYTES))
         changed = password_file.with_password(text, username, kept)

@@ -1,4 +1,4 @@
-"""`tidegate pki`: an authority of one's own, and certificates for everything that connects."""
+"""Implements `tidegate pki`, which creates a certificate authority (CA) and issues TLS certificates."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ Examples:
   tidegate pki issue plant-7 --dir ./pki --role edge
   tidegate pki show ./pki/plant-7.crt
 
-Make an authority, and certificates of it for parts, devices and readers, for TLS.
+Create a certificate authority (CA), and issue TLS certificates for components, devices and consumers.
 """
 
 INIT_HELP = """\b
 Examples:
   tidegate pki init ./pki
 
-Make an authority: authority.crt, which goes to every machine, and authority.key, which stays here and is guarded:
-whoever has it can pass for anyone. It is valid for ten years.
+Create a certificate authority (CA) that is valid for ten years. Copy authority.crt to every machine. Keep authority.key
+here and keep it secret: whoever has it can impersonate anyone.
 """
 
 ISSUE_HELP = """\b
@@ -39,9 +39,11 @@ Examples:
   tidegate pki issue plant-7 --dir ./pki --role edge
   tidegate pki issue plant-7 --dir ./pki --renew
 
-Write NAME.crt and NAME.key beside the authority, and print the settings that use them. An edge's name is its id.
-On the core, a node and an admin may do everything, a bridge what bridges need, and anybody else what ACLs allow.
-An edge's opens neither another edge nor a core without access rules. Those of nodes and bridges renew themselves.
+Write NAME.crt and NAME.key into the CA's folder, and print the settings that use them. For an edge, NAME is its id.
+
+On the core, the roles node and admin may do everything, the role bridge may do what bridges need, and any other
+certificate may do what ACLs allow. A certificate with the role edge gives no access to another edge, or to a core
+without access rules. Nodes and bridges renew their certificates automatically.
 """
 
 SHOW_HELP = """\b
@@ -49,52 +51,50 @@ Examples:
   tidegate pki show ./pki/plant-7.crt
   tidegate pki show /etc/tidegate/tls/core-1.crt --json
 
-Print whose a certificate is, by whom, and until when.
+Print a certificate's name, role, hosts, issuer and validity period.
 """
 
 DAYS: Final = 365
 
 
 def make_app() -> typer.Typer:
-    """The command with its subcommands."""
+    """Build the `tidegate pki` command group."""
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
-    app.command("init", help=INIT_HELP, short_help="Make an authority.")(init)
-    app.command("issue", help=ISSUE_HELP, short_help="Make a certificate.")(issue)
-    app.command("show", help=SHOW_HELP, short_help="Print what a certificate says.")(show)
+    app.command("init", help=INIT_HELP, short_help="Create a certificate authority (CA).")(init)
+    app.command("issue", help=ISSUE_HELP, short_help="Issue a certificate.")(issue)
+    app.command("show", help=SHOW_HELP, short_help="Print a certificate's details.")(show)
     return app
 
 
 def init(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Where the authority will be.", show_default=False)],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The folder for the CA.", show_default=False)],
     *,
     debug: Debug = False,
 ) -> None:
-    """Make an authority."""
+    """Create a certificate authority."""
     with failures_reported(debug=debug), extra_required("pki", "pki"):
         from tidegate_cli.pki import make_authority  # noqa: PLC0415 # `tidegate --help` must not load cryptography
 
         certificate = make_authority(directory)
-        say(f"{certificate} goes to every machine; authority.key beside it stays here")
+        say(f"copy {certificate} to every machine; keep authority.key, in the same folder, here and secret")
 
 
 def issue(
-    name: Annotated[str, typer.Argument(help="Whose it is; an edge's id.", show_default=False)],
+    name: Annotated[str, typer.Argument(help="The certificate's name; for an edge, its id.", show_default=False)],
     *,
-    directory: Annotated[
-        Path, typer.Option("--dir", metavar="DIR", help="Where the authority is.", show_default=False)
-    ],
+    directory: Annotated[Path, typer.Option("--dir", metavar="DIR", help="The CA's folder.", show_default=False)],
     host: Annotated[
         list[str] | None,
-        typer.Option(help="A DNS name or address under which others connect to it; may be repeated."),
+        typer.Option(help="A DNS name or IP address that clients connect to; may be repeated."),
     ] = None,
-    role: Annotated[str | None, typer.Option(metavar="node|bridge|admin|edge", help="What it is to the core.")] = None,
-    days: Annotated[int, typer.Option(min=1, help="For how long it is valid.")] = DAYS,
+    role: Annotated[str | None, typer.Option(metavar="node|bridge|admin|edge", help="Its role on the core.")] = None,
+    days: Annotated[int, typer.Option(min=1, help="How many days it is valid for.")] = DAYS,
     renew: Annotated[
-        bool, typer.Option("--renew", help="Write over the certificate that is there, for the same hosts and role.")
+        bool, typer.Option("--renew", help="Replace the existing certificate, keeping its hosts and role.")
     ] = False,
     debug: Debug = False,
 ) -> None:
-    """Make a certificate."""
+    """Issue a certificate."""
     with failures_reported(debug=debug), extra_required("pki", "pki"):
         from tidegate_cli.pki import AUTHORITY, has_node, issue  # noqa: PLC0415 # as in `init`
 
@@ -107,8 +107,11 @@ def issue(
         for setting, file in settings.items():
             typer.echo(f"{setting} = {json.dumps(str(file.absolute()), ensure_ascii=False)}")
         if role is None and not has_node(directory):
-            say(f"warning: no node here has --role node, so unless superusers is set, {name} may do all on the core")
-            say("hint: for an edge, type it again with --renew --role edge; see docs/how-to/access-control.md")
+            say(
+                f"warning: this CA has issued no certificate with --role node, so unless superusers is set, {name} has"
+                " full access to the core"
+            )
+            say("hint: for an edge, run this again with --renew --role edge; see docs/how-to/access-control.md")
 
 
 def show(
@@ -117,7 +120,7 @@ def show(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object for each certificate.")] = False,
     debug: Debug = False,
 ) -> None:
-    """Print what a certificate says."""
+    """Print a certificate's details."""
     with failures_reported(debug=debug, prints_data=True), extra_required("pki", "pki"):
         from tidegate_cli.pki import read_certificates  # noqa: PLC0415 # as in `init`
 
@@ -139,14 +142,14 @@ def _as_dict(facts: CertificateFacts) -> dict[str, object]:
 
 def _report(facts: CertificateFacts) -> str:
     now = datetime.now(UTC)
-    left = f"{(facts.ends - now).days} days left" if facts.ends > now else "out of date"
+    left = f"{(facts.ends - now).days} days left" if facts.ends > now else "expired"
     if facts.starts > now:
         left = "not valid yet"
-    what = " (an authority)" if facts.is_authority else f" ({printable(facts.role)})" if facts.role else ""
+    what = " (a CA)" if facts.is_authority else f" ({printable(facts.role)})" if facts.role else ""
     return "\n".join(
         [
             f"name    {printable(facts.name)}{what}",
-            f"hosts   {printable(', '.join(facts.hosts) or 'none: it connects, and nobody connects to it')}",
+            f"hosts   {printable(', '.join(facts.hosts) or 'none (a client certificate)')}",
             f"issuer  {printable(facts.issuer)}",
             f"valid   {facts.starts:%Y-%m-%d %H:%M} to {facts.ends:%Y-%m-%d %H:%M} UTC, {left}",
         ]

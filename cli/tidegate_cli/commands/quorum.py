@@ -1,4 +1,4 @@
-"""`tidegate quorum`: who votes on the core's metadata, and another in the place of one that is gone."""
+"""Implements `tidegate quorum`, which shows and changes the voters of the core's metadata quorum."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ Examples:
   tidegate quorum add 4 --core 127.0.0.1:9092
   tidegate quorum remove 1 --core 127.0.0.1:9092
 
-See and change which nodes of the core vote on its metadata. A majority of them has to be there; any node can become
-one, while the cluster runs.
+Show or change which core nodes vote in the metadata quorum. A majority of the voters must be running. Any node can
+become a voter while the cluster is running.
 """
 
 DESCRIBE_HELP = """\b
@@ -32,35 +32,35 @@ Examples:
   tidegate quorum describe --core 127.0.0.1:9092
   tidegate quorum describe --core 127.0.0.1:9092,127.0.0.1:9093 --json
 
-Who votes on the metadata, who leads, how many records each node lacks, and which does not answer.
+Show the voters and their leader, how many metadata records each node lags behind, and which nodes do not answer.
 """
 
 ADD_HELP = """\b
 Examples:
   tidegate quorum add 4 --core 127.0.0.1:9092
 
-Let a node vote that runs as a part of the cluster. The command waits until the node has all of the metadata.
+Make a node a voter. The node must already be running in the cluster. The command waits until it has all the metadata.
 """
 
 REMOVE_HELP = """\b
 Examples:
   tidegate quorum remove 1 --core 127.0.0.1:9092
 
-Let a node vote no more, whether it runs or is gone for good. Its partitions stay where they are. The core refuses
-(exit code 4) where too few voters would be left to go on.
+Remove a node from the voters, whether it is running or permanently gone. Its partitions are not moved. The core refuses
+(exit code 4) if too few voters would remain to keep the quorum.
 """
 
-Node = Annotated[int, typer.Argument(help="The node's number.", min=0, show_default=False)]
+Node = Annotated[int, typer.Argument(help="The node's id.", min=0, show_default=False)]
 Timeout = Annotated[float, typer.Option(min=3, help="How long to wait for the core, in seconds.")]
-Json = Annotated[bool, typer.Option("--json", help="Print who votes as one JSON object.")]
+Json = Annotated[bool, typer.Option("--json", help="Print the quorum as one JSON object.")]
 
 
 def make_app() -> typer.Typer:
-    """The command with its subcommands."""
+    """Build the `tidegate quorum` command group."""
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
-    app.command("describe", help=DESCRIBE_HELP, short_help="Who votes, and who could.")(describe)
-    app.command("add", help=ADD_HELP, short_help="Let a node vote.")(add)
-    app.command("remove", help=REMOVE_HELP, short_help="Let a node vote no more.")(remove)
+    app.command("describe", help=DESCRIBE_HELP, short_help="Show the voters and the other nodes.")(describe)
+    app.command("add", help=ADD_HELP, short_help="Make a node a voter.")(add)
+    app.command("remove", help=REMOVE_HELP, short_help="Remove a node from the voters.")(remove)
     return app
 
 
@@ -73,7 +73,7 @@ def describe(
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Who votes on the metadata."""
+    """Show the metadata quorum."""
     with failures_reported(debug=debug, prints_data=True):
         _run(core, timeout, login, None, as_json=as_json)
 
@@ -88,7 +88,7 @@ def add(
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Let a node vote."""
+    """Make a node a voter."""
     with failures_reported(debug=debug, prints_data=True), extra_required("quorum", "admin"):
         from tidegate.kafka_admin.voters import add_voter  # noqa: PLC0415 # `tidegate --help` must not load a client
 
@@ -105,7 +105,7 @@ def remove(
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Let a node vote no more."""
+    """Remove a node from the voters."""
     with failures_reported(debug=debug, prints_data=True), extra_required("quorum", "admin"):
         from tidegate.kafka_admin.voters import remove_voter  # noqa: PLC0415 # as in `add`
 

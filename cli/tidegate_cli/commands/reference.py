@@ -1,8 +1,7 @@
-"""The reference pages, made from what they are about: `make docs`.
+"""Generates the reference pages from the code, for `make docs`.
 
-configuration.md    every setting of every part, from the settings models
-cli.md              a line for every command
-metrics.md          its tables of the parts' metrics
+`configuration.md` comes from the settings models, `cli.md` from the commands' summaries, and the tables of `metrics.md`
+from each component's metrics.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ import typer.main
 
 from tidegate_cli.commands import make_app
 from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.component_spec import Part
-from tidegate_cli.commands.components import PARTS
+from tidegate_cli.commands.component_spec import Component
+from tidegate_cli.commands.components import COMPONENTS
 from tidegate_cli.configuration.facts import SettingFacts, setting_facts
 from tidegate_cli.configuration.shapes import nested_model
 from tidegate_runtime.observability.metric import Metric
@@ -30,22 +29,26 @@ _CONFIGURATION = """\
 
 <!-- Made by `make docs` from the settings models; do not edit. -->
 
-Every part takes its settings from four places; the first that has a value wins:
+This page lists every setting of every component. A component takes each setting from the first of these that has it:
 
-1. the option on the command line, `--linger-ms 20`;
-2. the environment variable, `TIDEGATE_EDGE_LINGER_MS=20` (an empty one counts as unset);
-3. the TOML file that `--config` or `TIDEGATE_EDGE_CONFIG` names, `linger_ms = 20`; one file a part;
+1. a command-line option, such as `--linger-ms 20`;
+2. an environment variable, such as `TIDEGATE_EDGE_LINGER_MS=20` (an empty variable counts as unset);
+3. the component's TOML file, given by `--config` or `TIDEGATE_EDGE_CONFIG`, such as `linger_ms = 20`;
 4. the default.
 
-At an edge, [wanted settings](../how-to/desired-configuration.md) win over all four.
+On an edge, the [desired configuration](../how-to/desired-configuration.md) overrides all four.
 
-Outside the file a list is comma-separated text, or its option several times. Names end in their unit, then `_min` or
-`_max`; a name that a setting had in an earlier version still works.
+In an option or a variable, separate the items of a list with commas. You can also repeat the option. A setting's name
+ends in its unit, followed by `_min` or `_max` if it is a limit. A setting that was renamed still accepts its old name.
 
-`tidegate init PART` writes a file with every setting commented out,
-`tidegate config explain PART` shows each value and where it comes from, `tidegate doctor PART` looks whether they will
-do on this machine. A wrong value, an unknown key or a missing one ends the part at once with exit code 2 and one line
-for each mistake, with the file's line.
+Three commands help with settings:
+
+- `tidegate init COMPONENT` writes a file that lists every setting.
+- `tidegate config explain COMPONENT` shows each value and where it comes from.
+- `tidegate doctor COMPONENT` checks that the settings will work on this machine.
+
+If a value is invalid, a key is unknown or a required setting is missing, the component exits immediately with code 2.
+It prints one line for each mistake, with the line number in the file.
 """
 
 _COMMANDS = """\
@@ -53,21 +56,22 @@ _COMMANDS = """\
 
 <!-- Made by `make docs` from the commands' help; do not edit. -->
 
-`tidegate COMMAND --help` has examples and every option; those of the parts are [their settings](configuration.md).
+This page lists every `tidegate` command. Run `tidegate COMMAND --help` for its examples and options. The options of a
+component, such as `tidegate edge`, are [its settings](configuration.md).
 
-Data goes to stdout, talk and progress to stderr. Progress is drawn on a terminal, and is a plain line every few seconds
-elsewhere; colours only where a terminal shows them and `NO_COLOR` is not set. `--json` prints what is read as JSON,
-`--debug` the traceback of an error. `tidegate completion bash|zsh|fish` prints the script for completion.
+Data goes to stdout. Messages and progress go to stderr. Progress is a bar on a terminal, and a plain line every few
+seconds elsewhere. Colour is used only on a terminal, and only if `NO_COLOR` is not set. Use `--json` to print data as
+JSON, and `--debug` to see the traceback of an error.
 
-| exit code | means |
+| exit code | meaning |
 |---|---|
-| 0 | ok; `doctor`: all is well, or only warnings |
-| 1 | a bug of ours, or output that could not be written |
-| 2 | usage: a wrong option or setting, a missing package |
-| 3 | what is needed does not answer |
-| 4 | it answers, and refuses; `doctor`: or this machine does |
-| 5 | data is lost, doubled, out of order or damaged |
-| 130 | interrupted |
+| 0 | Success. For `doctor`: no check failed, although there may be warnings. |
+| 1 | A bug in Tidegate, or output that could not be written. |
+| 2 | An option or setting is invalid, or a package is missing. |
+| 3 | A service that the command needs does not answer. |
+| 4 | The service refused the request. For `doctor`, also a problem on this machine, such as a port in use. |
+| 5 | Data is lost, duplicated, out of order or damaged. |
+| 130 | The command was interrupted. |
 """
 
 _SHORTER = (
@@ -76,29 +80,29 @@ _SHORTER = (
     (" of at most ", " ≤"),
     (r"^(an?|one of) |, each text$", ""),
 )
-"""From the words of an error message to those of a table."""
+"""Patterns that shorten the description of allowed values from an error message to a table cell."""
 
 
 def configuration_page() -> str:
-    """docs/reference/configuration.md."""
-    return "\n".join([_CONFIGURATION, *(_part_section(part) for part in PARTS)])
+    """Return the text of docs/reference/configuration.md."""
+    return "\n".join([_CONFIGURATION, *(_component_section(component) for component in COMPONENTS)])
 
 
-def _part_section(part: Part) -> str:
-    model = settings_model(part)
-    lines = [f"## tidegate {' '.join(part.words)}", "", part.summary, "", *_table_head()]
+def _component_section(component: Component) -> str:
+    model = settings_model(component)
+    lines = [f"## tidegate {' '.join(component.words)}", "", component.summary, "", *_table_head()]
     tables = []
-    for fact in setting_facts(model, None, part=part.name):
+    for fact in setting_facts(model, None, component=component.name):
         lines.append(_row(fact))
         inner = nested_model(model.model_fields[fact.name])
         if inner is not None:
-            tables += ["", f"Each `[[{fact.name}]]` of `tidegate {part.name}`:", "", *_table_head()]
-            tables += [_row(one) for one in setting_facts(inner, None, part=part.name)]
+            tables += ["", f"Each `[[{fact.name}]]` of `tidegate {component.name}`:", "", *_table_head()]
+            tables += [_row(one) for one in setting_facts(inner, None, component=component.name)]
     return "\n".join([*lines, *tables]) + "\n"
 
 
 def _table_head() -> list[str]:
-    return ["| setting | default | may be | |", "|---|---|---|---|"]
+    return ["| setting | default | allowed values | description |", "|---|---|---|---|"]
 
 
 def _row(fact: SettingFacts) -> str:
@@ -112,16 +116,18 @@ def _row(fact: SettingFacts) -> str:
 
 
 def commands_page() -> str:
-    """docs/reference/cli.md."""
+    """Return the text of docs/reference/cli.md."""
     rows = [
         f"| `{' '.join(words)}` | {command.get_short_help_str(200)} |" for words, command in commands() if words[1:]
     ]
-    return "\n".join([_COMMANDS, "| command | does |", "|---|---|", *rows, ""])
+    return "\n".join([_COMMANDS, "| command | description |", "|---|---|", *rows, ""])
 
 
 def commands() -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Each command, with the words that call it."""
-    yield from _with_inner(typer.main.get_command(make_app(completed={part.name for part in PARTS})), ("tidegate",))
+    """Yield each command with the words that call it."""
+    yield from _with_inner(
+        typer.main.get_command(make_app(completed={component.name for component in COMPONENTS})), ("tidegate",)
+    )
 
 
 def _with_inner(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -131,9 +137,9 @@ def _with_inner(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[st
 
 
 def metrics_page(page: str) -> str:
-    """docs/reference/metrics.md, with the rows of each part made anew."""
-    for part, package in {"edge": "edge", "bridge": "bridge", "core": "core", "sink": "sinks"}.items():
-        before, after = re.split(rf"(?:^\| `tidegate_{part}_.*\n)+", page, flags=re.MULTILINE)
+    """Return the text of docs/reference/metrics.md with each component's rows regenerated."""
+    for component, package in {"edge": "edge", "bridge": "bridge", "core": "core", "sink": "sinks"}.items():
+        before, after = re.split(rf"(?:^\| `tidegate_{component}_.*\n)+", page, flags=re.MULTILINE)
         metrics = importlib.import_module(f"tidegate_{package}.metrics").METRICS
         page = before + "".join(map(_metric_row, metrics)) + after
     return page

@@ -1,4 +1,4 @@
-"""`tidegate site`: sites and their devices come and go, where the authority is kept."""
+"""Implements `tidegate site`, which adds and revokes sites and their devices. It is run where the CA's folder is."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ Examples:
   tidegate site add plant-7 --host 10.0.1.7 --hours 72
   tidegate site add plant-7/boiler
 
-Print the line with which one machine joins as this site, or one device (SITE/DEVICE) has its certificate request
-signed. Whoever has the line can use it, once.
+Print a one-time command with which a machine joins as this site. For SITE/DEVICE, the printed command has that device's
+certificate request signed. Keep the command secret: anyone who has it can use it.
 """
 
 REVOKE_HELP = """\b
@@ -62,16 +62,17 @@ Examples:
   tidegate site remove plant-7
   tidegate site remove plant-7 --delete-events events --core 10.0.0.1:9092
 
-Revoke a site and its devices, delete their keys here, and take the site out of the monitor, the alerts and what brokers
-retain. Its events stay, except in the streams of --delete-events. What it has not sent yet stays on its disk.
+Revoke a site and its devices, delete their keys from the CA's folder, and remove the site from the monitor, the alerts
+and the brokers' retained messages. Its events are kept, except in the streams given with --delete-events. Events that
+it has not sent yet stay on its disk.
 """
 
 LIST_HELP = """\b
 Examples:
   tidegate site list --json
 
-Print who was added, has joined, is revoked or is removed. Save new joins in the CA's folder, and warn if the cluster
-lacks a join or a revocation that the folder has.
+List each name with its state: added, joined, revoked or removed. The command also saves new joins in the CA's folder,
+and warns if the cluster lacks a join or a revocation that the folder has.
 """
 
 SYNC_HELP = """\b
@@ -88,13 +89,13 @@ DEVICES_HELP = """\b
 Examples:
   tidegate site devices devices.csv
 
-Make a certificate and a key for each row of a CSV file with the columns `site` and `device`, unless it has one. They
-open that site's edge, and nothing else.
+Issue a certificate and a key for each device in a CSV file with the columns `site` and `device`. Devices that already
+have a certificate are skipped. A device's certificate gives access to its own site's edge only.
 """
 
-Name = Annotated[str, typer.Argument(help="The site: its edge's id.", show_default=False)]
+Name = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
 Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="The CA's folder.")]
-Force = Annotated[bool, typer.Option("--force", help="Also a name that this directory does not know.")]
+Force = Annotated[bool, typer.Option("--force", help="Accept a name that the CA's folder does not know.")]
 Bridges = Annotated[
     list[str] | None,
     typer.Option("--bridge", metavar="HOST:PORT", help="Ask this join_listen, not the known ones; may be repeated."),
@@ -103,14 +104,14 @@ _PKI = Path("pki")
 
 
 def make_app() -> typer.Typer:
-    """The command with its subcommands."""
+    """Build the `tidegate site` command group."""
     app = command_group(HELP)
-    app.command("init", help=INIT_HELP, short_help="Prepare an authority for sites.")(_init)
-    app.command("add", help=ADD_HELP, short_help="Print the line with which a site joins.")(_add)
-    app.command("devices", help=DEVICES_HELP, short_help="Make certificates for a list of devices.")(_devices)
-    app.command("list", help=LIST_HELP, short_help="Print the sites.")(_list)
+    app.command("init", help=INIT_HELP, short_help="Prepare the CA so that sites can join.")(_init)
+    app.command("add", help=ADD_HELP, short_help="Print the command with which a site joins.")(_add)
+    app.command("devices", help=DEVICES_HELP, short_help="Issue certificates for a list of devices.")(_devices)
+    app.command("list", help=LIST_HELP, short_help="List the sites and their states.")(_list)
     app.command("revoke", help=REVOKE_HELP, short_help="Revoke a site, a device or a client.")(_revoke)
-    app.command("remove", help=REMOVE_HELP, short_help="Take a site away for good.")(_remove)
+    app.command("remove", help=REMOVE_HELP, short_help="Remove a site permanently.")(_remove)
     app.command("sync", help=SYNC_HELP, short_help="Restore a cluster's joins and revocations.")(_sync)
     return app
 
@@ -126,21 +127,22 @@ def _office(directory: Path, bridges: list[str] | None = None, *, debug: bool) -
 def _init(
     *,
     join: Annotated[str, typer.Option(metavar="HOST:PORT", help="The bridges' join_listen, as sites reach it.")],
-    uplink: Annotated[str, typer.Option(metavar="mqtts://HOST:PORT", help="The uplink of the sites.")],
+    uplink: Annotated[str, typer.Option(metavar="mqtts://HOST:PORT", help="The uplink URL that the sites will use.")],
     directory: Directory = _PKI,
     debug: Debug = False,
 ) -> None:
     with _office(directory, debug=debug) as office:
-        say(f"{office.open(join=join, uplink=uplink)} goes to every bridge, as its site_authority, and nowhere else")
+        say(f"copy {office.open(join=join, uplink=uplink)} to every bridge, as its site_authority, and nowhere else")
 
 
 def _add(
     name: Name,
     *,
     host: Annotated[
-        list[str] | None, typer.Option(help="A name or address under which devices reach it in TLS; may be repeated.")
+        list[str] | None,
+        typer.Option(help="A DNS name or IP address that devices connect to with TLS; may be repeated."),
     ] = None,
-    hours: Annotated[float, typer.Option(min=0, max=24 * 365, help="For how long the line can be used.")] = 24,
+    hours: Annotated[float, typer.Option(min=0, max=24 * 365, help="How many hours the token is valid for.")] = 24,
     directory: Directory = _PKI,
     debug: Debug = False,
 ) -> None:
@@ -148,23 +150,23 @@ def _add(
         if "/" not in name:
             typer.echo(f"sudo tidegate edge join {office.token(name, hosts=host or (), hours=hours)}")
         elif host:
-            raise ConfigError("--host is for sites: nobody connects to a device")
+            raise ConfigError("--host is only for sites, because nothing connects to a device")
         else:
             typer.echo(office.device_line(name, hours=hours))
 
 
 def _devices(
-    file: Annotated[Path, typer.Argument(help="The list.", show_default=False)],
+    file: Annotated[Path, typer.Argument(help="The CSV file that lists the devices.", show_default=False)],
     *,
-    days: Annotated[int, typer.Option(min=1, max=36_500, help="For how long they are valid.")] = 3_650,
-    renew: Annotated[bool, typer.Option("--renew", help="Also for devices that have one.")] = False,
+    days: Annotated[int, typer.Option(min=1, max=36_500, help="How many days the certificates are valid for.")] = 3_650,
+    renew: Annotated[bool, typer.Option("--renew", help="Also replace existing certificates.")] = False,
     directory: Directory = _PKI,
     debug: Debug = False,
 ) -> None:
     with _office(directory, debug=debug) as office:
         issued = office.issue_devices(file, days=days, renew=renew)
         typer.echo("\n".join(map(str, issued)))
-        say(f"{sum(issued.values())} of {len(issued)} are new; each has its .key beside it")
+        say(f"{sum(issued.values())} of {len(issued)} are new; each .key is in the same folder as its certificate")
 
 
 def _list(
@@ -216,13 +218,13 @@ def _remove(
     with _office(directory, bridges, debug=debug) as office:
         if not streams:
             office.revoke(name, remove=True, force=force)
-            say(f"{name} is revoked and removed; its events stay")
+            say(f"{name} is revoked and removed; its events are kept")
             return
         if core is None:
             raise ConfigError("--delete-events needs --core, and the certificate or login of an administrator")
         with extra_required("site remove --delete-events", "admin"):
             from tidegate_cli.site_events import delete_events, places_of  # noqa: PLC0415 # nor a Kafka client
-        for stream in streams:  # a mistake shows before anything is done
+        for stream in streams:  # find a wrong stream name before anything is changed
             ask_core(core, login, partial(places_of, stream=stream))
         office.revoke(name, remove=True, force=force)
         say(f"{name} is revoked and removed")
@@ -233,6 +235,6 @@ def _remove(
             obstacle = obstacle or deleted.obstacle
         if obstacle:
             raise RefusedError(
-                f"events of {name} stand behind those of others, and {obstacle}",
-                hint="type it again when all nodes run this version; else retention takes them",
+                f"some events of {name} come after other sites' events in their partitions, and {obstacle}",
+                hint="run this again when all nodes run this version; otherwise retention will delete those events",
             )

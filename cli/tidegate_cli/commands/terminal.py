@@ -1,4 +1,4 @@
-"""What a terminal is shown: colour where it is wanted, devices' bytes made harmless, the progress of long work."""
+"""Formats output for terminals: colour, escaping of untrusted text, and progress bars."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from tidegate_cli.commands.failures import say
 
 
 def is_live(stream: TextIO) -> bool:
-    """Whether what is written may be drawn over: a terminal that knows how."""
+    """Whether the stream is a terminal on which lines can be redrawn."""
     return stream.isatty() and os.environ.get("TERM") != "dumb"
 
 
 def styled(text: str, stream: TextIO, *, color: str | None = None, bold: bool = False) -> str:
-    """The text in colour, if `stream` is a terminal that may have it (https://no-color.org)."""
+    """Colour the text if `stream` is a terminal and colour is not turned off (https://no-color.org)."""
     if os.environ.get("NO_COLOR") or not is_live(stream):
         return text
     return typer.style(text, fg=color, bold=bold)
 
 
 def printable(data: bytes | str) -> str:
-    """The text with everything escaped that a terminal might obey, or that would change how the rest reads.
+    """Escape everything that a terminal might interpret, or that would change how the rest of the line reads.
 
-    That is whatever Unicode does not call printable: control characters, line separators, direction overrides; and
-    bytes that are not UTF-8.
+    That covers invalid UTF-8 and whatever Unicode does not call printable, such as control characters, line separators
+    and direction overrides.
     """
     text = data if isinstance(data, str) else data.decode(errors="backslashreplace")
     if text.isprintable():
@@ -43,19 +43,19 @@ def _escaped(char: str) -> str:
 
 
 PLAIN_INTERVAL_S: Final = 2.0
-"""Without a terminal, a line at most this often; work that is done sooner says nothing."""
+"""The shortest time between progress lines without a terminal. Work that finishes sooner prints none."""
 
 Show = Callable[[str, int, int | None], None]
-"""Takes what is being done, how much of it is done, and how much there is, where that is known."""
+"""Reports progress: the current activity, the amount done, and the total if it is known."""
 
 
 @contextmanager
 def progress_shown(unit: str) -> Iterator[Show]:
-    """While long work goes on, which says how far it is; `unit` is what it counts: entries, events."""
+    """Show the progress of long work. `unit` names what is counted, such as entries or events."""
     if not is_live(sys.stderr):
         yield _plain(unit)
         return
-    # Here, because only terminals need it, and it takes a tenth of a second to load.
+    # Imported here because only terminals need it, and it takes a tenth of a second to load.
     from rich.console import Console  # noqa: PLC0415
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn  # noqa: PLC0415
 

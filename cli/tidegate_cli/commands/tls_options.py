@@ -1,4 +1,4 @@
-"""How a command gets into the core: the options for its address, TLS and a login, and a client made of them."""
+"""Defines the options for connecting to the core (address, TLS and login), and opens a client from them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Certificate = Annotated[
     Path | None,
     typer.Option(
         "--tls-certificate",
-        help="Your certificate (PEM); with it the core is spoken to in TLS.",
+        help="Your client certificate (PEM). It turns on TLS to the core.",
         envvar="TIDEGATE_TLS_CERTIFICATE",
         show_default=False,
     ),
@@ -45,7 +45,7 @@ Authorities = Annotated[
     Path | None,
     typer.Option(
         "--tls-authorities",
-        help="The authorities (PEM) whose certificates you believe.",
+        help="The CA certificates to trust (PEM).",
         envvar="TIDEGATE_TLS_AUTHORITIES",
         show_default=False,
     ),
@@ -53,7 +53,7 @@ Authorities = Annotated[
 
 
 def tls_identity(certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
-    """Who the command is in TLS; None without the options.
+    """Return the command's TLS identity, or None if no TLS option was given.
 
     Raises:
         ConfigError: some of them are missing, or a file can't be used.
@@ -67,7 +67,7 @@ def tls_identity(certificate: Path | None, key: Path | None, authorities: Path |
 
 
 def _core_from_properties(context: typer.Context, path: str | None) -> str | None:
-    """The file's `bootstrap.servers` stands in for --core."""
+    """Use the properties file's `bootstrap.servers` as the default for --core."""
     if path is not None and not context.resilient_parsing:
         from tidegate_runtime.kafka_client.login import bootstrap_servers  # noqa: PLC0415 # as above
 
@@ -93,24 +93,24 @@ _OPTIONS: Final = (
         callback=_core_from_properties,
         is_eager=True,
     ),
-    _option("security_protocol", "NAME", "PLAINTEXT, SSL, SASL_PLAINTEXT, or (with a user's name) SASL_SSL."),
-    _option("sasl_mechanism", "NAME", "PLAIN, SCRAM-SHA-256, OAUTHBEARER, or (by default) SCRAM-SHA-512."),
-    _option("sasl_username", "NAME", "Who logs in; for OAUTHBEARER the client id."),
-    _option("sasl_password_file", "PATH", "Holds the password or client secret; else TIDEGATE_SASL_PASSWORD does."),
-    _option("oauth_token_url", "URL", "Where tokens for OAUTHBEARER are given."),
-    _option("oauth_scope", "TEXT", "The scope that tokens are asked for."),
+    _option("security_protocol", "NAME", "PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL (the default with a user name)."),
+    _option("sasl_mechanism", "NAME", "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 (the default) or OAUTHBEARER."),
+    _option("sasl_username", "NAME", "The user name; for OAUTHBEARER, the client id."),
+    _option("sasl_password_file", "PATH", "A file with the password or client secret; or set TIDEGATE_SASL_PASSWORD."),
+    _option("oauth_token_url", "URL", "The token endpoint for OAUTHBEARER."),
+    _option("oauth_scope", "TEXT", "The scope to request for OAuth tokens."),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class LoginOptions:
-    """What a command was told of TLS and the login."""
+    """The TLS and login options that a command was given."""
 
     given: Mapping[str, str]
-    """By name; none is a secret."""
+    """The values by option name. None of them is a secret."""
 
     def resolve(self) -> Login:
-        """The login.
+        """Build the login from the options.
 
         Raises:
             ConfigError: the options do not fit together, or a file can't be used.
@@ -123,24 +123,28 @@ class LoginOptions:
 
     @property
     def settings(self) -> dict[str, str]:
-        """As a bridge would have them: with a login, --tls-authorities is about the core, and needs no certificate."""
+        """The options as a bridge's settings.
+
+        With a login, --tls-authorities verifies the core and needs no certificate.
+        """
         settings = dict(self.given)
         if "tls_authorities" in settings and not all(name.startswith("tls_") for name in settings):
             if not settings.keys() & {"tls_certificate", "tls_key"}:
                 settings["core_authorities"] = settings.pop("tls_authorities")
-            elif "client_properties" not in settings:  # else the three are the shell's own, and the file another's
+            # With a properties file, the TLS options may be meant for another cluster.
+            elif "client_properties" not in settings:
                 settings["core_authorities"] = settings["tls_authorities"]
         return settings
 
     def words(self) -> list[str]:
-        """As they are given to another command."""
+        """Return the options as arguments for another command."""
         return [word for name, value in self.given.items() for word in (f"--{name.replace('_', '-')}", value)]
 
 
 def with_login(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command all these options in the place of its keyword parameter `login: LoginOptions`.
+    """Replace a command's keyword parameter `login: LoginOptions` with all the TLS and login options.
 
-    Its `--core` may be given several times; it gets all the addresses as one text.
+    The command's `--core` may then be repeated, and the command receives the addresses as one comma-separated string.
     """
 
     @functools.wraps(command)
@@ -166,7 +170,7 @@ def with_login(command: Callable[..., None]) -> Callable[..., None]:
 def ask_core(
     core: str, login: LoginOptions, ask: Callable[[KafkaAdmin], Awaitable[T]], timeout_s: float = DEFAULT_TIMEOUT_S
 ) -> T:
-    """What `ask` finds out, or does, with a client of the core; needs the extra `admin`.
+    """Connect to the core, call `ask` with the client, and return its result. This needs the extra `admin`.
 
     Raises:
         ConfigError: the options are wrong.

@@ -1,4 +1,4 @@
-"""`tidegate verify`: the ledgers of simulated devices against what the core has."""
+"""Implements `tidegate verify`, which compares the ledgers of simulated devices with the events in the core."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ Examples:
   tidegate verify --core 127.0.0.1:9092 --ledger ledger.jsonl
   tidegate verify --core 127.0.0.1:9092 --ledger north.jsonl --ledger south.jsonl --stream events --json
 
-Compare what simulated devices published and had acknowledged (their ledgers, from `tidegate sim --ledger`) with what
-a fresh consumer reads, from the beginning to the end that each partition has now.
+Compare the events that were acknowledged to simulated devices (recorded by `tidegate sim --ledger`) with the events in
+the core. The command reads each partition from its beginning to its current end, and counts:
 
 \b
 lost          acknowledged to the device, and not read
 duplicated    read more than once
 out of order  read after a higher sequence of the same device, in the same partition
 
-Exit code 0 if all three are 0, else 5.
+The exit code is 0 if all three counts are 0, and 5 otherwise.
 """
 
 DEFAULT_STREAM: Final = "events"
@@ -43,12 +43,10 @@ _PROGRESS_CHECK_ENTRIES: Final = 65_536
 def verify(
     *,
     core: Annotated[str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT")],
-    ledger: Annotated[list[Path], typer.Option(help="A ledger; may be given several times.", show_default=False)],
+    ledger: Annotated[list[Path], typer.Option(help="A ledger file; may be repeated.", show_default=False)],
     stream: Annotated[
         list[str] | None,
-        typer.Option(
-            help=f"A stream to read; may be given several times.  [default: {DEFAULT_STREAM}]", show_default=False
-        ),
+        typer.Option(help=f"A stream to read; may be repeated.  [default: {DEFAULT_STREAM}]", show_default=False),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
@@ -104,7 +102,7 @@ async def _read_streams(
     async with Consumer(*streams, core=core, until_end=True, timeout_s=timeout_s, login=login) as consumer:
         for damage in await _damage_of(streams, core, login):
             if damage.problem:
-                say(f"note: reading waits where {printable(str(damage))}")
+                say(f"note: reading is blocked by damaged data: {printable(str(damage))}")
         async for events in consumer.batches():
             for event in events:
                 verification.add_read(event.payload, event.stream, event.partition, event.offset)
@@ -114,7 +112,7 @@ async def _read_streams(
             show(f"reading {', '.join(streams)}", count, total)
         if consumer.expired_events:
             say(f"note: retention deleted {consumer.expired_events:,} events while they were being read")
-    verification.damage = await _damage_of(streams, core, login)  # reading may have brought it to light
+    verification.damage = await _damage_of(streams, core, login)  # reading may have revealed more damage
     return True
 
 
@@ -127,7 +125,7 @@ async def _damage_of(streams: tuple[str, ...], core: str, login: Login) -> tuple
     async with KafkaAdmin(core, login=login) as admin:
         try:
             nodes = (await admin.describe_cluster()).nodes
-        except TidegateError:  # the comparison stands without it
+        except TidegateError:  # the comparison is valid without the damage report
             return ()
         return tuple(damage for damage in await read_damage(admin, nodes) if damage.stream in streams)
 

@@ -1,4 +1,7 @@
-"""`tidegate version`: who runs what. Nodes are asked; bridges and edges have said it in their reports."""
+"""Implements `tidegate version`.
+
+Core nodes are asked directly; bridges and edges give their version in status reports.
+"""
 
 # ruff: noqa: PLC0415  # `tidegate --help` must not load a client
 from __future__ import annotations
@@ -33,12 +36,12 @@ the last version that it reported. Nodes of version 0.1 and of Apache Kafka repo
 
 NODE_SETTING: Final = "tidegate.version"
 SILENT_AFTER_MS: Final = 30_000
-"""Beyond the time within which a part has promised its next report."""
+"""A component counts as silent when its next status report is overdue by this much."""
 UNKNOWN: Final = "unknown"
 
 
 class Running(NamedTuple):
-    """One line."""
+    """One row of the output: a component and its version."""
 
     part: str
     name: str
@@ -49,13 +52,13 @@ class Running(NamedTuple):
 @with_login
 def version(
     *,
-    everywhere: Annotated[bool, typer.Option("--all", help="Of all nodes, bridges and edges.")] = False,
+    everywhere: Annotated[bool, typer.Option("--all", help="Show every node, bridge and edge.")] = False,
     core: Annotated[str | None, typer.Option(help="Nodes of the core, for --all.", metavar="HOST:PORT")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object for each.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per component.")] = False,
     login: LoginOptions,
     debug: Debug = False,
 ) -> None:
-    """Who runs what."""
+    """Print this version, or that of every component."""
     with failures_reported(debug=debug, prints_data=True), extra_required("version --all", "sdk,admin"):
         if not everywhere:
             from importlib import metadata
@@ -64,7 +67,7 @@ def version(
             typer.echo(json.dumps({"version": own}) if as_json else f"tidegate {own}")
             return
         if not core:
-            raise ConfigError("--all asks the core", hint="give --core HOST:PORT")
+            raise ConfigError("--all needs the core's address", hint="give --core HOST:PORT")
         found = ask_core(core, login, lambda admin: _ask(admin, core, login))
         typer.echo("\n".join(json.dumps(one._asdict()) for one in found) if as_json else _table(found))
 
@@ -101,11 +104,11 @@ def _note(reported: dict[tuple[str, str], Running], part: str, event: Event) -> 
     if event.deleted:
         reported.pop(key, None)
         return
-    with suppress(UplinkMessageError):  # somebody else's record
+    with suppress(UplinkMessageError):  # a record from another producer
         report = from_json(event.payload, part)
         due_ms = event.event_time_ms + (get_optional(report, "interval_ms", int) or 0) + SILENT_AFTER_MS
         state = "offline" if not get(report, "online", bool) else "online" if time.time() * 1000 < due_ms else "silent"
-        before = reported[key].version if key in reported else UNKNOWN  # a last will names none
+        before = reported[key].version if key in reported else UNKNOWN  # a last will has no version
         reported[key] = Running(*key, get(report, "software", str, "").rpartition(" ")[2] or before, state)
 
 

@@ -1,1 +1,1 @@
-"""A part's settings from flags, environment and file, and what can be said of each."""
+"""Loads and describes the settings of components, and rolls out the desired configuration of sites."""

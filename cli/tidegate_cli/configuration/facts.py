@@ -1,4 +1,4 @@
-"""Everything there is to say about each setting of a part: what it means, what it is, and why."""
+"""Describes each setting of a component, for `config explain`, `init` and the reference page."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from tidegate_cli.configuration.shapes import SettingKind, former_names, shape_o
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SettingFacts:
-    """One setting, in what JSON and people can read."""
+    """One setting's value, origin and description, as plain data."""
 
     name: str
     value: Any
-    """As it is used; as it was given where something is wrong. None: unset."""
+    """The validated value, or the raw value if validation failed. None means unset."""
     default: Any
     missing: bool
-    """It has to be given, and was not."""
+    """Whether the setting is required and was not given."""
     origin: str
-    """wanted, flag, environment, file or default."""
+    """One of wanted (the desired configuration), flag, environment, file or default."""
     source: str
-    """In words: the flag, the variable, the file with its line."""
+    """The origin in words: the option, the variable, or the file and line."""
     description: str
     unit: str
     allowed: str
     option: str | None
-    """None: only a file can hold it."""
+    """None if the setting can be given only in a file."""
     variable: str | None
 
     @property
     def only_in_file(self) -> bool:
-        """Whether neither an option nor a variable can hold it."""
+        """Whether the setting can be given only in a file."""
         return self.option is None
 
     @property
@@ -49,28 +49,28 @@ class SettingFacts:
         return f"{self.option}, {self.variable}"
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the facts as a JSON object."""
         return asdict(self)
 
 
 def setting_facts(
-    model: type[BaseModel], gathered: GatheredSettings[BaseModel] | None, *, part: str
+    model: type[BaseModel], gathered: GatheredSettings[BaseModel] | None, *, component: str
 ) -> list[SettingFacts]:
-    """The facts of each setting, in the model's order; without `gathered`, of the defaults."""
-    return [_facts(name, field, gathered, part) for name, field in model.model_fields.items()]
+    """Describe each setting, in the model's order. Without `gathered`, describe the defaults."""
+    return [_facts(name, field, gathered, component) for name, field in model.model_fields.items()]
 
 
-def former_facts(model: type[BaseModel], facts: Sequence[SettingFacts], *, part: str) -> list[dict[str, Any]]:
-    """For programs that look a setting up in JSON by the name that it had before."""
+def former_facts(model: type[BaseModel], facts: Sequence[SettingFacts], *, component: str) -> list[dict[str, Any]]:
+    """Return JSON entries under the old names of renamed settings, for programs that still look those up."""
     today = {fact.name: fact for fact in facts}
     return [
         today[name].as_dict()
-        | {"name": former, "option": flag_for(former), "variable": variable_for(part, former), "renamed_to": name}
+        | {"name": former, "option": flag_for(former), "variable": variable_for(component, former), "renamed_to": name}
         for former, name in former_names(model).items()
     ]
 
 
-def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | None, part: str) -> SettingFacts:
+def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | None, component: str) -> SettingFacts:
     default = None if field.is_required() else plain(field.get_default(call_default_factory=True))
     provenance = Provenance(Origin.DEFAULT, "") if gathered is None else gathered.provenance[name]
     missing = field.is_required() and provenance.origin is Origin.DEFAULT
@@ -88,18 +88,18 @@ def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | 
         default=default,
         missing=missing,
         origin=provenance.origin.value,
-        source="nowhere: it has to be given" if missing else _source(provenance),
+        source="nowhere: it is required" if missing else _source(provenance),
         description=" ".join((field.description or "").split()).rstrip(".") + ".",
         unit=unit_of(name),
         allowed=shape.allowed,
         option=None if in_file_only else flag_for(name),
-        variable=None if in_file_only else variable_for(part, name),
+        variable=None if in_file_only else variable_for(component, name),
     )
 
 
 def _source(provenance: Provenance) -> str:
     words = {
-        Origin.WANTED: f"wanted settings, {provenance.name}",
+        Origin.WANTED: f"desired configuration, {provenance.name}",
         Origin.FLAG: f"option {provenance.name}",
         Origin.ENVIRONMENT: f"environment variable {provenance.name}",
         Origin.FILE: f"file {provenance.name}",
@@ -109,7 +109,7 @@ def _source(provenance: Provenance) -> str:
 
 
 def plain(value: Any) -> Any:
-    """The value as JSON and TOML have it."""
+    """Convert a value to the types that JSON and TOML have."""
     if isinstance(value, BaseModel):
         return {name: plain(getattr(value, name)) for name in type(value).model_fields}
     if isinstance(value, Mapping):
@@ -123,16 +123,15 @@ def plain(value: Any) -> Any:
     return value
 
 
-# A part's settings as a TOML file to begin with: what has to be given with an example, all else commented out.
-#
-# A line that begins with `#` and no blank after it is a setting; `# ` begins words.
+# The settings file that `tidegate init` writes. Required settings have an example value, and the rest are commented
+# out. A `#` without a space after it marks a commented-out setting, and `# ` marks prose.
 
 
 _WIDTH: Final = 100
 
 _TLS: Final = {
-    "tls_certificate": "/etc/tidegate/tls/this-part.crt",
-    "tls_key": "/etc/tidegate/tls/this-part.key",
+    "tls_certificate": "/etc/tidegate/tls/this-component.crt",
+    "tls_key": "/etc/tidegate/tls/this-component.key",
     "tls_authorities": "/etc/tidegate/tls/authority.crt",
 }
 
@@ -180,50 +179,50 @@ _EXAMPLES: Final[Mapping[str, Mapping[str, Any]]] = {
         "ready_file": "sim.json",
     },
 }
-"""Values for settings that have neither a default nor `Field(examples=...)`, by part."""
+"""Example values, by component, for settings that have neither a default nor `Field(examples=...)`."""
 
 _GIVEN: Final = frozenset({("bridge", "listen")})
-"""Not required by itself, but nothing goes without it."""
+"""Settings that the model does not require, but that the template fills in because the component needs them."""
 
 _INSTEAD_OF: Final = {("bridge", "broker"): "listen"}
 """Settings that exclude another one."""
 
 
-def config_template(model: type[BaseModel], *, part: str) -> str:
-    """The file's text.
+def config_template(model: type[BaseModel], *, component: str) -> str:
+    """Return the text of the settings file.
 
     Args:
-        model: The part's settings.
-        part: Its name, as in `tidegate core`.
+        model: The component's settings.
+        component: Its name, as in `tidegate core`.
     """
-    command = part.replace("-", " ")
+    command = component.replace("-", " ")
     head = [
         f"# Settings of `tidegate {command}`: run it with tidegate {command} --config FILE",
         "#",
-        "# A line that begins with # and no blank after it is a setting, at its default or as an example: take the #",
-        "# away to set it. An option or an environment variable wins over this file;",
-        f"# `tidegate config explain {part} --config FILE` shows which value is used, and why.",
+        "# A line that starts with # and no space is a setting, with its default or an example value. Remove the #",
+        "# to set it. An option or an environment variable overrides this file;",
+        f"# `tidegate config explain {component} --config FILE` shows which value is used, and why.",
     ]
-    facts = setting_facts(model, None, part=part)
+    facts = setting_facts(model, None, component=component)
     examples = {name: field.examples[0] for name, field in model.model_fields.items() if field.examples}
-    examples |= _EXAMPLES.get(part, {})
-    plain = [_setting(fact, part, examples.get(fact.name)) for fact in facts if not fact.only_in_file]
+    examples |= _EXAMPLES.get(component, {})
+    plain = [_setting(fact, component, examples.get(fact.name)) for fact in facts if not fact.only_in_file]
     tables = [_tables(fact, examples[fact.name]) for fact in facts if fact.only_in_file]  # TOML wants them last
     return "\n\n".join(["\n".join(head), *plain, *tables]) + "\n"
 
 
-def _setting(fact: SettingFacts, part: str, example: Any) -> str:
+def _setting(fact: SettingFacts, component: str, example: Any) -> str:
     value = fact.default if example is None else example
     if value is None:
         return "\n".join([*_words(fact), f"# Unset by default: {fact.name} = ..."])
     line = f"{fact.name} = {_toml(value)}"
-    given = fact.missing or (part, fact.name) in _GIVEN
+    given = fact.missing or (component, fact.name) in _GIVEN
     comments = _words(fact)
-    instead_of = _INSTEAD_OF.get((part, fact.name))
+    instead_of = _INSTEAD_OF.get((component, fact.name))
     if instead_of is not None:
         return "\n".join([*comments, f"# Instead of {instead_of}: {line}"])
     if given:
-        comments.append("# It has to be given.")
+        comments.append("# Required.")
     elif fact.default is None:
         comments.append("# Unset by default; an example:")
     return "\n".join([*comments, line if given else f"#{line}"])
@@ -232,7 +231,7 @@ def _setting(fact: SettingFacts, part: str, example: Any) -> str:
 def _tables(fact: SettingFacts, example: Any) -> str:
     rows = example if isinstance(example, list) else [example]
     header = f"[[{fact.name}]]" if isinstance(example, list) else f"[{fact.name}]"
-    default = "what is given replaces the default" if fact.default else "none by default"
+    default = "your value replaces the default" if fact.default else "none by default"
     lines = [*_words(fact), f"# Only in a file; {default}. An example:"]
     for row in rows:
         lines += [f"#{header}", *(f"#{_key(key)} = {_toml(value)}" for key, value in row.items())]
@@ -254,7 +253,7 @@ def _key(key: str) -> str:
 
 
 def _toml(value: Any) -> str:
-    """A plain value; JSON's text and numbers are TOML's as well."""
+    """Format a plain value as TOML, whose strings and numbers can be written as in JSON."""
     if isinstance(value, list):
         return f"[{', '.join(map(_toml, value))}]"
     return json.dumps(value, ensure_ascii=False)

@@ -1,4 +1,4 @@
-"""A fleet's wanted settings: the file that says them, what each site has, and what differs. Nothing is sent here."""
+"""Parses a fleet's desired configuration file, and compares it with what each site has reported. It does no I/O."""
 
 from __future__ import annotations
 
@@ -27,31 +27,31 @@ class _Layer:
 
 
 class FleetFile:
-    """`[all]`, then each `[groups.NAME]` in the file's order, then `[sites.NAME]`: the last word on a setting counts.
+    """A fleet file. `[sites.NAME]` overrides `[groups.NAME]`, later groups override earlier ones, and `[all]` is last.
 
     Args:
-        file: What was read.
-        mistake_in: What is wrong with a setting's name and value; empty: nothing.
+        file: The parsed file.
+        mistake_in: Returns what is wrong with a setting's name and value, or an empty string.
 
     Raises:
-        ConfigError: something is wrong; a line for each.
+        ConfigError: the file has mistakes; the message has a line for each.
     """
 
     def __init__(self, file: ConfigFile, mistake_in: Callable[[str, Any], str]) -> None:
         self._file = file
         self._mistake_in = mistake_in
         self._mistakes = [
-            f"{file.place([key])} stands outside [all], [groups.NAME] and [sites.NAME]"
+            f"{file.place([key])} is outside [all], [groups.NAME] and [sites.NAME]"
             for key in file.values
             if key not in {"all", "groups", "sites"}
         ]
         if not file.values:
-            self._mistakes.append(f"{file.path} is empty; to take all wanted settings away, write the line [all]")
+            self._mistakes.append(f"{file.path} is empty; to clear the desired configuration, write the line [all]")
         self._all = self._layer("all")
         self._groups = {name: self._layer("groups", name) for name in self._table("groups")}
         self._sites = {name: self._layer("sites", name) for name in self._table("sites")}
         self._mistakes += [
-            f"{file.place(['sites', name])} is no edge's id; patterns go into a group's sites"
+            f"{file.place(['sites', name])} is not an edge id; put patterns in a group's sites"
             for name in self._sites
             if not is_edge_id(name)
         ]
@@ -59,10 +59,10 @@ class FleetFile:
             raise ConfigError("\n".join(dict.fromkeys(self._mistakes)))
 
     def choose(self, known: Iterable[str], sites: Sequence[str], groups: Sequence[str]) -> list[str]:
-        """These sites and those of these groups; with neither, all that are `known` or named in the file.
+        """Return the given sites and the members of the given groups; with neither, every known or named site.
 
         Raises:
-            ConfigError: a name is nobody's, or nobody is chosen.
+            ConfigError: a name is unknown, or no site is selected.
         """
         named = (name for group in self._groups.values() for name in group.patterns if is_edge_id(name))
         everyone = {*known, *self._sites, *named}
@@ -73,14 +73,17 @@ class FleetFile:
         if sites or groups:
             everyone = {*sites, *(site for site in everyone for group in groups if self._groups[group].has(site))}
         if not everyone:
-            raise ConfigError("no such site has reported yet", hint="one that is still to come gets its [sites.NAME]")
+            raise ConfigError(
+                "no site that matches has reported yet",
+                hint="to configure a site before it first connects, add [sites.NAME] for it",
+            )
         return sorted(everyone)
 
     def document(self, site: str, **fields: Any) -> Document:
-        """What is wanted of a site, with room for any version; `fields` are the document's others.
+        """Build a site's desired configuration, with the largest version number so that its size is checked safely.
 
         Raises:
-            ConfigError: it is too large, or `fields` are wrong.
+            ConfigError: the document is too large, or `fields`, its remaining fields, are invalid.
         """
         settings: dict[str, Any] = {}
         devices: dict[str, dict[str, Any]] = {}
@@ -99,7 +102,7 @@ class FleetFile:
         for depth, key in enumerate(keys, 1):
             found = found.get(key, {})
             if not isinstance(found, dict):
-                self._mistakes.append(f"{self._file.place(keys[:depth])} is no table")
+                self._mistakes.append(f"{self._file.place(keys[:depth])} is not a table")
                 return {}
         return dict(found)
 
@@ -108,7 +111,7 @@ class FleetFile:
         settings.pop("devices", None)
         patterns = settings.pop("sites", None) if keys[0] == "groups" else ["*"]
         if not isinstance(patterns, list) or not all(isinstance(pattern, str) for pattern in patterns):
-            self._mistakes.append(f'{place(keys)} needs its sites, as in sites = ["plant-7", "truck-*"]')
+            self._mistakes.append(f'{place(keys)} needs a list of sites, such as sites = ["plant-7", "truck-*"]')
         devices = self._table(*keys, "devices")
         try:
             check_values(settings, devices)
@@ -123,33 +126,36 @@ class FleetFile:
 
 @dataclass(slots=True)
 class Site:
-    """What the core knows of one site's wanted settings."""
+    """What the core knows about one site's configuration."""
 
     online: bool | None = None
     """What its last status report says; None if the core has no report of it."""
     reported: int | None = None
-    """The version in its last presence; None: there is none, or only a last will."""
+    """The configuration version in its last status report; None if there is no report, or only a last will."""
     answered: Document | None = None
-    """What it last said that it runs with."""
+    """The configuration that the edge last reported."""
     on_its_way: Document | None = None
     failure: str = ""
-    """Why the last document that was sent to it did not stay."""
+    """Why the last configuration sent to the edge was refused or rolled back."""
     version_max: int = 0
-    """Of all that was sent, except `VERSION_MAX`."""
+    """The highest version sent to the edge, not counting `VERSION_MAX`."""
 
     @property
     def applied(self) -> Document | None:
-        """What it runs with; None: only the edge knows, since its answer has left the core or its card is another."""
+        """The configuration in use.
+
+        None if the edge's answer has expired from the core, or its SD card was replaced.
+        """
         if self.answered is None:
             return Document() if self.reported == 0 else None
         return self.answered if self.reported in (None, self.answered.version) else None
 
     def take(self, command: Command, outcomes: Iterable[Outcome]) -> None:
-        """The site's commands, in the order in which they were sent."""
+        """Update the state from one of the site's commands. Call this in the order in which they were sent."""
         if command.device or command.retain or command.topic != SETTINGS_HANDLER:
             return
         end = next((outcome for outcome in outcomes if outcome.final), None)
-        with suppress(UplinkMessageError):  # somebody else's, and the edge has told them
+        with suppress(UplinkMessageError):  # a malformed document, which the edge has already refused
             if command.payload:
                 sent = Document.decode(command.payload)
                 if sent.version < VERSION_MAX:
@@ -160,13 +166,13 @@ class Site:
                 self.answered = Document.decode(end.answer)
 
     def will_have(self, wanted: Document) -> bool:
-        """Whether nothing needs to be sent."""
+        """Whether the site has this configuration or is about to get it, so that nothing needs to be sent."""
         last = self.on_its_way or self.applied
         return last is not None and not differences(last, wanted)
 
 
 def differences(has: Document, wanted: Document) -> list[str]:
-    """Lines as a diff has them; passwords are hidden."""
+    """Return the differences as diff lines, with passwords hidden."""
     old, new = dict(_flat(has)), dict(_flat(wanted))
     return [
         hide_password(f"{sign} {'.'.join(keys)} = {side[keys]}")

@@ -1,11 +1,11 @@
-"""Settings of a part, from command line, environment and file, and where each value came from.
+"""Loads a component's settings from options, the environment and a file, and records where each value came from.
 
-A part describes its settings as one pydantic model; this file knows none of the parts. A value is taken from the flag
-`--kebab-case`, else the environment variable `TIDEGATE_<PART>_<FIELD>`, else the TOML file, else the model's default.
-Lists of plain values may be written as comma-separated text; tables come from the file only. A setting that was
-renamed is taken by its former name in all three places, and never suggested by it.
+A component describes its settings as one pydantic model; this module knows no particular component. A value comes from
+the option `--kebab-case`, else the variable `TIDEGATE_<COMPONENT>_<FIELD>`, else the TOML file, else the model's
+default. A list of plain values may be comma-separated text. Tables can come only from the file. The old name of a
+renamed setting works in all three places, but is never suggested.
 
-A mistake is a `ConfigError` with one line for each wrong setting: where it stands, its name, what is wrong with it and
+Mistakes raise one `ConfigError` with a line for each wrong setting: where it was given, its name, what is wrong and
 what is allowed.
 """
 
@@ -29,23 +29,22 @@ from tidegate_runtime.address import hide_password
 from tidegate_runtime.files import read_text
 from tidegate_wire.errors import ConfigError
 
-# On which line of a TOML file each key stands, so that a mistake can be shown where it was made.
-#
-# Only for text that `tomllib` has read: what is not TOML is not noticed here.
+# Finds the line of each key in a TOML file, so that errors can point to it. The text must already have been parsed by
+# `tomllib`: invalid TOML is not detected here.
 
 
 KeyPath: TypeAlias = tuple[str | int, ...]
-"""Keys from the top, and in lists of tables the number of the table: ("streams", 0, "name")."""
+"""The path to a key, with an index for each list of tables: ("streams", 0, "name")."""
 
 _KEY_PART: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|\'([^\']*)\'|([A-Za-z0-9_-]+)')
 _TOKEN: Final = re.compile(r'"""|\'\'\'|"(?:[^"\\]|\\.)*"|\'[^\']*\'|[\[\]{}#]')
 
 
 def key_lines(text: str) -> dict[KeyPath, int]:
-    """The line, from 1, of each key and each table's header; of what stands within a value there is none."""
+    """Return the line number, from 1, of each key and table header. Keys inside inline values are not listed."""
     lines: dict[KeyPath, int] = {}
     tables: dict[KeyPath, int] = {}
-    """Of each list of tables, how many there are so far."""
+    """How many tables each list of tables has so far."""
     table: KeyPath = ()
     value = _Value()
     for number, line in enumerate(text.split("\n"), start=1):
@@ -63,7 +62,7 @@ def key_lines(text: str) -> dict[KeyPath, int]:
 
 
 def line_of(path: Sequence[str | int], lines: Mapping[KeyPath, int]) -> int | None:
-    """The line of the key at `path`, or of the nearest key around it."""
+    """Return the line of the key at `path`, or of its nearest listed parent."""
     for length in range(len(path), 0, -1):
         line = lines.get(tuple(path[:length]))
         if line is not None:
@@ -72,7 +71,7 @@ def line_of(path: Sequence[str | int], lines: Mapping[KeyPath, int]) -> int | No
 
 
 class _Value:
-    """A value that may go on over several lines: how deep in brackets, and in which multi-line string."""
+    """Tracks a value that may span several lines: its bracket depth, and any open multi-line string."""
 
     def __init__(self) -> None:
         self._depth = 0
@@ -116,12 +115,12 @@ def _end_of_string(text: str, begin: int, quote: str) -> int | None:
 
 
 def _keys(statement: str) -> tuple[KeyPath, int]:
-    """The keys of `a.b = ...`, and how long they are with all before the value."""
+    """Return the keys of `a.b = ...`, and the position where they end."""
     keys: list[str | int] = []
     position = 0
-    while (part := _KEY_PART.match(statement, position)) is not None:
-        keys.append(next(group for group in part.groups() if group is not None))
-        position = part.end()
+    while (key := _KEY_PART.match(statement, position)) is not None:
+        keys.append(next(group for group in key.groups() if group is not None))
+        position = key.end()
         rest = statement[position:].lstrip()
         if not rest.startswith("."):
             break
@@ -130,7 +129,7 @@ def _keys(statement: str) -> tuple[KeyPath, int]:
 
 
 def _table_path(header: str, tables: dict[KeyPath, int]) -> KeyPath:
-    """Where `[a.b]` or `[[a.b]]` begins, counting the tables of a list."""
+    """Return the path of the table `[a.b]` or `[[a.b]]`, counting the tables of each list in `tables`."""
     is_list = header.startswith("[[")
     keys, _ = _keys(header.lstrip("[").lstrip())
     path: KeyPath = ()
@@ -146,7 +145,7 @@ def _table_path(header: str, tables: dict[KeyPath, int]) -> KeyPath:
 ENVIRONMENT_PREFIX: Final = "TIDEGATE"
 
 _CONFIG_FILE_BYTES_MAX: Final = 1024 * 1024
-"""A thousand streams fit in a tenth of this; whoever passes more has named the wrong file."""
+"""A thousand streams fit in a tenth of this, so a larger file must be the wrong one."""
 
 _SHOWN_VALUE_LENGTH_MAX: Final = 60
 _TYPO_SIMILARITY: Final = 0.8
@@ -186,15 +185,15 @@ class LoadedSettings(Generic[Settings]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatheredSettings(Generic[Settings]):
-    """Settings as they were found, right or wrong."""
+    """Settings as they were given, whether valid or not."""
 
     settings: Settings | None
-    """None: something is wrong."""
+    """None if there is any mistake."""
     values: Mapping[str, Any]
-    """As they were given, by field; what was not given is absent."""
+    """The raw values by field. Settings that were not given are absent."""
     provenance: Mapping[str, Provenance]
     mistakes: Sequence[str]
-    """A line for each thing that is wrong."""
+    """One line for each mistake."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,37 +205,38 @@ class ConfigFile:
     lines: Mapping[KeyPath, int] = field(default_factory=dict)
 
     def place(self, keys: Sequence[str | int]) -> str:
-        """`FILE:LINE: key`, of a key or what is inside it."""
+        """Describe where a key is, as `FILE:LINE: key`."""
         line = line_of(keys, self.lines)
         dotted = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).removeprefix(".")
         return f"{self.path}:{line}: {dotted}" if line else f"{self.path}: {dotted}"
 
 
 def flag_for(field: str) -> str:
-    """The command-line option of a field: `node_id` is `--node-id`; and `as_json` is `--json`, as in every command
-    (a field can't be called json: pydantic's models have a method of that name).
+    """Return the command-line option of a field: `node_id` becomes `--node-id`.
+
+    `as_json` becomes `--json`. The field can't be called `json`, because pydantic models have a method of that name.
     """
     return "--json" if field == "as_json" else "--" + field.replace("_", "-")
 
 
-def variable_for(part: str, field: str) -> str:
-    """The environment variable of a part's field: `TIDEGATE_CORE_NODE_ID`."""
-    return f"{ENVIRONMENT_PREFIX}_{part}_{field}".upper().replace("-", "_")
+def variable_for(component: str, field: str) -> str:
+    """Return the environment variable of a component's field, such as `TIDEGATE_CORE_NODE_ID`."""
+    return f"{ENVIRONMENT_PREFIX}_{component}_{field}".upper().replace("-", "_")
 
 
 def load_settings(
     model: type[Settings],
     *,
-    part: str,
+    component: str,
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
     file: Path | None,
 ) -> LoadedSettings[Settings]:
-    """Bring a part's settings together and check them.
+    """Merge a component's settings from all sources and validate them.
 
     Args:
-        model: The part's pydantic model.
-        part: The part's name, as in `tidegate core`.
+        model: The component's pydantic model.
+        component: The component's name, as in `tidegate core`.
         flags: What stood on the command line, by field name; a flag that was not given is absent or None.
         environment: The environment variables; those of other programs are passed over.
         file: A TOML file whose top-level keys are the model's fields.
@@ -244,7 +244,7 @@ def load_settings(
     Raises:
         ConfigError: a value is wrong, missing or unknown, or the file can't be read.
     """
-    gathered = gather_settings(model, part=part, flags=flags, environment=environment, file=file)
+    gathered = gather_settings(model, component=component, flags=flags, environment=environment, file=file)
     if gathered.settings is None:
         raise ConfigError("\n".join(gathered.mistakes))
     return LoadedSettings(settings=gathered.settings, provenance=gathered.provenance)
@@ -253,12 +253,12 @@ def load_settings(
 def gather_settings(
     model: type[Settings],
     *,
-    part: str,
+    component: str,
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
     file: Path | None,
 ) -> GatheredSettings[Settings]:
-    """As `load_settings`, but what is wrong is told beside what is right.
+    """Like `load_settings`, but return the mistakes with the values instead of raising them.
 
     Raises:
         ConfigError: the file can't be read.
@@ -273,7 +273,7 @@ def gather_settings(
     def take(given: str, value: Any, source: Provenance) -> None:
         name = former.get(given, given)
         if provenance[name].origin is source.origin and values[name] != value:
-            mistakes.append(f"{source.name} and {provenance[name].name} are one setting, {name}: give only one")
+            mistakes.append(f"{source.name} and {provenance[name].name} are the same setting, {name}: give only one")
         values[name] = _split_list(value, shapes[name])
         provenance[name] = source
 
@@ -283,8 +283,8 @@ def gather_settings(
             if key in shapes or key in former:
                 take(key, value, Provenance(Origin.FILE, config.place((key,))))
             else:
-                mistakes.append(f"{config.place((key,))} is no setting of {part}{_suggestion(key, shapes)}")
-    for name, variable, value in _from_environment(part, shapes, former, environment, mistakes):
+                mistakes.append(f"{config.place((key,))} is no setting of {component}{_suggestion(key, shapes)}")
+    for name, variable, value in _from_environment(component, shapes, former, environment, mistakes):
         take(name, value, Provenance(Origin.ENVIRONMENT, variable))
     for name, value in flags.items():
         if value is not None:
@@ -294,8 +294,10 @@ def gather_settings(
     try:
         settings = model.model_validate(values)
     except ValidationError as error:
-        words = _Words(model=model, part=part, shapes=shapes, provenance=provenance, config=config)
-        details = [detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, part, mistakes)]
+        words = _Words(model=model, component=component, shapes=shapes, provenance=provenance, config=config)
+        details = [
+            detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, component, mistakes)
+        ]
         mistakes += dict.fromkeys(map(words.describe, details))
     return GatheredSettings(
         settings=None if mistakes else settings, values=values, provenance=provenance, mistakes=mistakes
@@ -303,7 +305,7 @@ def gather_settings(
 
 
 def read_toml(file: Path) -> ConfigFile:
-    """The tables of a TOML file, and on which lines they stand.
+    """Parse a TOML file, and record the line of each key.
 
     Raises:
         ConfigError: it can't be read, is too large, or is not TOML.
@@ -317,7 +319,7 @@ def read_toml(file: Path) -> ConfigFile:
             raise ConfigError(f"{file}: is not TOML: {error}") from error
         reason = str(error)[: place.start()]
         found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
-        if not found.isascii():  # what word processors and web pages put in looks like the right thing
+        if not found.isascii():  # word processors and web pages insert look-alike characters
             reason = f"{unicodedata.name(found, 'a strange character').lower()} instead of a plain one"
         raise ConfigError(f"{file}:{place[1]}: is not TOML: {reason} in column {place[2]}") from error
     except RecursionError as error:
@@ -327,20 +329,20 @@ def read_toml(file: Path) -> ConfigFile:
 
 
 def _from_environment(
-    part: str,
+    component: str,
     shapes: Mapping[str, SettingShape],
     former: Mapping[str, str],
     environment: Mapping[str, str],
     mistakes: list[str],
 ) -> list[tuple[str, str, str]]:
-    """The part's variables as (field, variable, text); an empty one counts as unset, as compose files write it.
+    """Return the component's variables as (field, variable, text). Empty ones count as unset, for Compose files.
 
-    Only what looks like a slip of the pen is refused: Kubernetes sets TIDEGATE_CORE_PORT and the like by itself in
-    every container beside a service called tidegate-core.
+    An unknown variable is a mistake only if it looks like a typo, because Kubernetes sets TIDEGATE_CORE_PORT and the
+    like in every container when a service is called tidegate-core.
     """
     found: list[tuple[str, str, str]] = []
-    by_variable = {variable_for(part, field): field for field in (*shapes, *former)}
-    prefix = variable_for(part, "")
+    by_variable = {variable_for(component, field): field for field in (*shapes, *former)}
+    prefix = variable_for(component, "")
     for variable in sorted(environment):
         if not variable.startswith(prefix) or not environment[variable]:
             continue
@@ -348,20 +350,20 @@ def _from_environment(
         if field is None:
             near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
             if near:
-                mistakes.append(f"{variable} is no setting of {part}; did you mean {prefix}{near[0]}?")
+                mistakes.append(f"{variable} is no setting of {component}; did you mean {prefix}{near[0]}?")
         elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
-            mistakes.append(f"{variable}: {field} holds tables, which only a --config file can")
+            mistakes.append(f"{variable}: {field} holds tables, so it can be set only in a --config file")
         else:
             found.append((field, variable, environment[variable]))
     return found
 
 
-def _is_misspelt(detail: ErrorDetails, part: str, mistakes: Sequence[str]) -> bool:
-    """Whether a setting is missing because of a slip that has its line already."""
+def _is_misspelt(detail: ErrorDetails, component: str, mistakes: Sequence[str]) -> bool:
+    """Whether a setting is missing because of a typo that has already been reported."""
     if detail["type"] != "missing" or len(detail["loc"]) != 1:
         return False
     name = str(detail["loc"][0])
-    return any(mistake.endswith((f" {name}?", f" {variable_for(part, name)}?")) for mistake in mistakes)
+    return any(mistake.endswith((f" {name}?", f" {variable_for(component, name)}?")) for mistake in mistakes)
 
 
 def _split_list(value: Any, shape: SettingShape) -> Any:
@@ -372,19 +374,19 @@ def _split_list(value: Any, shape: SettingShape) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Words:
-    """Puts pydantic's findings into words: a line for each."""
+    """Turns pydantic's validation errors into one-line messages."""
 
     model: type[BaseModel]
-    part: str
+    component: str
     shapes: Mapping[str, SettingShape]
     provenance: Mapping[str, Provenance]
     config: ConfigFile | None
 
     def describe(self, detail: ErrorDetails) -> str:
-        """One line for one finding."""
+        """Return the message for one validation error."""
         location = detail["loc"]
-        if not location:  # a rule between fields
-            return f"{self.part}: {_own_message(detail)}"
+        if not location:  # a rule that involves several fields
+            return f"{self.component}: {_own_message(detail)}"
         name = str(location[0])
         if self.provenance[name].origin is Origin.DEFAULT and detail["type"] == "missing":
             return self._missing(name)
@@ -397,7 +399,7 @@ class _Words:
                 shape = shape.item or shape
                 continue
             table = nested_model(owner)
-            if table is None:  # a step inside pydantic's own schema (a branch of a union), not of the settings
+            if table is None:  # a step in pydantic's own schema (a union branch), not a settings key
                 continue
             keys.append(step)
             if detail["type"] == "extra_forbidden":
@@ -413,10 +415,10 @@ class _Words:
 
     def _missing(self, name: str) -> str:
         what = self.model.model_fields[name].description or self.shapes[name].allowed
-        how = f"{flag_for(name)}, {variable_for(self.part, name)}, or {name} in a --config file"
+        how = f"{flag_for(name)}, {variable_for(self.component, name)}, or {name} in a --config file"
         if self.shapes[name].kind is SettingKind.TABLES:
             how = f"[[{name}]] in a --config file"
-        return f"{self.part}: {name} is missing: {what.rstrip('.')}; give {how}"
+        return f"{self.component}: {name} is missing: {what.rstrip('.')}; give {how}"
 
     def _place(self, keys: Sequence[str | int]) -> str:
         """Where the value at `keys` was given."""
@@ -424,11 +426,11 @@ class _Words:
         if source.origin is Origin.FILE and self.config is not None:
             return self.config.place(keys)
         inside = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys[1:])
-        return (source.name or f"{self.part}: {keys[0]}") + inside
+        return (source.name or f"{self.component}: {keys[0]}") + inside
 
 
 def _own_message(detail: ErrorDetails) -> str:
-    """What a model's own validator said, without pydantic's prefix, on one line."""
+    """Return the message of a model's own validator on one line, without pydantic's prefix."""
     raised = detail.get("ctx", {}).get("error")
     return " ".join(str(raised if raised is not None else detail["msg"]).split())
 

@@ -1,4 +1,4 @@
-"""Compares a fleet with its file, and sends what differs: `tidegate config diff` and `apply`."""
+"""Compares sites with their desired configuration and sends the changes, for `tidegate config diff` and `apply`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.status_report import StatusReport
 
 ASK_TIMEOUT_S: Final = 30.0
-"""For an edge that is online to say what it runs with."""
+"""How long an online edge may take to report its configuration."""
 
 _WHY_ON_ITS_WAY: Final = {
     True: "has no answer yet",
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class State(StrEnum):
-    """How a site stands to the file."""
+    """How a site's configuration compares with the file. The values appear in `--json` output."""
 
     IN_STEP = "in step"
     DIFFERS = "differs"
@@ -44,20 +44,20 @@ class State(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """What is said of one site."""
+    """The result for one site."""
 
     site: str
     state: State
     version: int | None
-    """That it runs with; None: not known."""
+    """The configuration version that the site runs with; None if unknown."""
     changes: list[str]
     reason: str = ""
     devices: DeviceStandings | None = None
-    """None: its document names none, or the edge has not told."""
+    """None if the configuration names no devices, or the edge has not reported on them."""
 
 
 async def survey(gateway: Gateway, presences: Consumer) -> dict[str, Site]:
-    """All sites that have reported, and are not removed, or that a document is on its way to."""
+    """Return every site that has reported and was not removed, or that has a configuration pending."""
     sites: defaultdict[str, Site] = defaultdict(Site)
     for command, outcomes in await gateway.history():
         sites[command.edge].take(command, outcomes)
@@ -76,7 +76,7 @@ async def survey(gateway: Gateway, presences: Consumer) -> dict[str, Site]:
 
 
 class Rollout:
-    """The chosen sites, and what is `wanted` of each."""
+    """A comparison or rollout for the selected sites. `wanted` holds the desired configuration of each."""
 
     def __init__(self, gateway: Gateway, sites: Mapping[str, Site], wanted: Mapping[str, Document]) -> None:
         self._gateway = gateway
@@ -84,20 +84,20 @@ class Rollout:
         self._wanted = wanted
 
     async def ask(self) -> None:
-        """Where the core does not know what an edge runs with, the edge may say it."""
+        """Ask the online edges whose configuration the core does not know."""
         names = [name for name, site in self._sites.items() if site.online and not (site.applied or site.on_its_way)]
         for name, document in (await self._answers(names, SETTINGS_HANDLER, Document.decode)).items():
             self._sites[name].answered, self._sites[name].reported = document, document.version
 
     async def diff(self) -> list[Standing]:
-        """How each site stands; those that are online are asked about their devices."""
+        """Compare each site with its desired configuration. Online sites are also asked about their devices."""
         idle = {name: site.applied for name, site in self._sites.items() if site.online and not site.on_its_way}
         names = [name for name, document in idle.items() if document is not None and document.devices]
         devices = await self._answers(names, DEVICES_HANDLER, DeviceStandings.decode)
         return [replace(self._standing(name), devices=devices.get(name)) for name in self._sites]
 
     async def _answers(self, names: list[str], topic: str, decode: Callable[[bytes], T]) -> dict[str, T]:
-        """Of the edges that give one in time."""
+        """Query the edges, and return the answers that arrive in time."""
         answers: dict[str, T] = {}
         if not names:
             return answers
@@ -109,10 +109,11 @@ class Rollout:
         return answers
 
     async def apply(self, version: int, wait_s: float, tell: Callable[[Standing], None]) -> None:
-        """Send what differs, and wait for the sites that are online; `tell` is told of each site once."""
+        """Send the changed configurations and wait for the online sites. `tell` is called once for each site."""
         alike: defaultdict[bytes, list[str]] = defaultdict(list)
         for name, site in self._sites.items():
-            if site.will_have(self._wanted[name]) and not site.failure:  # an edge complains until it takes a document
+            # An edge reports a failure until it accepts a new document.
+            if site.will_have(self._wanted[name]) and not site.failure:
                 tell(self._standing(name))
             else:
                 site.on_its_way, site.failure = replace(self._wanted[name], version=version), ""
@@ -157,5 +158,5 @@ class Rollout:
 
 
 def next_version(sites: Iterable[Site]) -> int:
-    """One count for the fleet, so that the sites of one change have one version."""
+    """Return the next version number. It is fleet-wide, so all sites in one rollout get the same version."""
     return 1 + max((max(site.version_max, site.reported or 0) for site in sites), default=0)

@@ -1,4 +1,4 @@
-"""What a setting may hold, told from its pydantic field: the kind of option it becomes, and words for people."""
+"""Derives from a setting's pydantic field which kind of option it becomes, and a description of its allowed values."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ class SettingKind(Enum):
     TEXT = "text"
     SWITCH = "switch"
     LIST = "list"
-    """Comma-separated, or by giving the flag again."""
+    """Comma-separated, or by repeating the option."""
     TABLES = "tables"
-    """Not at all: it comes from a file."""
+    """Not on the command line: it can be given only in a file."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SettingShape:
-    """What may stand in a setting."""
+    """The values that a setting accepts."""
 
     kind: SettingKind
     metavar: str
     """The placeholder in `--help`."""
     allowed: str
-    """Follows "is not": `an integer of at least 1`."""
+    """A phrase that can follow `is not`, such as `an integer of at least 1`."""
     item: SettingShape | None = None
-    """What one item of a list may be."""
+    """The shape of one item, for a list."""
 
 
 _PLAIN: dict[type, tuple[str, str]] = {
@@ -61,7 +61,7 @@ def shape_of(field: FieldInfo) -> SettingShape:
 
 
 def former_names(model: type[BaseModel]) -> dict[str, str]:
-    """Today's name by each name that a setting had before: `validation_alias=AliasChoices("today", "former")`."""
+    """Map each old setting name to the current one, from `validation_alias=AliasChoices("current", "old")`."""
     return {
         str(former): name
         for name, field in model.model_fields.items()
@@ -157,6 +157,6 @@ _UNITS = (
 
 
 def unit_of(name: str) -> str:
-    """The unit that a setting's name says: `linger_ms` has milliseconds; empty where it says none."""
+    """Return the unit in a setting's name, such as milliseconds for `linger_ms`; empty if it has none."""
     bare = "_" + name.removesuffix("_max").removesuffix("_min")
     return next((unit for suffix, unit in _UNITS if bare.endswith(suffix)), "")

@@ -1,15 +1,17 @@
-"""What `tidegate doctor` looks at: the machine, the settings, and whether what is needed answers.
+"""Implements the checks of `tidegate doctor`: the machine, the settings, and the services that a component needs.
 
-Each check measures (reads files, times a disk, connects), and judges what it measured in a function without I/O.
+Each check has a `measure_` function that does the I/O, and a `judge_` function that turns the result into findings.
 
-    findings.py    verdicts, and what a check has to say
-    checks.py      what there is to check for a part and its settings, and the order
+    findings.py    the result of a check
+    checks.py      which checks apply to a component, and in which order
     machine.py     Python and packages, the clock, open files, memory
-    data_dir.py    the data directory, room on it, and whether its fdatasync is to be believed
-    start.py       whose the data are, the certificate's name, device accounts, the service's rights
-    running.py     what a part that runs knows of itself; the life of an edge's card
-    ports.py       whether ports are free, and who has them
-    tls.py         the certificate, and ports that others reach without TLS
+    data_dir.py    the data directory, its free space and its fdatasync latency
+    start.py       the data's owner, the certificate's name, device accounts, the service's permissions
+    running.py     the status of a running component, and the lifetime of an edge's SD card
+    ports.py       whether ports are free, and which process holds them
+    tls.py         the certificate, and public ports without TLS
     mqtt.py        a CONNECT to a bridge or broker
-    core.py        the cluster: nodes, and whether every partition is led
+    core.py        the cluster: nodes, and whether every partition has a leader
+    sink.py        a sink's destination
+    site_list.py   the cluster's list of joins and revocations
 """

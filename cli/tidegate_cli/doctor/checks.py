@@ -1,4 +1,4 @@
-"""The checks in their order, the quick ones first; each a name for the progress line, and what comes of it."""
+"""Decides which checks apply to a component and its settings, and orders them with the quick ones first."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tidegate_cli.doctor.data_dir import (
 )
 from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, Verdict, failed, ok, skipped, warning
 from tidegate_cli.doctor.machine import (
-    MEMORY_BYTES_PART,
-    OPEN_FILES_PART,
+    MEMORY_BYTES_BASE,
+    OPEN_FILES_BASE,
     judge_clock,
     judge_memory,
     judge_open_files,
@@ -44,36 +44,39 @@ from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.uplink.topics import client_id
 
-# What there is to check, from a part's settings and the command's own options.
+# What to check, derived from a component's settings and the command's options.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What to look at; what is empty or None is left out."""
+    """What to check. Anything that is empty or None is skipped."""
 
-    part: str | None
-    """None: none in particular."""
+    component: str | None
+    """None if no component was named."""
     settings: Mapping[str, Any]
     config: Path | None
     data_dir: Path | None
     listens: Mapping[str, Address]
-    """By setting."""
+    """The addresses to listen on, by setting name."""
     mqtt: Mapping[str, MqttUrl]
-    """Where a CONNECT should be answered, by setting."""
+    """The MQTT servers to connect to, by setting name."""
     tls: TlsIdentity | None
     password_file: Path | None
     acl_file: Path | None
     core: str | None
     login: Callable[[], Login] = Login
-    """How the core is entered; raises ConfigError."""
+    """Builds the login for the core; may raise ConfigError."""
     free_bytes_min: int
     backlog_bytes_max: int | None
     open_files: int
     memory_bytes: int
 
 
-def make_plan(part: str | None, settings: Mapping[str, Any], config: Path | None = None) -> Plan:
-    """The plan for a part with these settings; what is no address is left to the check of the settings."""
+def make_plan(component: str | None, settings: Mapping[str, Any], config: Path | None = None) -> Plan:
+    """Build the plan for a component with these settings.
+
+    Invalid addresses are left for the settings check to report.
+    """
     core = settings.get("core")
     backlog = settings.get("backlog_bytes_max")
     mqtt = {name: _mqtt_url(settings.get(name)) for name in ("uplink", "broker")}
@@ -85,7 +88,7 @@ def make_plan(part: str | None, settings: Mapping[str, Any], config: Path | None
         text = one.get("listen") if isinstance(one, dict) else str(one).partition("://")[2]
         listens[f"listeners[{number}]"] = _address(text)
     return Plan(
-        part=part,
+        component=component,
         settings=settings,
         config=config,
         data_dir=_path(settings, "data_dir"),
@@ -98,8 +101,8 @@ def make_plan(part: str | None, settings: Mapping[str, Any], config: Path | None
         login=partial(Login.from_settings, settings, _identity(settings)),
         free_bytes_min=_number(settings, "disk_free_bytes_min"),
         backlog_bytes_max=backlog if isinstance(backlog, int) else None,
-        open_files=OPEN_FILES_PART + _number(settings, "connections_max") + _number(settings, "devices"),
-        memory_bytes=MEMORY_BYTES_PART
+        open_files=OPEN_FILES_BASE + _number(settings, "connections_max") + _number(settings, "devices"),
+        memory_bytes=MEMORY_BYTES_BASE
         + _number(settings, "memory_bytes_max")
         + _number(settings, "in_flight_bytes_max"),
     )
@@ -134,26 +137,28 @@ def _mqtt_url(text: Any) -> MqttUrl | None:
         return None
 
 
-_UNUSABLE: Final = "not tried with this certificate"
+_UNUSABLE: Final = "not tried, because the certificate failed its check"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """Something to look at."""
+    """One step of the examination."""
 
     doing: str
-    """What happens meanwhile, for people who wait."""
+    """The progress line that is shown while the check runs."""
     run: Callable[[], Sequence[Finding]]
 
 
 def checks(plan: Plan, *, asks_running: bool = True) -> Iterator[Check]:
-    """What there is to check, one after the other: a later check may need what an earlier one found."""
-    yield Check(doing="looking at versions", run=lambda: [judge_versions(measure_versions(plan.part), plan.part)])
-    yield Check(doing="asking the kernel", run=lambda: _kernel(plan))
+    """Yield the checks in order. A later check may depend on what an earlier one found."""
+    yield Check(
+        doing="checking versions", run=lambda: [judge_versions(measure_versions(plan.component), plan.component)]
+    )
+    yield Check(doing="checking the clock and limits", run=lambda: _kernel(plan))
     yield from _data_dir_checks(plan)
-    if plan.part is not None and plan.config is not None:
-        yield Check(doing="reading the settings file", run=partial(judge_config_mode, plan.part, plan.config))
-        yield Check(doing="reading the unit", run=partial(judge_service, plan.part, plan.config, plan.settings))
+    if plan.component is not None and plan.config is not None:
+        yield Check(doing="reading the settings file", run=partial(judge_config_mode, plan.component, plan.config))
+        yield Check(doing="reading the unit", run=partial(judge_service, plan.component, plan.config, plan.settings))
     if plan.tls is not None:
         yield Check(doing="reading the certificate", run=partial(_certificate, plan, plan.tls))
     if plan.password_file is not None or plan.acl_file is not None:
@@ -183,7 +188,7 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
         found.append(data_dir)
         room = judge_room(data_dir, free_bytes_min=plan.free_bytes_min, backlog_bytes_max=plan.backlog_bytes_max)
         file_system = judge_file_system(data_dir)
-        foreign = None if data_dir.problem else judge_owner(plan.part, path, plan.settings)
+        foreign = None if data_dir.problem else judge_owner(plan.component, path, plan.settings)
         return [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
 
     def time_it() -> list[Finding]:
@@ -195,32 +200,32 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
             times = measure_sync(nearest, data_dir.mount)
         except OSError as error:
             return [failed("disk sync", f"{nearest}: {error.strerror}", "see dmesg, and smartctl -a of the disk")]
-        return [judge_sync(times, data_dir.mount, part=plan.part)]
+        return [judge_sync(times, data_dir.mount, component=plan.component)]
 
-    yield Check(doing=f"looking at {path}", run=look)
+    yield Check(doing=f"checking {path}", run=look)
     yield Check(doing=f"timing fdatasync in {path}", run=time_it)
 
 
 def _port(plan: Plan, setting: str, address: Address) -> list[Finding]:
-    found = [judge_port(measure_port(setting, address), part=plan.part or "")]
-    # An edge has a port of its own for TLS; at the other devices may log in.
-    is_guarded = plan.password_file is not None if plan.part == "edge" else plan.tls is not None
-    exposure = None if is_guarded or setting != "listen" else judge_exposure(address, part=plan.part)
+    found = [judge_port(measure_port(setting, address), component=plan.component or "")]
+    # An edge has a separate TLS port, so its plain port counts as protected if devices must log in.
+    is_guarded = plan.password_file is not None if plan.component == "edge" else plan.tls is not None
+    exposure = None if is_guarded or setting != "listen" else judge_exposure(address, component=plan.component)
     return found if exposure is None else [*found, exposure]
 
 
 def _certificate(plan: Plan, identity: TlsIdentity) -> list[Finding]:
     found = judge_identity(identity, renews_itself=bool(plan.settings.get("join")))
-    name = None if found.verdict is Verdict.FAILED else judge_name(plan.part, identity, plan.settings)
+    name = None if found.verdict is Verdict.FAILED else judge_name(plan.component, identity, plan.settings)
     if name is not None and (uplink := plan.mqtt.get("uplink")):
         as_another_edge = asyncio.run(measure_mqtt(uplink, identity, prefix=client_id("")))
-        if as_another_edge.answer is MqttAnswer.ACCEPTED:  # a broker, which does not go by the name
+        if as_another_edge.answer is MqttAnswer.ACCEPTED:  # a third-party broker, which ignores the name
             return [found]
     return [found] if name is None else [found, name]
 
 
 def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
-    """One cause gives one line: nothing is tried with a certificate that has failed."""
+    """Check the connections. None is tried with a certificate that has failed, so one cause gives one finding."""
     is_unusable = plan.tls is not None and judge_identity(plan.tls).verdict is Verdict.FAILED
     found = [
         skipped(f"{setting} {url.address}", _UNUSABLE) if is_unusable and url.is_tls else _mqtt(plan, setting, url)
@@ -232,7 +237,7 @@ def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
     answers = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in found)
     if answers and plan.tls is not None and plan.settings.get("join"):
         found.append(_join(str(plan.settings["join"]), plan.tls))
-    if answers and plan.part is None:
+    if answers and plan.component is None:
         found += check_against_folder(Path("pki"))
     if asks_running and plan.tls is not None and "join_listen" in plan.listens:
         found += check_at_bridge(plan.listens["join_listen"], plan.tls)
@@ -251,7 +256,7 @@ def _join(address: str, identity: TlsIdentity) -> Finding:
     try:
         asyncio.run(ask(Address.parse(address), identity.client_context(), {"ask": "check"}))
     except (TidegateError, AddressError) as error:
-        return warning(f"join {address}", f"nothing renews the certificate: {error}", getattr(error, "hint", ""))
+        return warning(f"join {address}", f"the certificate can't be renewed: {error}", getattr(error, "hint", ""))
     return ok(f"join {address}", "answers")
 
 
@@ -261,9 +266,9 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
     if listen is not None and measure_port("metrics_listen", listen).error == errno.EADDRINUSE:
         running = measure_running(listen)
     if running is not None:
-        found = list(judge_running(running, part=plan.part or "", uplink_answers=uplink_answers))
-    elif plan.part == "edge":
-        found = [skipped("link", "its bytes a day are told by an edge that runs with metrics_listen")]
+        found = list(judge_running(running, component=plan.component or "", uplink_answers=uplink_answers))
+    elif plan.component == "edge":
+        found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
     budget = plan.settings.get("disk_write_budget_gb_day")
     if plan.data_dir is not None and isinstance(budget, int | float):
         found += judge_card(running, budget_gb_day=budget, card_bytes=measure_data_dir(plan.data_dir).total_bytes)
@@ -272,18 +277,18 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
 
 def _core(core: str, plan: Plan) -> list[Finding]:
     try:
-        # Here, because it needs kio, which an edge does not have.
+        # Imported here because it needs kio, which is not installed on an edge.
         from tidegate_cli.doctor.core import judge_core, judge_core_address, measure_core  # noqa: PLC0415
     except ModuleNotFoundError as error:
         package = (error.name or "").partition(".")[0]
         if package.startswith("tidegate"):
             raise
         missing, remedy = f"the package {package} is not installed", "pip install 'tidegate[admin,pki]'"
-        if plan.part == "edge":  # an edge does not talk to the core, so its installation is complete
+        if plan.component == "edge":  # an edge does not talk to the core, so its installation is complete
             return [skipped(f"core {core}", missing, remedy)]
         return [failed(f"core {core}", f"it can't be checked, because {missing}", remedy, EXIT_SETTINGS)]
     try:
-        return judge_core(asyncio.run(measure_core(core, plan.login(), part=plan.part)))
+        return judge_core(asyncio.run(measure_core(core, plan.login(), component=plan.component)))
     except (ConfigError, RefusedError) as error:
         return [
             failed(f"core {core}", str(error), error.hint or "docs/how-to/login.md has the settings", error.exit_code)

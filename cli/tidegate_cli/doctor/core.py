@@ -1,4 +1,4 @@
-"""Whether the core answers, and every partition of it is led."""
+"""Checks the core: whether its nodes answer, its partitions have leaders, and the client has enough permissions."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STR
 
 PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
 PRODUCER_EXPIRATION_MS_MAX: Final = 2**31 - 1
-"""What Apache Kafka takes at most: 24 days."""
+"""The largest value that Apache Kafka accepts: 24 days."""
 PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 60 * 60 * 1000
-"""A week: edges are cut off for a weekend, and longer."""
+"""One week, because edges can be offline for a weekend or longer."""
 
 _HUNG_UP: Final = "closed by the core"
 _SHOWN_MAX: Final = 3
@@ -34,40 +34,40 @@ _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHE
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossReading:
-    """Who would learn of it if an edge gave events up."""
+    """Whether any consumer would notice that an edge dropped events."""
 
     groups: tuple[str, ...]
-    """Those that read the loss records now, or have committed an offset in them."""
+    """The consumer groups that are reading the loss records, or have committed an offset in them."""
     unread: int
-    """Records that none of them has got to."""
+    """The number of loss records that none of these groups has read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoreReach:
-    """What the cluster says of itself."""
+    """What was learned by querying the cluster."""
 
     core: str
     problem: str = ""
-    """Why it does not answer; empty: it does."""
+    """Why the cluster does not answer; empty if it does."""
     remedy: str = ""
     """What to do about the problem, if its cause is known."""
     took_ms: float = 0.0
     cluster: ClusterInfo | None = None
     silent_nodes: Mapping[int, str] | None = None
-    """Nodes that the cluster names and that do not answer here, each with why."""
+    """The nodes that the cluster lists but that do not answer this machine, each with the reason."""
     allowed: Allowed | None = None
-    """What ACLs let us do."""
-    part: str | None = None
+    """The operations that ACLs allow this client."""
+    component: str | None = None
     login: Login = field(default_factory=Login)
     producer_expiration_ms: int | None = None
-    """After how long without a batch a producer is forgotten; None: the cluster has no such setting."""
+    """How long the cluster remembers an idle producer; None if it has no such setting."""
     damage: tuple[Damage, ...] = ()
     losses: LossReading | None = None
-    """None: there is no such stream yet, or we may not ask."""
+    """None if the stream of loss records does not exist yet, or the client may not query it."""
 
 
-async def measure_core(core: str, login: Login | None = None, *, part: str | None = None) -> CoreReach:
-    """Ask for versions and metadata, what a part may do, and then each node that is named."""
+async def measure_core(core: str, login: Login | None = None, *, component: str | None = None) -> CoreReach:
+    """Fetch the cluster's metadata and the client's permissions, and probe each node that the cluster lists."""
     began_s = time.monotonic()
     async with KafkaAdmin(core, login=login) as admin:
         try:
@@ -77,12 +77,12 @@ async def measure_core(core: str, login: Login | None = None, *, part: str | Non
         took_ms = (time.monotonic() - began_s) * 1000
         nodes = list(cluster.nodes)
         answers = await asyncio.gather(*(admin.probe(node) for node in nodes), return_exceptions=True)
-        allowed = await admin.allowed(_BRIDGE_STREAMS if part == "bridge" else ())
+        allowed = await admin.allowed(_BRIDGE_STREAMS if component == "bridge" else ())
         expiration_ms = await _producer_expiration_ms(admin, nodes)
         heard = [node for node, answer in zip(nodes, answers, strict=True) if not isinstance(answer, BaseException)]
         damage = await read_damage(admin, heard)
         sees_all = len(heard) == len(nodes) and not cluster.missing_nodes and _DESCRIBE in allowed.cluster
-        losses = await _loss_reading(admin, cluster) if sees_all and part != "bridge" else None
+        losses = await _loss_reading(admin, cluster) if sees_all and component != "bridge" else None
     silent = {}
     for node, answer in zip(nodes, answers, strict=True):
         if isinstance(answer, CoreUnreachable):
@@ -95,7 +95,7 @@ async def measure_core(core: str, login: Login | None = None, *, part: str | Non
         cluster=cluster,
         silent_nodes=silent,
         allowed=allowed,
-        part=part,
+        component=component,
         login=login or Login(),
         producer_expiration_ms=expiration_ms,
         damage=tuple(damage),
@@ -106,7 +106,7 @@ async def measure_core(core: str, login: Login | None = None, *, part: str | Non
 async def _loss_reading(admin: KafkaAdmin, cluster: ClusterInfo) -> LossReading | None:
     if LOSS_STREAM not in cluster.topics:
         return None
-    places = {Place(LOSS_STREAM, part.partition) for part in cluster.topics[LOSS_STREAM].partitions}
+    places = {Place(LOSS_STREAM, partition.partition) for partition in cluster.topics[LOSS_STREAM].partitions}
     try:
         coordinators = {group.name: group.coordinator for group in await admin.list_groups()}
         groups, committed = await admin.describe_groups(coordinators), await admin.committed_offsets(coordinators)
@@ -126,7 +126,7 @@ async def _producer_expiration_ms(admin: KafkaAdmin, nodes: list[int]) -> int | 
     for node in nodes:
         try:
             settings = await admin.describe_settings(node, PRODUCER_EXPIRATION)
-        except TidegateError:  # the node is away, or we may not ask
+        except TidegateError:  # the node is offline, or the request is not allowed
             continue
         value = settings.get(PRODUCER_EXPIRATION, "")
         return int(value) if value.isdecimal() else None
@@ -134,13 +134,17 @@ async def _producer_expiration_ms(admin: KafkaAdmin, nodes: list[int]) -> int | 
 
 
 def judge_core(reach: CoreReach) -> list[Finding]:
-    """Whether a client could work with it."""
+    """Turn what was learned about the cluster into findings."""
     check = f"core {reach.core}"
     cluster = reach.cluster
     if cluster is None and reach.problem.endswith(_HUNG_UP):
-        words = "it takes the connection and ends it, as a node does that hears no majority of its cluster"
+        words = (
+            "the node accepts the connection and then closes it; it may have lost contact with a majority of the"
+            " cluster"
+        )
         remedy = (
-            "if its log says node_cut_off, start the other nodes or repair their network; else check port and login"
+            "if its log has node_cut_off, start the other nodes or repair their network; otherwise check the"
+            " port and the login"
         )
         return [failed(check, words, remedy, EXIT_UNREACHABLE)]
     if cluster is None:
@@ -152,7 +156,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
                 EXIT_UNREACHABLE,
             )
         ]
-    partitions = [(topic.name, part) for topic in cluster.topics.values() for part in topic.partitions]
+    partitions = [(topic.name, partition) for topic in cluster.topics.values() for partition in topic.partitions]
     found = [ok(check, f"answers in {reach.took_ms:.0f} ms: nodes {', '.join(map(str, sorted(cluster.nodes)))}")]
     found += _judge_access(reach)
     found += _judge_damage(reach)
@@ -162,8 +166,8 @@ def judge_core(reach: CoreReach) -> list[Finding]:
         found.append(
             failed(
                 "core nodes",
-                f"{len(reach.silent_nodes)} of {len(cluster.nodes)} do not answer here; node {node}: {why}",
-                "start them; or, if they run, set --advertise on them to what this machine can reach",
+                f"{len(reach.silent_nodes)} of {len(cluster.nodes)} do not answer this machine; node {node}: {why}",
+                "start them; if they are running, set their --advertise to an address that this machine can reach",
                 EXIT_UNREACHABLE,
             )
         )
@@ -172,23 +176,27 @@ def judge_core(reach: CoreReach) -> list[Finding]:
         found.append(
             failed(
                 "core nodes",
-                f"{len(missing)} with replicas are not there: {_some([f'node {node}' for node in missing])}",
-                "start them; or `tidegate node drain N`, if they are gone for good",
+                f"{len(missing)} with replicas are offline: {_some([f'node {node}' for node in missing])}",
+                "start them, or run `tidegate node drain N` if they are permanently gone",
                 EXIT_UNREACHABLE,
             )
         )
     if cluster.controller is None:
         found.append(
-            failed("controller", "the cluster has none just now", "start a majority of its nodes", EXIT_UNREACHABLE)
+            failed("controller", "the cluster has no controller", "start a majority of its nodes", EXIT_UNREACHABLE)
         )
-    leaderless = [f"{name}[{part.partition}]" for name, part in partitions if part.leader is None]
-    away = cluster.missing_nodes  # they have their line
-    behind = [f"{name}[{part.partition}]" for name, part in partitions if {*part.replicas} - {*part.in_step, *away}]
+    leaderless = [f"{name}[{partition.partition}]" for name, partition in partitions if partition.leader is None]
+    away = cluster.missing_nodes  # already reported above
+    behind = [
+        f"{name}[{partition.partition}]"
+        for name, partition in partitions
+        if {*partition.replicas} - {*partition.in_step, *away}
+    ]
     if leaderless:
         found.append(
             failed(
                 "partitions",
-                f"{len(leaderless)} of {len(partitions)} are led by nobody: {_some(leaderless)}",
+                f"{len(leaderless)} of {len(partitions)} have no leader: {_some(leaderless)}",
                 "start the nodes that hold them",
                 EXIT_UNREACHABLE,
             )
@@ -197,18 +205,20 @@ def judge_core(reach: CoreReach) -> list[Finding]:
         found.append(
             warning(
                 "partitions",
-                f"{len(partitions)}, all led; {len(behind)} with replicas that are not in step: {_some(behind)}",
+                f"{len(partitions)}, all with a leader; {len(behind)} have replicas that are out of sync:"
+                f" {_some(behind)}",
                 f"tidegate tui --core {shlex.quote(reach.core)} --screen cluster",
             )
         )
     elif not away:
-        found.append(ok("partitions", f"{len(partitions)}, all led, all replicas in step"))
+        found.append(ok("partitions", f"{len(partitions)}, all with a leader, all replicas in sync"))
     if reach.producer_expiration_ms is not None and reach.producer_expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
         hours = reach.producer_expiration_ms / 3_600_000
         found.append(
             warning(
                 "producers",
-                f"forgotten after {hours:.0f} hours: an edge cut off for longer may store its last batches twice",
+                f"idle producers expire after {hours:.0f} hours: an edge that is offline for longer may store its last"
+                " batches twice",
                 f"kafka-configs --bootstrap-server {shlex.quote(reach.core)} --alter --entity-type brokers "
                 f"--entity-default --add-config {PRODUCER_EXPIRATION}={PRODUCER_EXPIRATION_MS_MAX}",
             )
@@ -229,7 +239,7 @@ def _judge_losses(reach: CoreReach) -> list[Finding]:
 
 
 def _judge_damage(reach: CoreReach) -> list[Finding]:
-    """One line, of the worst place. A bridge can run whatever the core has lost."""
+    """Report the worst damage in one finding. For a bridge it is only a warning, because the bridge can still run."""
     if not reach.damage:
         return []
     worst = max(reach.damage, key=lambda damage: (bool(damage.problem), damage.lost_records))
@@ -237,21 +247,21 @@ def _judge_damage(reach: CoreReach) -> list[Finding]:
     words = f"{worst}; {others} more damaged" if others else str(worst)
     then = "see" if worst.problem else f"remove {worst.path} there; see"
     remedy = f"check the disk of node {worst.node}, then {then} docs/how-to/damage.md"
-    if worst.is_loss and reach.part != "bridge":
+    if worst.is_loss and reach.component != "bridge":
         return [failed("damage", words, remedy, IntegrityError.exit_code)]
     return [warning("damage", words, remedy)]
 
 
 def _judge_access(reach: CoreReach) -> list[Finding]:
-    """What a bridge needs, or else whoever looks at a cluster, and no ACL allows."""
+    """Report the permissions that the client lacks: those of a bridge, or else that of describing the cluster."""
     allowed, user = reach.allowed, f"User:{principal(reach.login)}"
     if allowed is None:
         return []
     grant = partial(grant_hint, reach.login, reach.core)
-    if reach.part != "bridge":
+    if reach.component != "bridge":
         if _DESCRIBE in allowed.cluster:
             return []
-        words = f"{user} may not describe the cluster: only streams that it may read count here"
+        words = f"{user} may not describe the cluster: only the streams that it may read were checked"
         return [warning("access", words, grant(DESCRIBE_CLUSTER.options()))]
     found = []
     unwritable = [stream for stream, operations in allowed.topics.items() if _WRITE not in operations]
@@ -265,7 +275,7 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
 
 
 def judge_core_address(core: str, why: str) -> Finding:
-    """What is no address at all."""
+    """Report that the core's address is malformed."""
     return failed(f"core {core}", why, "--core HOST:PORT[,HOST:PORT...]", EXIT_SETTINGS)
 
 

@@ -1,4 +1,4 @@
-"""The data directory: whether it can be written, on what file system it is, and how much room there is."""
+"""Checks the data directory: write access, file system type, free space and fdatasync latency."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ RAM_KINDS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 NETWORK_KINDS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p", "fuse.glusterfs", "ceph"})
 
 FREE_BYTES_FEW: Final = 1024**3
-"""Less than this is worth a word: some hours of a small plant's events."""
+"""Less free space than this gets a warning. It holds a few hours of a small site's events."""
 FREE_BYTES_MIN: Final = 16 * 1024 * 1024
-"""Less than this and no part gets far: a segment, a write-ahead log and its checkpoint have to fit."""
+"""Less free space than this fails the check: a segment, a write-ahead log and its checkpoint must fit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,19 +35,19 @@ class Mount:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataDir:
-    """What was found out about a directory."""
+    """The measured state of a data directory."""
 
     path: Path
     there: bool
     problem: str
-    """Why nothing can be written to it, or it can't be made; empty: it can."""
+    """Why the directory can't be written or created; empty if it can."""
     free_bytes: int
     total_bytes: int
     mount: Mount | None
 
 
 def measure_data_dir(path: Path) -> DataDir:
-    """Look at a directory, or where it is not there yet at the nearest one around it; writes a file and removes it."""
+    """Inspect a directory, or its nearest existing parent. This writes a temporary file."""
     path = path.absolute()
     nearest = next(parent for parent in (path, *path.parents) if parent.exists())
     disk = os.statvfs(nearest)
@@ -67,7 +67,7 @@ def measure_data_dir(path: Path) -> DataDir:
 
 def _problem(directory: Path) -> str:
     if not directory.is_dir():
-        return f"{directory} is no directory"
+        return f"{directory} is not a directory"
     try:
         with tempfile.TemporaryFile(prefix=".tidegate-doctor-", dir=directory) as file:
             file.write(bytes(4096))
@@ -79,7 +79,7 @@ def _problem(directory: Path) -> str:
 
 
 def find_mount(path: str, mountinfo: str) -> Mount | None:
-    """The mount that holds `path`; of several at one place the last, which covers the others."""
+    """Return the mount that holds `path`. Of several at one mount point, the last one hides the others."""
     best: Mount | None = None
     for mount in _mounts(mountinfo):
         inside = mount.mount_point in {"/", path} or path.startswith(mount.mount_point + "/")
@@ -102,94 +102,104 @@ def _quoted(found: DataDir) -> str:
 
 
 def judge_data_dir(found: DataDir) -> Finding:
-    """Whether it can be written."""
+    """Report whether the directory can be written."""
     if found.problem:
-        remedy = f"sudo install -d -o $USER {_quoted(found)}, or name another with --data-dir"
+        remedy = f"sudo install -d -o $USER {_quoted(found)}, or choose another directory with --data-dir"
         if "No space left" in found.problem:
-            remedy = f"make room (du -xh {_quoted(found)} | sort -h | tail), or name another with --data-dir"
+            remedy = (
+                f"free up space (du -xh {_quoted(found)} | sort -h | tail), or choose another directory with --data-dir"
+            )
         elif "Read-only" in found.problem:
-            remedy = "see dmesg for errors of the disk, fsck it and mount it writable, or name another with --data-dir"
+            remedy = (
+                "look for disk errors in dmesg, run fsck and mount the disk writable, or choose another"
+                " directory with --data-dir"
+            )
         return failed("data directory", found.problem, remedy)
-    return ok("data directory", f"{found.path} {'is writable' if found.there else 'is not there yet, and can be made'}")
+    return ok(
+        "data directory", f"{found.path} {'is writable' if found.there else 'does not exist yet, and can be created'}"
+    )
 
 
 def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | None) -> Finding:
-    """Whether there is room: `free_bytes_min` that has to stay free, `backlog_bytes_max` that the part may use."""
+    """Check the free space against `free_bytes_min`, which must stay free, and the backlog's `backlog_bytes_max`."""
     words = f"{size(found.free_bytes)} of {size(found.total_bytes)} free at {found.path}"
     needed = max(free_bytes_min, FREE_BYTES_MIN)
     if found.free_bytes < needed:
         return failed(
             "disk space",
-            f"{words}; it needs {size(needed)}",
-            f"make room (du -xh {_quoted(found)} | sort -h | tail), or name another with --data-dir",
+            f"{words}; the minimum is {size(needed)}",
+            f"free up space (du -xh {_quoted(found)} | sort -h | tail), or choose another directory with --data-dir",
         )
     if backlog_bytes_max is not None and found.free_bytes - free_bytes_min < backlog_bytes_max:
         return warning(
             "disk space",
             f"{words}; backlog_bytes_max is {size(backlog_bytes_max)}, so the disk would be full first",
-            f"--backlog-bytes-max {max(found.free_bytes - free_bytes_min, 0) // 1_048_576 * 1_048_576}, or make room",
+            f"--backlog-bytes-max {max(found.free_bytes - free_bytes_min, 0) // 1_048_576 * 1_048_576}, or free up"
+            " space",
         )
     if found.free_bytes < FREE_BYTES_FEW:
-        return warning("disk space", words, f"make room: du -xh {_quoted(found)} | sort -h | tail")
+        return warning("disk space", words, f"free up space: du -xh {_quoted(found)} | sort -h | tail")
     return ok("disk space", words)
 
 
 def judge_file_system(found: DataDir) -> Finding | None:
-    """Whether the file system keeps what it was given; None: not known."""
+    """Report whether the file system is durable. Return None if its type is unknown."""
     if found.mount is None:
         return None
     words = f"{found.mount.kind} at {found.mount.mount_point}"
-    elsewhere = "name a directory on a local disk with --data-dir"
+    elsewhere = "choose a directory on a local disk with --data-dir"
     if found.mount.kind in RAM_KINDS:
-        return warning("file system", f"{words} is memory: a power cut takes all that was acknowledged", elsewhere)
+        return warning("file system", f"{words} is in memory: a power cut loses every acknowledged event", elsewhere)
     if found.mount.kind in NETWORK_KINDS:
-        return warning("file system", f"{words} is a network's: its locks and syncs are not to be relied on", elsewhere)
+        return warning(
+            "file system", f"{words} is a network file system: its locks and syncs are unreliable", elsewhere
+        )
     if found.mount.kind == "overlay":
         return warning(
             "file system",
-            f"{words} is a container's own: what is written there ends with the container",
+            f"{words} belongs to a container: the data is deleted with the container",
             f"mount a volume: docker run -v tidegate:{_quoted(found)} ...",
         )
     return ok("file system", words)
 
 
-# How long fdatasync takes on the data directory's disk, and whether it is to be believed.
-#
-# Everything that Tidegate acknowledges rests on this call. A disk (or a hypervisor) that answers before it has written
-# is fast until the power fails.
+# How long fdatasync takes on the data directory's disk, and whether it is plausible. Every acknowledgement that
+# Tidegate sends depends on this call. A disk or hypervisor that reports a sync before it has written the data looks
+# fast, but loses data in a power cut.
 
 
 APPEND_BYTES: Final = 512
 APPENDS: Final = 200
-"""Enough for a p99 that is more than one sample's."""
+"""Enough samples that the p99 is not simply the slowest one."""
 DURATION_S_MAX: Final = 5.0
-"""A slow disk is known as such by then."""
+"""Stop measuring after this long, by which time a slow disk is obvious."""
 
 HONEST_US_MIN: Final = 20
-"""Faster than any device writes to what outlives its power: an NVMe command alone takes about ten microseconds."""
+"""No device persists data faster than this: an NVMe command alone takes about ten microseconds."""
 SLOW_US: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncTimes:
-    """What was measured."""
+    """The measured fdatasync latencies, and the kind of disk."""
 
     times_us: Sequence[int]
-    """Of each append with its fdatasync, sorted; at least one."""
+    """The duration of each append with its fdatasync, sorted. There is at least one."""
     write_cache: str | None
-    """The block device's: `write back` (volatile, flushed by a sync) or `write through`; None: not known."""
+    """The block device's cache mode: `write back` (volatile, flushed by a sync), `write through`, or None if unknown.
+    """
     rotational: bool | None
 
     def percentile_us(self, percent: int) -> int:
-        """The time that so many percent do not exceed."""
+        """Return the duration at this percentile."""
         return self.times_us[min(len(self.times_us) * percent // 100, len(self.times_us) - 1)]
 
 
 def measure_sync(directory: Path, mount: Mount | None) -> SyncTimes:
-    """Append to a file of its own, some 200 times, and remove it.
+    """Time up to `APPENDS` synced appends to a temporary file.
 
     Raises:
-        OSError: the disk refuses.
+        OSError: the file can't be written.
     """
     times_us = []
     deadline_s = time.monotonic() + DURATION_S_MAX
@@ -212,7 +222,7 @@ def measure_sync(directory: Path, mount: Mount | None) -> SyncTimes:
 
 
 def _queue(device: str) -> Path | None:
-    """The queue's directory in /sys of a block device, or of the disk whose partition it is."""
+    """Return the `queue` directory in /sys of a block device, or of the disk that the partition is on."""
     place = Path("/sys/dev/block") / device
     with contextlib.suppress(OSError):
         place = place.resolve(strict=True)
@@ -227,8 +237,8 @@ def _read(file: Path) -> str | None:
         return None
 
 
-def judge_sync(times: SyncTimes, mount: Mount | None, *, part: str | None) -> Finding:
-    """Whether it is honest, and fast enough."""
+def judge_sync(times: SyncTimes, mount: Mount | None, *, component: str | None) -> Finding:
+    """Report whether fdatasync is implausibly fast, or too slow."""
     p50_us, p99_us = times.percentile_us(50), times.percentile_us(99)
     words = f"fdatasync of {APPEND_BYTES} bytes: p50 {_time(p50_us)}, p99 {_time(p99_us)}"
     if times.write_cache is not None:
@@ -236,19 +246,21 @@ def judge_sync(times: SyncTimes, mount: Mount | None, *, part: str | None) -> Fi
         words += f"; {disk}, write cache: {times.write_cache}"
     if mount is not None and mount.kind in RAM_KINDS:
         return warning(
-            "disk sync", f"{words}; this is RAM: nothing outlives a power cut", "name a directory on a disk: --data-dir"
+            "disk sync",
+            f"{words}; this is RAM: nothing survives a power cut",
+            "choose a directory on a disk with --data-dir",
         )
     if p50_us < HONEST_US_MIN:
         return warning(
             "disk sync",
             f"{words}; this disk acknowledges before it has written, or it is RAM",
-            "ask who runs the disk (hypervisor's cache mode, RAID controller without battery): a power cut may lose"
-            " what was acknowledged",
+            "check the hypervisor's cache mode, or whether the RAID controller has a battery: a power cut may lose"
+            " acknowledged events",
         )
     if p99_us > SLOW_US:
         remedy = "put --data-dir on a faster disk"
-        if part in {"edge", None}:
-            remedy = "tidegate edge --commit-interval-ms 100: more events share a sync; or " + remedy
+        if component in {"edge", None}:
+            remedy = "batch more events into each sync with `tidegate edge --commit-interval-ms 100`, or " + remedy
         return warning("disk sync", f"{words}; that is slow: every acknowledgement waits for it", remedy)
     return ok("disk sync", words)
 

@@ -1,4 +1,4 @@
-"""What a check has to say."""
+"""Defines the result of a check: a verdict, what was found, and a remedy."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 EXIT_SETTINGS: Final = ConfigError.exit_code
 EXIT_UNREACHABLE: Final = UnreachableError.exit_code
 EXIT_REFUSED: Final = RefusedError.exit_code
-"""Also where it is this machine that will not do."""
+"""Also used when the problem is on this machine."""
 
 
 class Verdict(Enum):
-    """How a check came out."""
+    """The outcome of a check."""
 
     OK = "ok"
     WARNING = "warning"
-    """It runs, but not as well or as safely as it should."""
+    """The component would run, but not as well or as safely as it should."""
     FAILED = "failed"
-    """It would not run."""
+    """The component would not run."""
     SKIPPED = "skipped"
-    """It could not be looked at."""
+    """The check could not be made."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,35 +36,35 @@ class Finding:
     remedy: str = ""
     """What to do or type; empty where nothing needs to be done."""
     exit_code: int = 0
-    """The command's, if this failed."""
+    """The command's exit code if this is the first failed finding."""
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the finding as a JSON object."""
         return {"check": self.check, "verdict": self.verdict.value, "found": self.found, "remedy": self.remedy}
 
 
 def ok(check: str, found: str) -> Finding:
-    """All is well."""
+    """Report that a check passed."""
     return Finding(check=check, verdict=Verdict.OK, found=found)
 
 
 def warning(check: str, found: str, remedy: str) -> Finding:
-    """It could be better."""
+    """Report a problem that does not stop the component."""
     return Finding(check=check, verdict=Verdict.WARNING, found=found, remedy=remedy)
 
 
 def failed(check: str, found: str, remedy: str, exit_code: int = EXIT_REFUSED) -> Finding:
-    """It would not run."""
+    """Report a problem that stops the component."""
     return Finding(check=check, verdict=Verdict.FAILED, found=found, remedy=remedy, exit_code=exit_code)
 
 
 def skipped(check: str, found: str, remedy: str = "") -> Finding:
-    """It could not be looked at."""
+    """Report that a check could not be made."""
     return Finding(check=check, verdict=Verdict.SKIPPED, found=found, remedy=remedy)
 
 
 def size(count: int) -> str:
-    """Bytes for people."""
+    """Format a number of bytes with a binary unit."""
     amount = float(count)
     for unit in ("bytes", "KiB", "MiB", "GiB"):
         if amount < 1024:

@@ -1,4 +1,4 @@
-"""The machine itself: Python and packages, the clock, limits."""
+"""Checks the machine itself: Python and package versions, the clock, and resource limits."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ _EXTRA = re.compile(r"extra\s*==\s*['\"](?P<extra>[\w-]+)['\"]")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Versions:
-    """What is installed."""
+    """The installed and the required versions."""
 
     python: tuple[int, ...]
     system: str
     needed: Mapping[str, str]
-    """The packages of an extra, and from which version on."""
+    """The minimum version of each package that the extra requires."""
     installed: Mapping[str, str]
 
 
 def measure_versions(extra: str | None) -> Versions:
-    """Look at Python, and at the packages of an extra; None: those of the command alone."""
+    """Read the versions of Python and of an extra's packages. With None, read only the base requirements."""
     needed = dict(needed_packages(metadata.requires("tidegate") or (), extra))
     installed = {"tidegate": metadata.version("tidegate")}
     for name in needed:
@@ -57,7 +57,7 @@ def measure_versions(extra: str | None) -> Versions:
 
 
 def needed_packages(requirements: Iterable[str], extra: str | None) -> Iterator[tuple[str, str]]:
-    """The names and lowest versions that an extra needs, other extras of ours that it names included."""
+    """Yield the name and minimum version of each package that an extra requires, also through other extras."""
     lines = list(requirements)
     for line in lines:
         condition = _EXTRA.search(line)
@@ -74,12 +74,17 @@ def needed_packages(requirements: Iterable[str], extra: str | None) -> Iterator[
 
 
 def judge_versions(versions: Versions, extra: str | None) -> Finding:
-    """Whether Python is young enough and every package there."""
+    """Report whether Python and every required package are installed and recent enough."""
     python = ".".join(map(str, versions.python))
     if versions.python < PYTHON_MIN:
-        return failed("versions", f"Python {python} is too old", "python3.11 -m venv .venv, or younger", EXIT_SETTINGS)
+        return failed(
+            "versions",
+            f"Python {python} is too old",
+            "install with Python 3.11 or newer: python3.11 -m venv .venv",
+            EXIT_SETTINGS,
+        )
     wrong = [
-        f"{name} {versions.installed.get(name, 'is missing')} (needed: {version} or younger)"
+        f"{name} {versions.installed.get(name, 'is missing')} (needed: {version} or newer)"
         for name, version in versions.needed.items()
         if name not in versions.installed or _numbers(versions.installed[name]) < _numbers(version)
     ]
@@ -94,19 +99,19 @@ def _numbers(version: str) -> tuple[int, ...]:
     return tuple(int(digits) for digits in re.findall(r"\d+", version.partition("+")[0])[:4])
 
 
-# Whether something keeps the kernel's clock in step: event times and retention go by it.
+# Whether the kernel's clock is synchronized. Event times and retention depend on it.
 
 
 _STA_UNSYNC: Final = 0x0040
 _TIME_ERROR: Final = 5
 _ERROR_MS_MAX: Final = 1_000
-"""A clock that may be off by more than a second gives events of one plant a visibly wrong order."""
+"""A clock error of more than a second puts a site's events in a visibly wrong order."""
 _INSTALLED_MARGIN: Final = timedelta(days=1)
-"""Files may come with times of another machine's clock."""
+"""Allows for file times that came from another machine's clock."""
 
 
 class _Timex(ctypes.Structure):
-    """`struct timex` of <sys/timex.h> on 64-bit Linux, up to what is read; the rest is room for the kernel."""
+    """The start of `struct timex` from <sys/timex.h> on 64-bit Linux, padded for the fields that are not read."""
 
     _fields_ = (
         ("modes", ctypes.c_uint),
@@ -121,17 +126,17 @@ class _Timex(ctypes.Structure):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockState:
-    """What the kernel says."""
+    """The state of the kernel's clock."""
 
     in_step: bool
     error_ms_max: int
     now: datetime
     installed: datetime
-    """By the time of its files: a clock that is before it is wrong, as on a board without a battery."""
+    """When Tidegate was installed, by its file times. An earlier clock is wrong, as on a board without a battery."""
 
 
 def measure_clock() -> ClockState | None:
-    """Ask the kernel (adjtimex, read only); None: it does not say, as in some sandboxes."""
+    """Read the clock's state with adjtimex. Return None if the call is not available, as in some sandboxes."""
     timex = _Timex()
     try:
         state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.byref(timex))
@@ -148,41 +153,43 @@ def measure_clock() -> ClockState | None:
 
 
 def judge_clock(state: ClockState | None) -> Finding:
-    """Whether it is in step."""
+    """Report whether the clock is synchronized."""
     remedy = "sudo timedatectl set-ntp true, or install chrony"
     if state is None:
-        return skipped("clock", f"the kernel does not say ({os.uname().sysname})", "timedatectl status")
+        return skipped("clock", f"the kernel does not report its state ({os.uname().sysname})", "timedatectl status")
     if state.now < state.installed - _INSTALLED_MARGIN:
-        found = f"it says {state.now:%Y-%m-%d %H:%M} UTC, and this software was installed on {state.installed:%Y-%m-%d}"
+        found = (
+            f"it shows {state.now:%Y-%m-%d %H:%M} UTC, but this software was installed on {state.installed:%Y-%m-%d}"
+        )
         return failed("clock", found, remedy)
     if not state.in_step:
-        return warning("clock", "no NTP keeps it in step (in a container, that of the host may)", remedy)
+        return warning("clock", "not synchronized by NTP (in a container, check the host's clock)", remedy)
     if state.error_ms_max > _ERROR_MS_MAX:
         return warning("clock", f"it may be off by {state.error_ms_max} ms", remedy)
-    return ok("clock", f"kept in step, off by {state.error_ms_max} ms at most")
+    return ok("clock", f"synchronized, off by at most {state.error_ms_max} ms")
 
 
 # How many files may be open, and how much memory there is.
 
 
-MEMORY_BYTES_PART: Final = 256 * 1024 * 1024
-"""What a part takes by itself, with room for its peaks."""
-OPEN_FILES_PART: Final = 1_024
-"""Enough for a few hundred connections, and what a part has open by itself."""
+MEMORY_BYTES_BASE: Final = 256 * 1024 * 1024
+"""The memory that a component needs apart from its configured buffers, with room for peaks."""
+OPEN_FILES_BASE: Final = 1_024
+"""Enough for a few hundred connections and the component's own files."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What this process may have."""
+    """The resources available to this process."""
 
     open_files: int
-    """As far as it may raise that itself, which each part does."""
+    """The hard limit, to which each component raises its own soft limit."""
     memory_bytes: int | None
-    """Free, or as much of it as the container may take; None: not known."""
+    """The available memory, capped by the container's limit; None if unknown."""
 
 
 def measure_limits() -> Limits:
-    """Look at the process's limits, /proc/meminfo and the control group."""
+    """Read the process's limits, /proc/meminfo and the control group's memory limit."""
     _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     memory: list[int] = []
     with contextlib.suppress(OSError):
@@ -200,7 +207,7 @@ def available_bytes(meminfo: str) -> list[int]:
 
 
 def judge_open_files(limits: Limits, *, needed: int) -> Finding:
-    """Whether there are enough for `needed` sockets and files."""
+    """Report whether the limit on open files allows `needed` sockets and files."""
     words = f"{limits.open_files:,} may be open, and up to {needed:,} are needed"
     if limits.open_files >= needed:
         return ok("open files", words)
@@ -208,10 +215,12 @@ def judge_open_files(limits: Limits, *, needed: int) -> Finding:
 
 
 def judge_memory(limits: Limits, *, needed_bytes: int) -> Finding:
-    """Whether there is enough for a part that takes `needed_bytes` at its limits."""
+    """Report whether there is enough memory for a component that uses `needed_bytes` at its limits."""
     if limits.memory_bytes is None:
-        return skipped("memory", "the kernel does not say")
+        return skipped("memory", "the kernel does not report the available memory")
     words = f"{size(limits.memory_bytes)} free, up to {size(needed_bytes)} needed"
     if limits.memory_bytes >= needed_bytes:
         return ok("memory", words)
-    return warning("memory", words, "end something else, or lower the part's limits (tidegate config explain PART)")
+    return warning(
+        "memory", words, "stop other programs, or lower the component's limits (tidegate config explain COMPONENT)"
+    )

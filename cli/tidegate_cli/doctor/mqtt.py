@@ -1,4 +1,4 @@
-"""Whether a bridge or a broker answers where edges are to connect: a real CONNECT, and a DISCONNECT."""
+"""Checks that a bridge or broker accepts MQTT connections, by sending a real CONNECT and a DISCONNECT."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ from tidegate_wire.mqtt.states import ClientConnection
 
 TIMEOUT_S: Final = 5.0
 _ANSWER_BYTES_MAX: Final = 4_096
-"""A CONNACK of MQTT 3.1.1 has four."""
+"""An MQTT 3.1.1 CONNACK has only four bytes."""
 
 
 class MqttAnswer(Enum):
-    """What came of a CONNECT."""
+    """The outcome of a CONNECT."""
 
     ACCEPTED = "accepted"
     REFUSED = "refused"
     SILENT = "silent"
-    """A connection, and no answer."""
+    """The TCP connection was accepted, but no answer came."""
     STRANGE = "strange"
-    """An answer that is not MQTT, or none but the end."""
+    """The answer was not MQTT, or the server closed the connection without one."""
     UNREACHABLE = "unreachable"
     NO_TLS = "no TLS"
-    """The two ends do not agree on it."""
+    """The TLS handshake failed, or only one end uses TLS."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MqttReach:
-    """What came of it, and how long it took."""
+    """The outcome of a CONNECT, and how long it took."""
 
     url: MqttUrl
     answer: MqttAnswer
@@ -57,7 +57,7 @@ async def measure_mqtt(
     prefix: str = "tidegate-",
     event: tuple[str, bytes] | None = None,
 ) -> MqttReach:
-    """Connect with a client id of its own, publish the topic and payload of an `event`, and disconnect."""
+    """Connect with a random client id, publish `event` (a topic and a payload) if there is one, and disconnect."""
     loop = asyncio.get_running_loop()
     began_s = loop.time()
     writer: asyncio.StreamWriter | None = None
@@ -98,14 +98,17 @@ async def measure_mqtt(
 
 
 def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str) -> Finding:
-    """Connect, and where the other end hangs up find out whether that is about TLS."""
+    """Connect to an MQTT server. If that fails, find out whether TLS or DNS is the cause."""
     reach = asyncio.run(measure_mqtt(url, tls))
     if reach.answer is MqttAnswer.STRANGE and url.is_tls and not reach.reason.startswith("it answers"):
-        found = "it ends the connection behind the TLS handshake, as for a certificate that is revoked, or as a core"
+        found = (
+            "the server closed the connection after the TLS handshake: the certificate may be revoked, or this"
+            " may be a core node's port"
+        )
         return failed(
             f"{name} {url.address}",
             found,
-            "is it a bridge's port? Its log says why; `tidegate site list` says who is revoked",
+            "check that this is a bridge's port, and read the bridge's log; `tidegate site list` shows who is revoked",
         )
     if reach.answer is MqttAnswer.STRANGE and not url.is_tls and asyncio.run(speaks_tls(url.address)):
         reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it speaks TLS")
@@ -120,14 +123,14 @@ def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str) -> Finding:
             hosts = {str(one[4][0]) for one in socket.getaddrinfo(url.address.host, None)} - {url.address.host}
         except (OSError, UnicodeError):
             found = f"can't be reached: the name {url.address.host} has no address"
-            return failed(f"{name} {url.address}", found, "is it spelt right, and does DNS answer?", EXIT_UNREACHABLE)
+            return failed(f"{name} {url.address}", found, "check the spelling, and that DNS works", EXIT_UNREACHABLE)
         if hosts:
-            reach = replace(reach, reason=f"{reach.reason}; its name leads to {', '.join(sorted(hosts))}")
+            reach = replace(reach, reason=f"{reach.reason}; its name resolves to {', '.join(sorted(hosts))}")
     return judge_mqtt(reach, name=name)
 
 
 def _reason(error: OSError) -> str:
-    """asyncio says "Connect call failed" where the kernel says why."""
+    """Return the kernel's reason, which asyncio replaces with a generic `Connect call failed`."""
     return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
 
 
@@ -148,7 +151,7 @@ async def _read_answer(reader: asyncio.StreamReader, connection: ClientConnectio
 
 
 def judge_mqtt(reach: MqttReach, *, name: str) -> Finding:
-    """Whether an edge (or a bridge) could connect; `name` is the setting that names the address."""
+    """Report whether an edge or a bridge could connect. `name` is the setting that holds the address."""
     check = f"{name} {reach.url.address}"
     match reach.answer:
         case MqttAnswer.ACCEPTED:
@@ -160,12 +163,12 @@ def judge_mqtt(reach: MqttReach, *, name: str) -> Finding:
             remedy = f'{name} = "{other}"' if reach.reason.endswith(("speak TLS", "speaks TLS")) else None
             return failed(check, reach.reason, remedy or tls_remedy(reach.reason) or "see its log", EXIT_REFUSED)
         case MqttAnswer.STRANGE:
-            return failed(check, f"does not speak MQTT: {reach.reason}", f"is the port of {name} right?", EXIT_REFUSED)
+            return failed(check, f"does not speak MQTT: {reach.reason}", f"check the port in {name}", EXIT_REFUSED)
         case MqttAnswer.SILENT:
             return failed(
                 check,
-                f"takes the connection, but says nothing ({reach.reason})",
-                "is that the right port?",
+                f"accepts the TCP connection, but does not answer CONNECT ({reach.reason})",
+                "check that this is the right port",
                 EXIT_UNREACHABLE,
             )
         case MqttAnswer.UNREACHABLE:

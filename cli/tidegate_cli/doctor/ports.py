@@ -1,4 +1,4 @@
-"""Whether the ports to listen on are free, and who has them."""
+"""Checks that the ports to listen on are free, and finds the processes that hold them."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from tidegate_cli.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, war
 from tidegate_runtime.address import Address
 
 _LISTEN: Final = "0A"
-"""The state of a socket in /proc/net/tcp."""
+"""The LISTEN state in /proc/net/tcp."""
 _COMMAND_LENGTH_MAX: Final = 80
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PortState:
-    """What came of an attempt to listen."""
+    """The outcome of an attempt to listen on a port."""
 
     setting: str
     address: Address
     error: int
-    """An errno; 0: it is free."""
+    """An errno, or 0 if the port is free."""
     reason: str
     holders: tuple[str, ...]
-    """`PID COMMAND` of who listens there, as far as one may see them."""
+    """`PID COMMAND` of each process that listens on the port, as far as this user can see them."""
 
 
 def measure_port(setting: str, address: Address) -> PortState:
-    """Try to listen, as asyncio's servers do, and let go at once."""
+    """Try to listen the way asyncio's servers do, and release the port immediately."""
     error, reason = 0, ""
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(
@@ -63,7 +63,7 @@ def find_holders(port: int) -> Iterator[str]:
                 command = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
                 command = re.sub(
                     r"^\S*python\S* (\S*/|-m )(?=tidegate )", "", command
-                )  # or long paths are all that is shown
+                )  # otherwise long paths would fill the line
                 yield f"{process.name} {command[:_COMMAND_LENGTH_MAX]}"
 
 
@@ -78,7 +78,7 @@ def listening_sockets(table: str, port: int) -> set[str]:
 
 
 def _has_one_of(process: Path, sockets: set[str]) -> bool:
-    with contextlib.suppress(OSError):  # it ended meanwhile, or is somebody else's
+    with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
         for file in (process / "fd").iterdir():
             with contextlib.suppress(OSError):
                 if str(file.readlink()).removeprefix("socket:[").removesuffix("]") in sockets:
@@ -86,25 +86,31 @@ def _has_one_of(process: Path, sockets: set[str]) -> bool:
     return False
 
 
-def judge_port(state: PortState, *, part: str) -> Finding:
-    """Whether the part could listen."""
+def judge_port(state: PortState, *, component: str) -> Finding:
+    """Report whether the component could listen on the port."""
     check = f"port {state.address}"
     flag = state.setting if "[" in state.setting else "--" + state.setting.replace("_", "-")
     if not state.error:
-        only = "; for IPv6 alone, 0.0.0.0 is for IPv4" if state.address.host == "::" else ""
+        only = "; IPv6 only (use 0.0.0.0 for IPv4)" if state.address.host == "::" else ""
         return ok(check, ("any free one" if state.address.port == 0 else "free") + only)
     if state.error == errno.EADDRINUSE:
-        who = ", ".join(state.holders) or "somebody whom only root can see (sudo ss -ltnp)"
-        if any(re.search(rf"\btidegate {part.replace('-', ' ')}", holder) for holder in state.holders):
-            return warning(check, f"taken by {who}", f"all is well if that is this {part}; else {flag} HOST:PORT")
-        return failed(check, f"taken by {who}", f"end it, or listen elsewhere with {flag} HOST:PORT")
+        who = ", ".join(state.holders) or "a process that only root can see (sudo ss -ltnp)"
+        if any(re.search(rf"\btidegate {component.replace('-', ' ')}", holder) for holder in state.holders):
+            return warning(
+                check,
+                f"taken by {who}",
+                f"this is expected if that process is this {component}; otherwise use {flag} HOST:PORT",
+            )
+        return failed(check, f"taken by {who}", f"stop that process, or listen elsewhere with {flag} HOST:PORT")
     if state.error == errno.EACCES:
         return failed(
-            check, state.reason, f"take a port from 1024 on with {flag}, or give the right: CAP_NET_BIND_SERVICE"
+            check,
+            state.reason,
+            f"choose a port of 1024 or above with {flag}, or grant the capability CAP_NET_BIND_SERVICE",
         )
     return failed(
         check,
         f"{state.reason}: this machine has no such address",
-        f"see `ip address`; then {flag} HOST:PORT",
+        f"list this machine's addresses with `ip address`, and give one with {flag} HOST:PORT",
         EXIT_SETTINGS,
     )

@@ -1,6 +1,6 @@
-"""What a part that runs knows of itself, asked at its `metrics_listen`; and how long an edge's card will last."""
+"""Checks a running component through its `metrics_listen` endpoint, and estimates the lifetime of an edge's SD card."""
 
-# ruff: noqa: PLC0415 # a machine has the packages of its own part alone
+# ruff: noqa: PLC0415 # a machine has only its own component's packages
 from __future__ import annotations
 
 import asyncio
@@ -27,7 +27,7 @@ _ANSWER_BYTES_MAX: Final = 32 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Running:
-    """Its `/readyz` and its `/metrics`."""
+    """A running component's answers to `/readyz` and `/metrics`."""
 
     missing: list[str]
     details: Mapping[str, Any]
@@ -39,7 +39,7 @@ class Running:
 
 
 def measure_running(listen: Address) -> Running | None:
-    """None: no part answers there."""
+    """Fetch `/readyz` and `/metrics`. Return None if no component answers at the address."""
     address = _from_here(listen)
     try:
         with closing(HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)) as connection:
@@ -53,32 +53,36 @@ def measure_running(listen: Address) -> Running | None:
         return None
 
 
-def judge_running(running: Running, *, part: str, uplink_answers: bool) -> Iterator[Finding]:
-    """What only the part can know. Where doctor got no answer from the uplink either, that has its line already."""
-    check, details, log = f"running {part}", running.details, f"journalctl -u tidegate-{part} -n 20"
+def judge_running(running: Running, *, component: str, uplink_answers: bool) -> Iterator[Finding]:
+    """Report what only the running component knows. Uplink trouble is left out if doctor has already reported it."""
+    check, details, log = f"running {component}", running.details, f"journalctl -u tidegate-{component} -n 20"
     if not running.missing:
         yield ok(check, "is ready")
-    elif uplink_answers or part == "edge":
+    elif uplink_answers or component == "edge":
         yield failed(check, "; ".join(running.missing), log)
     if running.total("tidegate_restart_pending"):
-        found = "another one is installed than the one that runs"
-        yield warning("running version", found, f"sudo tidegate {part.replace('-', ' ')} install, which restarts it")
+        found = "the installed version is not the one that is running"
+        yield warning(
+            "running version", found, f"sudo tidegate {component.replace('-', ' ')} install, which restarts it"
+        )
     if twin := details.get("twin_address"):
         yield failed(
-            "id", f"another edge has this id, at {twin}", "a cloned card? Let one join under a name of its own"
+            "id",
+            f"another edge has this id, at {twin}",
+            "if an SD card was cloned, enrol one of the two machines under a new site name",
         )
     elif uplink_answers and (trouble := details.get("uplink_trouble")):
         yield failed("running uplink", trouble, log, EXIT_UNREACHABLE)
     if (offset_s := abs(details.get("clock_offset_ms") or 0) / 1000) > CLOCK_OFFSET_S_MAX:
-        found = f"{offset_s / 60:,.0f} minutes from the bridge's, and so are the times of events"
-        yield warning("clock offset", found, "sudo timedatectl set-ntp true, here or there")
+        found = f"the clock is {offset_s / 60:,.0f} minutes off the bridge's, and so are the event times"
+        yield warning("clock offset", found, "run `sudo timedatectl set-ntp true` here, or on the bridge's machine")
     if details.get("link_sent_bytes_day") is not None:
         sent, received = (details[f"link_{way}_bytes_day"] / 1e6 for way in ("sent", "received"))
         yield ok("link", f"{sent:,.2f} MB sent and {received:,.2f} MB received a day")
 
 
 def judge_card(running: Running | None, *, budget_gb_day: float, card_bytes: int) -> Iterator[Finding]:
-    """How long an SD card of the disk's size lives at today's rate, or without one at the edge's budget."""
+    """Estimate the lifetime of an SD card of this size at the measured write rate, or else at the write budget."""
     from tidegate_edge.event_log.wear import card_life_years
 
     measured = running.total("tidegate_edge_disk_write_bytes_per_day") if running else 0
@@ -87,15 +91,15 @@ def judge_card(running: Running | None, *, budget_gb_day: float, card_bytes: int
         life = "more than 100" if years > 100 else f"about {years:.1f}"
         source = "written" if measured else "at most, by its budget"
         found = f"{rate / 1e9:.2f} GB a day {source}: a new SD card of {card_bytes / 1e9:.0f} GB lasts {life} years"
-        remedy = "lower disk_write_budget_gb_day, raise commit_interval_ms_max, or take a larger card"
+        remedy = "lower disk_write_budget_gb_day, raise commit_interval_ms_max, or use a larger SD card"
         yield ok("card", found) if years >= CARD_YEARS_MIN else warning("card", found, remedy)
 
 
 def send_first_event(settings: Mapping[str, Any]) -> str:
-    """Publish to an edge that was just started, wait until the core has an event of it, and say so.
+    """Publish an event to an edge that has just started, wait until the core has it, and return a message for the user.
 
     Raises:
-        UnreachableError: it does not come to that.
+        UnreachableError: no event arrived in time.
     """
     url = MqttUrl(_from_here(Address.parse(settings["listen"])))
     event = FIRST_EVENT_TOPIC, json.dumps({"edge": settings["id"]}).encode()
@@ -111,11 +115,16 @@ def send_first_event(settings: Mapping[str, Any]) -> str:
             if len(freed) > 1:
                 return "the first event has arrived in the core"
             if running.details.get("uplink_up") and not may_publish:
-                return "a bridge has welcomed the edge; its settings leave the first event to a device"
+                return (
+                    "the edge is connected to a bridge; its settings allow no test event, so a device must send"
+                    " the first one"
+                )
             if may_publish and not is_sent:
                 is_sent = asyncio.run(measure_mqtt(url, event=event)).answer is MqttAnswer.ACCEPTED
         time.sleep(0.2)
-    raise UnreachableError(f"no event has arrived yet: {trouble}", hint="it keeps trying: journalctl -u tidegate-edge")
+    raise UnreachableError(
+        f"no event has arrived yet: {trouble}", hint="the edge keeps trying; see journalctl -u tidegate-edge"
+    )
 
 
 def _from_here(listen: Address) -> Address:

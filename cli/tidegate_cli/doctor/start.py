@@ -1,6 +1,6 @@
-"""What a part would find as it starts: whose the data are, what its certificate names, which files it may read."""
+"""Checks what a component needs at start-up: its own data directory, a matching certificate, and readable files."""
 
-# ruff: noqa: PLC0415 # a machine has the packages of its own part alone
+# ruff: noqa: PLC0415 # a machine has only its own component's packages
 from __future__ import annotations
 
 import grp
@@ -27,21 +27,23 @@ _FILES = (
 )
 
 
-def judge_owner(part: str | None, data_dir: Path, settings: Mapping[str, Any]) -> Finding | None:
-    """Whether the data are another's, or can't be opened; None: neither. Nothing in them is changed."""
+def judge_owner(component: str | None, data_dir: Path, settings: Mapping[str, Any]) -> Finding | None:
+    """Report data that belongs to another edge or node, or can't be opened; otherwise None. Nothing is modified."""
     try:
-        if part == "edge" and (owner := _edge_of(data_dir)) and settings.get("id") not in (None, owner):
+        if component == "edge" and (owner := _edge_of(data_dir)) and settings.get("id") not in (None, owner):
             found = f"{data_dir} belongs to the edge {owner!r}, not to {settings['id']!r}"
             return failed(
                 "data directory", found, f"--id {shlex.quote(owner)}, or a --data-dir of its own", EXIT_SETTINGS
             )
-        if part == "core" and isinstance(settings.get("node_id"), int):
+        if component == "core" and isinstance(settings.get("node_id"), int):
             _check_core(data_dir, settings["node_id"])
     except TidegateError as error:
         return failed("data directory", str(error), error.hint, error.exit_code)
     except (OSError, sqlite3.Error) as error:
-        return failed("data directory", f"{data_dir} can't be read: {error}", "keep a copy of it, then start the part")
-    except ModuleNotFoundError:  # the check of versions has said so
+        return failed(
+            "data directory", f"{data_dir} can't be read: {error}", "make a copy of it, then start the component"
+        )
+    except ModuleNotFoundError:  # the version check has reported it
         pass
     return None
 
@@ -63,15 +65,19 @@ def _check_core(data_dir: Path, node_id: int) -> None:
     read_meta(data_dir, NodeId(node_id))
 
 
-def judge_name(part: str | None, identity: TlsIdentity, settings: Mapping[str, Any]) -> Finding | None:
-    """Whether the name in a usable certificate is one that others will refuse; None: it is not."""
+def judge_name(component: str | None, identity: TlsIdentity, settings: Mapping[str, Any]) -> Finding | None:
+    """Report a valid certificate whose name peers will reject; otherwise return None."""
     name, check = identity.name(), "certificate's name"
-    if part == "edge" and str(settings.get("uplink")).startswith("mqtts:") and settings.get("id") not in (None, name):
-        found = f"it is {name!r}, and id is {settings['id']!r}: a bridge lets an edge speak under that name alone"
+    if (
+        component == "edge"
+        and str(settings.get("uplink")).startswith("mqtts:")
+        and settings.get("id") not in (None, name)
+    ):
+        found = f"it is {name!r}, but id is {settings['id']!r}: a bridge accepts an edge only if the two match"
         add = shlex.join(["tidegate", "site", "add", str(settings["id"])])
-        remedy = f"id = {json.dumps(name)}, or `{add}`; a broker in between may not mind"
+        remedy = f"set id = {json.dumps(name)}, or run `{add}`; a third-party broker in between may not check the name"
         return failed(check, found, remedy, EXIT_SETTINGS)
-    return _judge_node(identity, settings.get("superusers") or ()) if part == "core" else None
+    return _judge_node(identity, settings.get("superusers") or ()) if component == "core" else None
 
 
 def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | None:
@@ -79,8 +85,11 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
 
     own = read_certificate(identity.certificate)
     if not (superusers or own.role):
-        found = "none: each certificate of tls_authorities that lacks `--role edge` reads and writes every stream"
-        remedy = "roles in certificates, or superusers: docs/how-to/access-control.md, 'Close an open cluster'"
+        found = (
+            "none: any certificate that tls_authorities signed, except with `--role edge`, can read and write"
+            " every stream"
+        )
+        remedy = "use certificate roles or superusers: docs/how-to/access-control.md, 'Close an open cluster'"
         return warning("access rules", found, remedy)
     try:
         check_is_node(own, superusers)
@@ -89,10 +98,13 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
     return None
 
 
-def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[Finding]:
-    """Whether the unit that runs with this file may read what it names, whoever asks; nothing without such a unit."""
+def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> list[Finding]:
+    """Report whether the systemd service for this settings file can read its files, whichever user runs doctor.
+
+    There are no findings if no unit uses the file.
+    """
     config = config.absolute()
-    name = f"tidegate-{part}.service"
+    name = f"tidegate-{component}.service"
     text = ""
     for units in {config.parent.parent / "systemd/system", Path("/etc/systemd/system")}:
         for file in (units / name, *sorted(units.glob(f"{name}.d/*.conf"))):
@@ -111,8 +123,11 @@ def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[
     files = [config, *(Path(settings[one]) for one in _FILES if isinstance(settings.get(one), str))]
     files = [file for file in files if user != 0 and not any(map(file.is_relative_to, given))]
     closed = dict.fromkeys(place for file in files for place in _closed(file, root, user, groups))
-    command = part.replace("-", " ")
-    remedy = f"`sudo tidegate {command} install` hands keys to it; other files need a group (docs/how-to/tls.md)"
+    command = component.replace("-", " ")
+    remedy = (
+        f"`sudo tidegate {command} install` passes private keys to the service; other files need a group"
+        " (docs/how-to/tls.md)"
+    )
     found = [failed("service", f"{name} runs as a user who may not read {place}", remedy) for place in closed]
     data_dir = settings.get("data_dir")
     writable = [*given, *(Path(one.lstrip("-+")) for one in values("ReadWritePaths"))]
@@ -121,19 +136,19 @@ def judge_service(part: str, config: Path, settings: Mapping[str, Any]) -> list[
     return found or [ok("service", f"{name} may read its files")]
 
 
-def judge_config_mode(part: str, config: Path) -> list[Finding]:
+def judge_config_mode(component: str, config: Path) -> list[Finding]:
     """A warning if every user of the machine may read a password in the settings file."""
     from tidegate_cli.installation import holds_password
 
-    with suppress(OSError, ConfigError):  # the check of the settings reports these
+    with suppress(OSError, ConfigError):  # the settings check reports these
         if config.stat().st_mode & stat.S_IROTH and holds_password(read_text(config)):
-            remedy = f"chmod 600 {shlex.quote(str(config))}; for a service, `sudo tidegate {part} install` does it"
+            remedy = f"chmod 600 {shlex.quote(str(config))}; for a service, `sudo tidegate {component} install` does it"
             return [warning("settings file", f"every user of this machine may read the password in {config}", remedy)]
     return []
 
 
 def _account(users: list[str], groups: list[str]) -> tuple[int | None, set[int]]:
-    """A user that systemd makes up is in no list, and owns nothing."""
+    """Return the service's user id and group ids. A systemd dynamic user has no id here, and owns no files."""
     known = [one for one in pwd.getpwall() if one.pw_name in users or str(one.pw_uid) in users]
     named = {
         one.gr_gid for one in grp.getgrall() if {one.gr_name, str(one.gr_gid)} & {*groups} or {*one.gr_mem} & {*users}
@@ -142,9 +157,9 @@ def _account(users: list[str], groups: list[str]) -> tuple[int | None, set[int]]
 
 
 def _closed(file: Path, root: Path, user: int | None, groups: set[int]) -> Iterator[Path]:
-    """The first place on the way to a file that its modes close."""
+    """Yield the first directory or file on the path whose permissions block the user."""
     folders = [(folder, _ENTER) for folder in reversed(file.parents) if not root.is_relative_to(folder)]
-    with suppress(OSError):  # that it is missing, its own check says
+    with suppress(OSError):  # a missing file is reported by its own check
         for place, right in (*folders, (file, _READ)):
             status = place.stat()
             if not status.st_mode & right << (6 if status.st_uid == user else 3 if status.st_gid in groups else 0):
@@ -152,11 +167,11 @@ def _closed(file: Path, root: Path, user: int | None, groups: set[int]) -> Itera
                 return
 
 
-# Whether an edge can use its password_file and acl_file, and whether others read the hashes.
+# Whether an edge can use its password_file and acl_file, and whether other users can read the hashes.
 
 
 def judge_accounts(password_file: Path | None, acl_file: Path | None) -> Finding:
-    """Both files together, read as the edge reads them."""
+    """Load both files exactly as the edge does, and report any problem."""
     from tidegate_edge.devices.access import DeviceAccess  # only an edge has these settings
 
     check = "device accounts"
@@ -167,7 +182,7 @@ def judge_accounts(password_file: Path | None, acl_file: Path | None) -> Finding
     if password_file is not None and password_file.stat().st_mode & stat.S_IROTH:
         return warning(
             check,
-            f"everybody on this machine may read {password_file}, and try passwords on its hashes",
-            f"chmod o= {shlex.quote(str(password_file))}, and see that the edge may still read it",
+            f"every user of this machine can read {password_file}, and try to crack its hashes",
+            f"chmod o= {shlex.quote(str(password_file))}, and check that the edge can still read it",
         )
     return ok(check, " and ".join(str(file) for file in (password_file, acl_file) if file is not None))

@@ -1,4 +1,4 @@
-"""Whether a part's TLS identity is good for a while, and whether a port that others reach is open without TLS."""
+"""Checks that a component's certificate is usable and not about to expire, and that no public port is unprotected."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from tidegate_wire.errors import ConfigError
 ENDS_SOON_DAYS: Final = 30
 """Time enough to renew a certificate by hand."""
 
-_RENEW: Final = "`tidegate pki issue NAME --dir DIR --renew` where the CA is, and copy the files here"
-_RENEWS_ITSELF: Final = "an edge that runs renews it as soon as it reaches the address of its setting join"
+_RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
+_RENEWS_ITSELF: Final = "a running edge renews it as soon as it can reach the address in its `join` setting"
 _REMEDIES: Final = {
-    "not of an authority": "put the authority.crt that signed its certificate into tls_authorities",
-    "does not believe the authority": "it needs our authority in its tls_authorities, or as its site_authority",
+    "not signed by a CA": "put the authority.crt that signed its certificate into tls_authorities",
+    "does not trust the CA": "it needs our CA in its tls_authorities, or as its site_authority",
     "not valid for": "use a name that its certificate has, or `tidegate pki issue NAME --renew --host HOST` for it",
+    "our certificate has expired": "renew ours, unless its clock is wrong",
     "has expired": "renew its certificate, unless the clock here is wrong",
     "not yet valid": "set the clock here: sudo timedatectl set-ntp true",
-    "our certificate is out of date": "renew ours, unless its clock is wrong",
     "wants a certificate": "`tidegate site add` or `tidegate pki issue` makes one",
 }
 
 
 def tls_remedy(reason: str) -> str | None:
-    """What helps against a failure in the words of `tls_failure`."""
+    """Return the remedy for a failure as `tls_failure` describes it, if one is known."""
     return next((remedy for words, remedy in _REMEDIES.items() if words in reason), None)
 
 
 def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Finding:
-    """Whether its files can be used, and for how long."""
+    """Report whether the certificate and key can be used, and for how long."""
     check = f"certificate {identity.certificate}"
     try:
         identity.server_context()
@@ -44,7 +44,7 @@ def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Fin
         )
     now = datetime.now(UTC)
     if now < starts:
-        return failed(check, f"it is valid from {starts:%Y-%m-%d %H:%M} UTC on", "is the clock right?", EXIT_SETTINGS)
+        return failed(check, f"it is not valid until {starts:%Y-%m-%d %H:%M} UTC", "is the clock right?", EXIT_SETTINGS)
     days = (ends - now).total_seconds() / 86_400
     renew = _RENEWS_ITSELF if renews_itself else _RENEW
     if days < 0:
@@ -54,15 +54,15 @@ def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Fin
     return ok(check, f"valid for {days:.0f} days")
 
 
-def judge_exposure(address: Address, *, part: str | None) -> Finding | None:
-    """Whether others than this machine reach what listens without TLS or a login; None: they don't."""
+def judge_exposure(address: Address, *, component: str | None) -> Finding | None:
+    """Warn if other machines can reach a listener that has neither TLS nor a login; otherwise return None."""
     if _is_loopback(address.host):
         return None
-    setting = "password_file, or use tls_listen" if part == "edge" else "tls_certificate"
+    setting = "password_file, or use tls_listen" if component == "edge" else "tls_certificate"
     return warning(
         f"TLS at {address}",
-        "none, and the port is open to other machines: whoever reaches it may read and write",
-        f"set {setting}, or keep the port in a network of its own",
+        "none, and the port is open to other machines: anyone who can reach it can read and write",
+        f"set {setting}, or keep the port on an isolated network",
     )
 
 

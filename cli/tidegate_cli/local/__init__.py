@@ -1,5 +1,5 @@
-"""A whole Tidegate on this machine, each part its own process: what `tidegate demo` and `tidegate dev` have in common.
+"""Runs a whole Tidegate on this machine, one process per component, for `tidegate demo` and `tidegate dev`.
 
-`processes` starts parts and ends them, `topology` knows what each is started with, `relay` is the cable between
-edge and bridge, `core_view` asks the core, `narrator` tells people.
+`processes` starts and stops components, and `topology` builds their arguments. `relay` simulates the link between edge
+and bridge, `core_view` queries the core, and `narrator` prints progress.
 """

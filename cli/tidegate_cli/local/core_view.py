@@ -1,4 +1,4 @@
-"""What the core says of a stream, asked with a Kafka client; every call blocks, so it belongs on a thread."""
+"""Queries the core about streams with a Kafka client. Every call blocks, so async code must use a thread."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ class PartitionState:
 
     index: int
     leader: int | None
-    """None: there is none now."""
+    """None if the partition has no leader."""
     replicas: tuple[int, ...]
     in_step: tuple[int, ...]
-    """The nodes whose replica has everything that is committed (Kafka's ISR)."""
+    """The in-sync replicas (Kafka's ISR)."""
 
 
 class CoreView:
-    """Asks the core at `core`; it never subscribes and never commits."""
+    """A read-only client of the core, which never subscribes or commits."""
 
     def __init__(self, core: str) -> None:
         self._client = Consumer(
@@ -59,7 +59,7 @@ class CoreView:
             return ()
 
     def committed(self, stream: str) -> int:
-        """Records that the core committed; 0 while it does not answer, or has no such stream yet."""
+        """Count the stream's committed records. Return 0 if the core does not answer, or has no such stream yet."""
         try:
             return sum(self._end_offset(stream, part.index) for part in self.partitions(stream))
         except KafkaException:
@@ -76,6 +76,6 @@ class CoreView:
 
 
 def busiest_leader(partitions: Sequence[PartitionState]) -> int | None:
-    """The id of the node that leads most of the partitions; the lowest of several, None where nobody leads."""
+    """Return the node that leads the most partitions (the lowest id in a tie), or None if none has a leader."""
     leaders = Counter(part.leader for part in partitions if part.leader is not None)
     return min(leaders, key=lambda node: (-leaders[node], node)) if leaders else None

@@ -1,4 +1,4 @@
-"""Telling people what happens, each line with its time: a picture that moves on a terminal, plain lines elsewhere."""
+"""Prints timestamped progress: with an animated picture on a terminal, and as plain lines elsewhere."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Narrator:
 
     @property
     def seconds(self) -> float:
-        """Since the story began."""
+        """The time since the narrator was created."""
         return time.monotonic() - self._start_s
 
     @property
@@ -51,7 +51,7 @@ class Narrator:
 
     @contextmanager
     def elsewhere(self, path: Path) -> Iterator[None]:
-        """While something else has the terminal: everything is appended to a file."""
+        """Append all output to a file while another program uses the terminal."""
         usual = self.console
         with path.open("a", encoding="utf-8") as lines:
             self.console = Console(file=lines, highlight=False)
@@ -62,7 +62,7 @@ class Narrator:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """While something moves; on a terminal the picture is drawn over and over."""
+        """Animate the picture for the duration of the block, if the output is a terminal."""
         if self._picture is None or not self.draws:
             yield
             return
@@ -74,17 +74,17 @@ class Narrator:
                 self._live = None
 
     def headline(self, text: str) -> None:
-        """The first line."""
+        """Print the title line."""
         self.show(Text.assemble(("Tidegate", f"bold {WATER}"), "  ", text), f"Tidegate  {text}")
 
     def say(self, text: str, *, trouble: bool = False) -> None:
-        """A line of the story; it stays on the screen with its time."""
+        """Print a timestamped line that stays on the screen."""
         stamp = f"{self.seconds:5.1f} s"
         mark = TROUBLE if trouble else WATER
         self.show(Text.assemble((stamp, "dim"), ("  ● ", mark), text), f"{stamp}  {text}")
 
     def moved(self, plain: str) -> None:
-        """What the picture shows is new; `plain` says the same in words, where there is no terminal."""
+        """Redraw the picture. Without a terminal, print `plain` instead, at a limited rate."""
         if self._live is not None and self._picture is not None:
             self._live.update(self._picture())
             return
@@ -94,15 +94,15 @@ class Narrator:
             self._write(f"{self.seconds:5.1f} s    {plain}")
 
     def verdict(self, text: str, *, holds: bool, remark: str = "") -> None:
-        """The last line: what it all means."""
+        """Print the final result."""
         mark, style = ("✓", "bold green") if holds else ("✗", "bold red")
         said = Text.assemble((f"{mark} {text}", style), (remark and f"  {remark}", "dim"))
         self.show(said, said.plain)
 
     def show(self, rich_text: RenderableType, plain: str, *, unbroken: bool = False) -> None:
-        """Something for terminals, and the same in plain words.
+        """Print `rich_text` on a terminal, and `plain` elsewhere.
 
-        `unbroken` leaves it to the terminal to break what is too long, so that it can still be copied in one piece.
+        `unbroken` leaves line wrapping to the terminal, so that the text can be copied in one piece.
         """
         if self.console.is_terminal:
             self.console.print(rich_text, soft_wrap=unbroken)

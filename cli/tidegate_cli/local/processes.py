@@ -1,9 +1,9 @@
-"""The processes of a gateway on one machine, for `tidegate dev`, `tidegate demo`, the tests and the benchmarks.
+"""Starts and stops component processes, for `tidegate dev`, `tidegate demo`, the tests and the benchmarks.
 
-Methods that wait block; under asyncio, `ended` and `ready` do not.
+Methods that wait block, except for the coroutines `ended` and `ready`.
 
-A pid alone may belong to somebody else by now; pid, start time and boot together name one process for good (proc(5)).
-Between looking and killing, a pidfd keeps the pid from changing hands (pidfd_open(2)).
+Pids are reused, so a process is identified by its pid, start time and boot id together (proc(5)). A pidfd makes sure
+that the pid is not reused between checking it and sending a signal (pidfd_open(2)).
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import UnreachableError
 
 TIDEGATE: Final = (sys.executable, "-m", "tidegate")
-"""The command, of this very installation."""
+"""The `tidegate` command of this installation."""
 
 READY_TIMEOUT_S: Final = 60.0
-"""From start to ready; two cores do it in two seconds, a machine that is busy with ten other things in twenty."""
+"""How long a component may take to become ready. It takes two seconds on two cores, and twenty on a busy machine."""
 
 STOP_TIMEOUT_S: Final = 5.0
-"""From SIGTERM to SIGKILL."""
+"""How long to wait after SIGTERM before sending SIGKILL."""
 
 LOG_LINES_SHOWN: Final = 15
 
@@ -51,11 +51,14 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class PartFailedError(UnreachableError):
-    """A part did not come up, or ended before its time; the message shows the end of its log."""
+    """A component did not start, or exited unexpectedly. The message shows the end of its log."""
 
 
 def _system_call(number: int, *arguments: int) -> int:
-    """By its number on x86, Arm and RISC-V: a Python that is built for old systems too, as conda's, knows no pidfd."""
+    """Make a system call by its number on x86, Arm and RISC-V.
+
+    Some Python builds, such as conda's, lack pidfd support.
+    """
     result: int = _libc.syscall(*map(ctypes.c_long, (number, *arguments)))
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -63,14 +66,14 @@ def _system_call(number: int, *arguments: int) -> int:
 
 
 def die_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
-    """In the child: get this signal when its parent, process `parent`, is gone, however it went (prctl(2))."""
+    """In a child process, arrange to receive this signal when `parent` exits for any reason (prctl(2))."""
     _libc.prctl(_PR_SET_PDEATHSIG, number)
     if os.getppid() != parent:  # it was gone already
         os._exit(1)
 
 
 class Process:
-    """A program whose output goes to a log file, after which it is named. It may be started again after it ended."""
+    """A process that writes to a log file and is named after it. It can be started again after it has exited."""
 
     def __init__(self, command: Sequence[str], log_path: Path, env: Mapping[str, str] | None = None) -> None:
         self.name = log_path.stem
@@ -94,7 +97,7 @@ class Process:
         return self._started is not None and self._started.poll() is None
 
     def start(self, *, own_session: bool = True) -> None:
-        """Start it. In a session of its own it hears no Ctrl-C, and dies with the thread that started it."""
+        """Start the process. In its own session it does not get Ctrl-C, and it dies with the thread that started it."""
         with self.log_path.open("ab") as log:
             self._started = subprocess.Popen(
                 self.command,
@@ -116,7 +119,7 @@ class Process:
         self._popen.wait()
 
     def wait(self, timeout_s: float) -> int:
-        """The exit code; less than 0: the signal that ended it.
+        """Wait for the process and return its exit code, or the negated number of the signal that killed it.
 
         Raises:
             PartFailedError: it did not end in time, and was killed.
@@ -128,7 +131,7 @@ class Process:
             raise self.failure(f"did not end in {timeout_s:g} s") from None
 
     async def ended(self) -> int:
-        """The exit code, whenever it ends."""
+        """Wait for the process without blocking the event loop, and return its exit code."""
         popen = self._popen
         if popen.poll() is None:
             try:
@@ -145,7 +148,7 @@ class Process:
         return popen.wait()
 
     async def stop(self) -> None:
-        """SIGTERM, and SIGKILL for what does not end by it."""
+        """Send SIGTERM, and then SIGKILL if the process does not exit in time."""
         if not self.running():
             return
         self.send_signal(signal.SIGTERM)
@@ -156,11 +159,11 @@ class Process:
             self.kill()
 
     def failure(self, what: str) -> PartFailedError:
-        """The error that this part failed, with the end of its log."""
+        """Build an error that says what went wrong and shows the end of the log."""
         shown = "".join(f"\n  {line}" for line in self.last_lines(LOG_LINES_SHOWN))
         return PartFailedError(
             f"{self.name} {what}{shown and ':'}{shown}",
-            hint="these are the last lines of its log; all it needs here is a free port of 127.0.0.1 and some disk",
+            hint="these are the last lines of its log; it needs only a free port on 127.0.0.1 and some disk space",
         )
 
     def last_lines(self, count: int) -> list[str]:
@@ -174,9 +177,9 @@ class Process:
 
 
 class Part(Process):
-    """`tidegate core|bridge|edge ...`, which announces where it listens; its log is in `directory`.
+    """A `tidegate core|bridge|edge` process that reports its address in a ready file. Its log is in `directory`.
 
-    `wrapper` stands before the command; it has to end in an exec, so that signals reach the part.
+    `wrapper` is put before the command. It must end in an exec, so that signals reach the component.
     """
 
     def __init__(
@@ -194,12 +197,12 @@ class Part(Process):
         super().__init__(command, directory / f"{name}.log", env)
 
     def start(self, *, own_session: bool = True) -> None:
-        """Start the process; what an earlier one announced is forgotten."""
+        """Delete any old ready file, and start the process."""
         self.ready_path.unlink(missing_ok=True)
         super().start(own_session=own_session)
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> dict[str, Any]:
-        """What it announced, at least `listen` as HOST:PORT.
+        """Wait for the ready file and return its content, which includes `listen` as HOST:PORT.
 
         Raises:
             PartFailedError: it ended, or is not ready in time.
@@ -220,7 +223,10 @@ class Part(Process):
 
 
 def free_ports(count: int) -> list[int]:
-    """TCP ports of 127.0.0.1 that were free a moment ago: nodes have to know of each other before they listen."""
+    """Return TCP ports on 127.0.0.1 that were free a moment ago.
+
+    Nodes need each other's addresses before they start.
+    """
     probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports: list[int] = [probe.getsockname()[1] for probe in probes]
     for probe in probes:
@@ -229,13 +235,13 @@ def free_ports(count: int) -> list[int]:
 
 
 class Processes:
-    """All processes of a run; leaving the context ends every one of them, the last started first."""
+    """All processes of a run. Leaving the context stops them in reverse order."""
 
     def __init__(self) -> None:
         self._parts: list[Process] = []
 
     def start(self, part: Process) -> None:
-        """Start a part, and remember to end it."""
+        """Start a process, and stop it when the context is left."""
         if part not in self._parts:
             self._parts.append(part)
         part.start()
@@ -251,28 +257,28 @@ class Processes:
 
 
 TERMINATE_S: Final = 5.0
-"""From SIGTERM to SIGKILL."""
+"""How long to wait after SIGTERM before sending SIGKILL."""
 
 KILL_S: Final = 5.0
-"""From SIGKILL until the process has to be gone; only a hanging disk takes longer."""
+"""How long to wait after SIGKILL. Only a hung disk makes a process take longer."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _STATE_FIELD: Final = 0
 _START_FIELD: Final = 19
-"""Fields of /proc/PID/stat, counted from behind the program's name."""
+"""Field indexes in /proc/PID/stat, counted from after the program's name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessIdentity:
-    """One process, told from every other one before and after it."""
+    """Identifies one process, even if its pid is reused."""
 
     pid: int
     started: str
-    """When: in clock ticks since which boot."""
+    """The start time in clock ticks, and the boot id."""
 
 
 def identify(pid: int) -> ProcessIdentity | None:
-    """The process that has `pid` now; None if there is none, or only its exit code is left (a zombie)."""
+    """Identify the process that has `pid` now. Return None if there is none, or it is a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
     except OSError:
@@ -291,7 +297,7 @@ def own_identity() -> ProcessIdentity:
 
 
 def own_age_s() -> float:
-    """For how long this process has been there, from before its interpreter started; to 10 ms."""
+    """Return this process's age, including the interpreter's start-up, to within 10 ms."""
     ticks = int(own_identity().started.partition("@")[0])
     return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
 
@@ -302,7 +308,7 @@ def is_running(process: ProcessIdentity) -> bool:
 
 
 def end_all(processes: Iterable[ProcessIdentity]) -> list[ProcessIdentity]:
-    """End those that still run, by SIGTERM and then SIGKILL; returns them. Blocks until they are gone."""
+    """Stop the processes that are still running, with SIGTERM and then SIGKILL. Wait for them, and return them."""
     handles = {process: handle for process in processes if (handle := _open(process)) is not None}
     try:
         _signal(handles.values(), signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""A TCP relay that can be cut: the uplink's cable, in our own hands."""
+"""Simulates the uplink's network link with a TCP relay that can be disconnected."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHUNK_BYTES: Final = 65_536
 
 
 class Relay:
-    """Passes connections on to `target`; while it is cut, connections are reset and new ones as well."""
+    """Forwards connections to `target`. During a simulated outage, it resets existing and new connections."""
 
     def __init__(self) -> None:
         self._target: Address | None = None
@@ -35,7 +35,7 @@ class Relay:
 
     @property
     def is_cut(self) -> bool:
-        """Whether nothing gets through."""
+        """Whether an outage is in progress."""
         return self._cut
 
     async def start(self, port: int = 0) -> Address:
@@ -48,13 +48,13 @@ class Relay:
         return Address("127.0.0.1", self._server.sockets[0].getsockname()[1])
 
     def cut(self) -> None:
-        """Reset every connection; what is on its way is lost."""
+        """Start an outage: reset every connection, losing the data in flight."""
         self._cut = True
         for writer in self._writers:
             writer.transport.abort()
 
     def mend(self) -> None:
-        """Let new connections through again."""
+        """End the outage."""
         self._cut = False
 
     async def __aenter__(self) -> Self:
@@ -102,7 +102,7 @@ class Relay:
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """One direction, to its end; the end of one closes the other."""
+    """Copy one direction until it ends, and then close the other direction too."""
     with contextlib.suppress(OSError):
         while data := await reader.read(CHUNK_BYTES):
             writer.write(data)

@@ -1,4 +1,4 @@
-"""What each part on this machine is started with."""
+"""Builds the command-line arguments of the components that run on this machine."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ STREAM: Final = "events"
 """The default stream of an edge."""
 
 NODES: Final = 3
-"""Of the core: the smallest cluster that survives the death of one."""
+"""The number of core nodes: the smallest cluster that survives the loss of one."""
 
 EAGER_UPLINK: Final = ("--reconnect-delay-s-max", "1")
-"""An edge tries its uplink this often; the half minute that suits ten thousand edges is long for who watches one."""
+"""Makes an edge reconnect within a second. The default suits ten thousand edges, but is slow to watch."""
 
 
 def core_node(node_id: int, listen: Address | str, data_dir: Path, *options: str) -> list[str]:
-    """The arguments of a core node; it is alone unless `voters` are among its options."""
+    """Return the arguments of a core node. It runs alone unless the options include `voters`."""
     return ["core", "--node-id", str(node_id), "--listen", str(listen), "--data-dir", str(data_dir), *options]
 
 
@@ -42,6 +42,6 @@ def edge(name: str, listen: Address | str, uplink: Address | str, data_dir: Path
 
 
 def fleet(edges: Iterable[Address | str], *options: str, devices: int, rate_hz: float, seconds: float) -> list[str]:
-    """The whole command of simulated devices; with 0 seconds they go on until they are stopped."""
+    """Return the full command for simulated devices. With 0 seconds they run until they are stopped."""
     load = ["--devices", str(devices), "--rate", str(rate_hz), "--seconds", str(seconds)]
     return [*TIDEGATE, "sim", "--target", ",".join(f"mqtt://{address}" for address in edges), *load, *options]

@@ -1,13 +1,13 @@
-"""How sites join, renew their certificates and are revoked: the questions that a bridge answers at `join_listen`.
+"""Defines the protocol at a bridge's `join_listen`, with which sites join, renew certificates and are revoked.
 
-A connection is TLS, and carries one line of JSON each way. `{"error": ..., "hint": ...}` refuses.
+A connection uses TLS, and carries one line of JSON each way. A refusal is `{"error": ..., "hint": ...}`.
 
-    ask           who shows what               with           answer
-    authorities   nobody, nothing                             authorities (PEM), to compare with a token's fingerprint
-    join          a statement (the token)      key (PEM)      certificate; devices, the authority of those that enrol
+    ask           credentials                  with           answer
+    authorities   none                                        authorities (PEM), to compare with a token's fingerprint
+    join          a statement (the token)      key (PEM)      certificate; devices, the CA of devices that enrol
     enrol         a device's token             key (PEM)      certificate
     reenrol       a device, its certificate    key (PEM)      certificate
-    cacerts       nobody, nothing                             certificate: the CAs of the gateway, sites and devices
+    cacerts       none                                        certificate: the CAs of the gateway, sites and devices
     check         an edge, its certificate     seen, wait,    seen, again_s; revoked, certificate and version if they
                                                version        have changed
     check         a node, its certificate      successor      again_s; certificate if it is due
@@ -16,9 +16,9 @@ A connection is TLS, and carries one line of JSON each way. `{"error": ..., "hin
     records       a statement                  offset,        a page of the site list's records; count, version, closed,
                                                version        unreadable
     sync          a statement                  records        closed: why the bridge admits no edge, or empty
-    status        nobody, nothing                             closed
+    status        none                                        closed
 
-Statements are signed by the gateway's authority (`signing`, which alone needs `cryptography`).
+Statements are signed by the gateway's CA. That is done in `signing`, the only module here that needs `cryptography`.
 """
 
 from __future__ import annotations
@@ -36,40 +36,40 @@ from tidegate_runtime.tls.identity import tls_failure
 from tidegate_wire.errors import RefusedError, UnreachableError
 
 SITES_STREAM: Final = "tidegate.sites"
-"""Who joined and who is revoked, for ever, in partition 0."""
+"""The permanent log of joins and revocations, in partition 0."""
 
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"
 
 QUESTION_BYTES_MAX: Final = 8_192
 
 EST_PATH: Final = "/.well-known/est/"
-"""Below it devices ask `enrol`, `reenrol` and `cacerts` in HTTP."""
+"""The path under which devices send `enrol`, `reenrol` and `cacerts` over HTTP (EST, RFC 7030)."""
 
 FOLLOW_INTERVAL_S: Final = 1.0
-"""Between two reads of it by a bridge or a core node."""
+"""How often bridges and core nodes read the stream of sites."""
 ANSWER_TIMEOUT_S: Final = 45.0
 WAIT_S: Final = 4 * 3_600.0
-"""How long a `check` with `wait` is held when there are no news: six handshakes a day are some 25 kB."""
+"""How long a bridge holds a `check` with `wait` if nothing changes. Six handshakes a day cost about 25 kB."""
 
 _ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
 _NEXT_ADDRESS_S: Final = 2.0
-"""If one name stands for several bridges: how long a silent one is waited for before the next is tried too."""
+"""If one DNS name resolves to several bridges, how long to wait for one before trying the next as well."""
 _KEEPALIVE_S: Final = 120
-"""Keeps a router's memory of a connection that waits, for some 80 kB a day."""
+"""Keeps an idle connection alive in NAT routers, for about 80 kB a day."""
 
 
 async def ask(bridge: Address, context: ssl.SSLContext, question: Mapping[str, object]) -> dict[str, Any]:
-    """Ask a bridge, and return its answer.
+    """Send a request to a bridge, and return its answer.
 
     Raises:
-        UnreachableError: there is none; the same question may be asked again.
-        RefusedError: it says no.
+        UnreachableError: no answer came; the request is safe to repeat.
+        RefusedError: the bridge refused.
     """
-    hint = "is this join_listen of a bridge that runs?"
+    hint = "check that a bridge is running, and that this address is its join_listen"
     try:
         answer = dict(json.loads(await _exchange(bridge, context, question)))
     except ssl.SSLError as error:
-        hint = "the bridge's certificate has to name this host, and this machine's clock has to be right"
+        hint = "check that the bridge's certificate is valid for this host, and that this machine's clock is right"
         raise UnreachableError(f"no TLS with the bridge at {bridge}: {tls_failure(error)}", hint=hint) from error
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or "no answer"

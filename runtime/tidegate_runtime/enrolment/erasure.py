@@ -1,4 +1,4 @@
-"""How a core is told to take a removed site's events out of a stream: by an item in a list among its settings."""
+"""Defines the topic setting that tells the core to erase a removed site's events from a stream."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from typing import Final, NamedTuple
 from tidegate_wire.uplink.event import HEADER_EDGE
 
 ERASED: Final = "tidegate.erased"
-"""The topic's setting."""
+"""The topic setting that lists the erasures."""
 ERASES: Final = "tidegate.erases"
-"""A setting of the nodes that know it."""
+"""A node setting that shows that the node supports erasure."""
 
 _HEADER: Final = HEADER_EDGE.encode()
 
 
 class Erasure(NamedTuple):
-    """`SITE:END:END...`: its events go before these offsets, one for each partition; it may join again behind them."""
+    """An order to erase a site's events before one offset per partition, written as `SITE:END:END...`.
+
+    Later events are kept, so the site can join again.
+    """
 
     site: str
     ends: tuple[int, ...]
@@ -27,17 +30,17 @@ class Erasure(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Erasure:
-        """Raises `ValueError` for what is none."""
+        """Parse the text form. Raise `ValueError` if it is malformed."""
         if re.fullmatch(r"[\w.-]+(:\d{1,19})+", text, re.ASCII) is None:
             raise ValueError(f"{text!r} is not SITE:OFFSET, with an offset for each partition")
         site, *ends = text.split(":")
         return cls(site, tuple(map(int, ends)))
 
     def end_in(self, partition: int) -> int:
-        """A partition that was added since has nothing to lose."""
+        """Return the end offset for a partition, or 0 for a partition that was added after the erasure."""
         return self.ends[partition] if partition < len(self.ends) else 0
 
 
 def site_of(headers: Iterable[tuple[bytes, bytes | None]]) -> bytes:
-    """Whose event a record is; empty: no site's."""
+    """Return the site that a record came from, or empty bytes if it has none."""
     return next((value or b"" for name, value in headers if name == _HEADER), b"")

@@ -1,7 +1,7 @@
-"""Follows the site list in the stream `tidegate.sites`. Bridges and core nodes each read the whole stream. No I/O.
+"""Reads the site list from the stream `tidegate.sites`, without doing any I/O itself.
 
-The stream gives all readers one order, so if two keys use one token at two bridges at once, everybody agrees which was
-first. A record counts because the CA has signed it, whoever wrote it.
+Every bridge and core node reads the whole stream. The stream gives all readers one order, so if two keys use one token
+at two bridges at once, all agree which was first. A record is valid because the CA has signed it, whoever wrote it.
 """
 
 from __future__ import annotations

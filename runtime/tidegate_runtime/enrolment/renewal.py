@@ -1,10 +1,12 @@
-"""A part keeps its certificate fresh, and an edge learns on the way which of its devices are revoked.
+"""Renews a component's certificate. The same request tells an edge which of its devices are revoked.
 
-It asks at its start and once a day; the bridge decides what is due, since its clock is the better one. Where devices
-show certificates the question stays open instead, so that a revocation comes at once.
+A component asks a bridge at start-up and then once a day. The bridge decides when a renewal is due, because its clock
+is more reliable. If devices authenticate with certificates, the edge long-polls instead, so that revocations arrive
+immediately.
 
-A site's next certificate is signed by the bridge. Those of nodes and bridges were signed with the first one, and lie
-behind it in its file, sealed: the bridge unseals the next when it is due.
+A site's next certificate is signed by the bridge. The renewals for nodes and bridges are signed together with their
+first certificate, and stored after it in the same file, encrypted ("sealed"). The bridge decrypts the next one when it
+is due.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, Unrea
 
 RETRY_S_MAX: Final = 60.0
 REFUSED_RETRY_S: Final = 3_600.0
-"""Also after a disk that failed: each try costs a handshake, and a metered link should not pay for that all day."""
+"""The retry delay after a refusal or a disk error. It is long because each handshake costs data on a metered link."""
 
 _VERSION_BYTES_MAX: Final = 512
 
@@ -36,12 +38,12 @@ _log = structlog.get_logger()
 
 
 def asking(bridge: str, identity: TlsIdentity) -> Ask:
-    """The way to a bridge's `join_listen`, with the certificate as it is at each question."""
+    """Return a function that sends requests to a bridge's `join_listen`, each with the current certificate."""
     return lambda question: ask(Address.parse(bridge), identity.client_context(), question)
 
 
 def successors_in(file: Path) -> list[bytes]:
-    """The sealed certificates that follow the one in this file, the next first.
+    """Return the sealed renewals in a certificate file, starting with the next one.
 
     Raises:
         ConfigError: it can't be read.
@@ -79,7 +81,9 @@ async def keep_renewed(
             if str(error) != said:
                 said = str(error)
                 event = "certificate_refused" if isinstance(error, RefusedError) else "certificate_not_renewed"
-                _log.warning(event, reason=said, hint=getattr(error, "hint", "let this part write that folder"))
+                _log.warning(
+                    event, reason=said, hint=getattr(error, "hint", "give this component write access to that folder")
+                )
             retry_s = 1.0 if loop.time() - began_s > RETRY_S_MAX else min(2 * retry_s, RETRY_S_MAX)
             pause_s = retry_s if isinstance(error, UnreachableError | ConfigError) else REFUSED_RETRY_S
         await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
@@ -96,7 +100,8 @@ async def _check(identity: TlsIdentity, ask: Ask, question: dict[str, Any]) -> M
     successors = successors_in(identity.certificate)
     answer = await ask(question | {"successor": successors[0].hex()} if successors else question)
     REVOKED.add(answer.get("revoked", {}))
-    if "certificate" in answer and successors_in(identity.certificate) == successors:  # else a person was quicker
+    # Unless an operator replaced the file meanwhile.
+    if "certificate" in answer and successors_in(identity.certificate) == successors:
         content = answer["certificate"].encode() + b"".join(pem_block(one, SUCCESSOR) for one in successors[1:])
         await asyncio.to_thread(replace_file, identity.certificate, content, mode=0o644)
         _log.info("certificate_renewed", ends=identity.validity().ends.isoformat())

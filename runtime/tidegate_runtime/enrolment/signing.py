@@ -1,7 +1,7 @@
-"""What an authority signs: certificates, and statements ("this site may join", "that one is revoked").
+"""Signs and verifies what a CA issues: certificates, and statements such as join tokens and revocations.
 
-A statement is `BODY.SIGNATURE` in URL-safe base64; the body is JSON. Since it proves itself, it may pass through
-anybody's hands and any stream.
+A statement is `BODY.SIGNATURE` in URL-safe base64, with a JSON body. Because it is signed, it can travel through
+untrusted hands and streams.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tidegate_wire.errors import ConfigError, RefusedError
 PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 _PURPOSE: Final = b"tidegate statement 1\0"
-"""Signed in front of a body, so that no signature of a certificate passes for one of a statement, or the other way."""
+"""A prefix for domain separation, so that a certificate's signature can't pass for a statement's, or the reverse."""
 _ECDSA: Final = ec.ECDSA(hashes.SHA256())
 _NONCE_BYTES: Final = 12
 _TIME_S_MAX: Final = 2**37
@@ -43,28 +43,31 @@ _DNS_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Statement:
-    """All times are Unix time by the authority's clock."""
+    """A token, revocation or request that the CA signs. Times are Unix time by the CA's clock."""
 
     kind: Literal["join", "enrol", "revoke", "remove", "list", "sync", "version"]
     expires_s: int
-    """Until when a bridge acts on it. A revocation that was acted on holds for ever."""
+    """A bridge accepts the statement until this time. A revocation that was accepted is permanent."""
     name: str = ""
     starts_s: int = 0
-    """join: when the site's certificates begin, renewed ones too. revoke: those that began until then are void.
-    version: the cluster had all records of the CA's folder then."""
+    """For `join`, the start time of the site's certificates, including renewals.
+
+    For `revoke`, certificates that start at or before this time are revoked. For `version`, a time when the cluster had
+    every record of the CA's folder.
+    """
     hosts: Sequence[str] = ()
     join: str = ""
     uplink: str = ""
     authority: str = ""
-    """Its `fingerprint`."""
+    """The `fingerprint` of the CA's certificate."""
     nonce: str = ""
 
     @classmethod
     def unverified(cls, text: str) -> Self:
-        """What it claims.
+        """Parse a statement without verifying its signature.
 
         Raises:
-            RefusedError: it is no statement.
+            RefusedError: the text is not a statement.
         """
         try:
             return cls(**json.loads(_split(text)[0]))._checked()
@@ -82,10 +85,10 @@ class Statement:
 
     @classmethod
     def verified(cls, text: str, authorities: Sequence[x509.Certificate]) -> Self:
-        """What one of the authorities has stated.
+        """Parse a statement and verify that one of the CAs signed it.
 
         Raises:
-            RefusedError: none of them has.
+            RefusedError: none of them signed it.
         """
         for key in (authority.public_key() for authority in authorities):
             if isinstance(key, ec.EllipticCurvePublicKey):
@@ -98,24 +101,24 @@ class Statement:
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """An authority with its key."""
+    """A CA certificate with its private key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
     def new(cls, name: str, *, starts: datetime, ends: datetime) -> Self:
-        """One that answers to nobody, and can't make further authorities."""
+        """Create a self-signed CA that can't sign other CAs."""
         key, subject = new_key(), _subject(name, None)
         builder = _builder(subject, key.public_key(), starts, ends, is_authority=True)
         return cls(_signed(builder, subject, key), key)
 
     @classmethod
     def read(cls, certificate_file: Path, key_file: Path) -> Self:
-        """From two PEM files, or one with both.
+        """Load a CA from two PEM files, or from one file that has both.
 
         Raises:
-            ConfigError: they are not an authority's.
+            ConfigError: the files can't be read, or the key does not match the certificate.
         """
         certificate, key = read_pem(certificate_file)[0], read_key(key_file)
         if certificate.public_key() != key.public_key():
@@ -123,7 +126,7 @@ class Signer:
         return cls(certificate, key)
 
     def named(self, name: str) -> Signer:
-        """Another authority with the same key: who believes one of the two does not believe the other."""
+        """Derive a CA with the same key and another name. Trusting one of the two does not imply trusting the other."""
         own, subject = self.certificate, _subject(name, None)
         times = own.not_valid_before_utc, own.not_valid_after_utc
         builder = _builder(subject, self.key.public_key(), *times, is_authority=True)
@@ -140,10 +143,10 @@ class Signer:
         device_of: str | None = None,
         role: str | None = None,
     ) -> x509.Certificate:
-        """A certificate, which ends with the authority at the latest.
+        """Issue a certificate, which expires no later than the CA.
 
         Raises:
-            ConfigError: one of the hosts is none.
+            ConfigError: one of the hosts is neither a DNS name nor an IP address.
         """
         ends = min(ends, self.certificate.not_valid_after_utc)
         unit = DEVICE_OF + device_of if device_of else role and ROLE + role
@@ -158,7 +161,7 @@ class Signer:
         return _signed(builder, self.certificate.subject, self.key)
 
     def has_issued(self, certificate: x509.Certificate) -> bool:
-        """Whether it bears this authority's signature."""
+        """Whether this CA signed the certificate."""
         try:
             certificate.verify_directly_issued_by(self.certificate)
         except (ValueError, TypeError, InvalidSignature):
@@ -166,17 +169,17 @@ class Signer:
         return True
 
     def state(self, statement: Statement) -> str:
-        """The statement, signed."""
+        """Sign a statement and return its text form."""
         body = json.dumps({key: value for key, value in asdict(statement).items() if value}, separators=(",", ":"))
         return f"{_text(body.encode())}.{_text(self.key.sign(_PURPOSE + body.encode(), _ECDSA))}"
 
     def seal(self, successor: x509.Certificate, *, of: x509.Certificate, due_s: int) -> bytes:
-        """A certificate that only the holder of this key can hand out: to who shows `of`, from `due_s` on."""
+        """Encrypt a renewal. Only the holder of this key can release it, to the owner of `of`, from `due_s` on."""
         nonce, der = os.urandom(_NONCE_BYTES), successor.public_bytes(serialization.Encoding.DER)
         return nonce + self._cipher().encrypt(nonce, due_s.to_bytes(8) + der, pem(of))
 
     def unseal(self, sealed_hex: str, *, of: x509.Certificate) -> tuple[x509.Certificate, int]:
-        """The certificate, and when it is due.
+        """Decrypt a renewal, and return it with the time when it is due.
 
         Raises:
             RefusedError: it was sealed with another key or for another certificate, or is damaged.
@@ -187,7 +190,7 @@ class Signer:
         except (ValueError, InvalidTag) as error:
             raise RefusedError(
                 "the certificate's successor is damaged, or was sealed for another site_authority",
-                hint="`tidegate pki issue NAME --renew` makes new files",
+                hint="issue new files with `tidegate pki issue NAME --renew`",
             ) from error
         return x509.load_der_x509_certificate(content[8:]), int.from_bytes(content[:8])
 
@@ -197,12 +200,12 @@ class Signer:
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
-    """On P-256, which the smallest devices know."""
+    """Generate a key on the curve P-256, which even the smallest devices support."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 def pem(item: x509.Certificate | ec.EllipticCurvePrivateKey | PublicKey) -> bytes:
-    """As files hold it."""
+    """Encode a certificate or key as PEM."""
     encoding = serialization.Encoding.PEM
     if isinstance(item, x509.Certificate):
         return item.public_bytes(encoding)
@@ -212,7 +215,7 @@ def pem(item: x509.Certificate | ec.EllipticCurvePrivateKey | PublicKey) -> byte
 
 
 def fingerprint(item: x509.Certificate | PublicKey) -> str:
-    """The SHA-256 of its PEM."""
+    """Return the SHA-256 of the item's PEM encoding."""
     return _text(hashlib.sha256(pem(item)).digest())
 
 
@@ -231,10 +234,10 @@ def read_pem(file: Path) -> list[x509.Certificate]:
 
 
 def read_key(file: Path) -> ec.EllipticCurvePrivateKey:
-    """The key of a file.
+    """Load a private key from a PEM file.
 
     Raises:
-        ConfigError: it can't be read, or holds none of our kind.
+        ConfigError: the file can't be read, or has no unencrypted elliptic-curve key.
     """
     try:
         with suppress(ValueError, TypeError):
@@ -247,13 +250,13 @@ def read_key(file: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The DNS names and addresses that it may listen on."""
+    """Return the DNS names and IP addresses that a certificate is valid for."""
     lists = (one.value for one in certificate.extensions if isinstance(one.value, x509.SubjectAlternativeName))
     return tuple(dict.fromkeys(str(name.value) for names in lists for name in names))
 
 
 def host_name(text: str) -> x509.GeneralName:
-    """An address or a DNS name, as certificates hold it.
+    """Convert an IP address or a DNS name to a subject alternative name.
 
     Raises:
         ConfigError: it is neither.

@@ -1,4 +1,4 @@
-"""The site list: which sites and devices have joined, and which names are revoked.
+"""Holds the site list, which records the sites and devices that have joined and the names that are revoked.
 
 The list is a set of records that only grows. Each record holds a statement that the CA has signed, so it can be copied
 between the stream `tidegate.sites`, the CA's folder and a bridge's disk, in any order.
@@ -59,13 +59,13 @@ class SiteRecord(NamedTuple):
 
     @property
     def identity(self) -> str:
-        """Equal for records that state the same. The signed text won't do: anybody can re-encode a signature."""
+        """A key that is equal for equivalent records. The signed text is no such key: a signature can be re-encoded."""
         statement = self.statement
         return f"{statement.kind} {statement.name} {statement.starts_s} {statement.nonce}"
 
 
 class SiteList:
-    """A set of records and what follows from them. Adding a record twice changes nothing."""
+    """A set of records, and the state derived from them. Adding a record twice changes nothing."""
 
     def __init__(self) -> None:
         self.records: dict[str, str] = {}
@@ -74,7 +74,7 @@ class SiteList:
         self.keys: dict[str, str | None] = {}
         """By a token's nonce, the fingerprint of the key that used the token first."""
         self.joined: dict[str, int] = {}
-        """By site or enrolled device, when its newest certificate begins."""
+        """The start time of the newest certificate, by site or enrolled device."""
         self.revoked = Revocations()
         self.removed: set[str] = set()
         self._for_edges: dict[str, dict[str, int]] = {}

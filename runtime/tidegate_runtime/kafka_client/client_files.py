@@ -1,7 +1,7 @@
-"""The files that Kafka's own clients are set up with: properties, a JAAS line in them, and key stores.
+"""Parses the configuration files of Kafka clients: properties, the JAAS line in them, and key stores.
 
-Sources: `java.util.Properties.load`, Kafka's client configuration, and KIP-651 for PEM in place of a key store.
-No message here shows a value: any of them may be a secret.
+The formats follow `java.util.Properties.load`, Kafka's client configuration, and KIP-651 for PEM key stores. Error
+messages never show a value, because any value may be a secret.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tidegate_runtime.files import decode_text
 from tidegate_wire.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""All authorities of the world take a tenth of this."""
+"""A bundle of all public CAs takes a tenth of this."""
 
 _ENTRY: Final = re.compile(r"((?:\\.|[^\\=:\s])*)\s*[=:]?\s*(.*)", re.DOTALL)
 _ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
@@ -100,7 +100,7 @@ class ClientProperties:
 
     @classmethod
     def read(cls, path: Path) -> ClientProperties:
-        """Read a file. Its keys show whose it is: a backslash is an escape in Java, and is literal in librdkafka.
+        """Read a file, and detect its dialect from its keys: a backslash is an escape in Java, but not in librdkafka.
 
         Raises:
             ConfigError: the file can't be read.
@@ -170,16 +170,16 @@ def _unescape(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class KeyStore:
-    """Certificates, and perhaps a key. It is read whenever it is needed, so that a renewed file is used."""
+    """Certificates and an optional key. The files are read on every use, so that renewals take effect."""
 
     sources: tuple[Path | str, ...] = field(repr=False)
     """Files in PEM, JKS or PKCS #12, told apart by their content; or PEM as text."""
     password: str = field(default="", repr=False)
     key_password: str = field(default="", repr=False)
-    """Where the key has another one than the store."""
+    """The key's password, if it differs from the store's."""
 
     def certificates(self) -> str:
-        """In PEM, the key's own first.
+        """Return the certificates as PEM, starting with the one that belongs to the key.
 
         Raises:
             ConfigError: a file can't be read, the password does not open it, or there is no certificate.
@@ -187,7 +187,7 @@ class KeyStore:
         return self._blocks("CERTIFICATE")
 
     def key(self) -> str:
-        """In PEM; encrypted with `key_password` if it was so in PEM. Raises as `certificates` does."""
+        """Return the key as PEM. An encrypted PEM key stays encrypted. Raises like `certificates`."""
         return self._blocks("PRIVATE KEY")
 
     def _blocks(self, kind: str) -> str:
@@ -208,14 +208,14 @@ class KeyStore:
         except ModuleNotFoundError as error:
             raise ConfigError(f"{path} is PKCS #12, which needs cryptography: pip install 'tidegate[pki]'") from error
         except (ValueError, IndexError) as error:
-            raise ConfigError(f"{path} can't be opened: its password is another one, or it is damaged") from error
+            raise ConfigError(f"{path} can't be opened: the password is wrong, or the file is damaged") from error
         return content.decode("ascii", "replace")
 
 
 def _pem(label: str, body: str | bytes) -> str:
     if isinstance(body, bytes):
         body = base64.b64encode(body).decode()
-    if ":" not in body:  # else it has headers, and so its lines
+    if ":" not in body:  # a block with headers must keep its line breaks
         body = "\n".join(re.findall(r".{1,64}", "".join(body.split())))
     return f"-----BEGIN {label}-----\n{body.strip()}\n-----END {label}-----\n"
 
@@ -224,7 +224,7 @@ def _from_pkcs12(content: bytes, password: str) -> str:
     from cryptography.hazmat.primitives import serialization as forms  # noqa: PLC0415 # an extra that few need
     from cryptography.hazmat.primitives.serialization import pkcs12  # noqa: PLC0415 # as above
 
-    with warnings.catch_warnings(action="ignore"):  # about the encodings of old authorities
+    with warnings.catch_warnings(action="ignore"):  # warnings about old CAs' encodings
         key, own, others = pkcs12.load_key_and_certificates(content, password.encode() or None)
     blocks = [one.public_bytes(forms.Encoding.PEM) for one in (own, *others) if one is not None]
     if key is not None:

@@ -1,7 +1,7 @@
-"""The asyncio shell of a `Conversation`, and a pool that opens connections when they are needed.
+"""Provides asyncio connections to Kafka nodes, around a `Conversation`, and a pool that opens them on demand.
 
-A Kafka node answers the requests of one connection in order, so the oldest alone is timed. Whatever goes wrong closes
-the connection and fails every request on it: nothing is known then of what the node did with them.
+A Kafka node answers the requests on one connection in order, so only the oldest request is timed. Any error closes the
+connection and fails every pending request, because it is then unknown what the node did with them.
 """
 
 from __future__ import annotations
@@ -36,20 +36,22 @@ from tidegate_wire.kafka.messages import MessageError, decode_response, encode_r
 __all__ = ["ClientOptions", "ConnectionPool", "CoreUnreachable", "KafkaConnection", "diagnosed"]
 
 WRITE_BUFFER_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Above this, `writable` is false until the node has taken some: several batches, and a second of a slow link."""
+"""Above this much buffered data, `writable` is false. It is several batches, or a second on a slow link."""
 
 SESSION_SHARE: Final = 0.7
-"""A client logs in again after so much of its session."""
+"""A client re-authenticates after this share of its session's lifetime."""
 
 SESSION_S_MIN: Final = 1.1
-"""Kafka takes no second login on a connection within a second."""
+"""Kafka refuses a second login on a connection within a second."""
 
 UNACKNOWLEDGED_MS_MAX: Final = 2_000
-"""Between nodes: how long the other kernel may leave what was sent unacknowledged. Without it TCP would wait ever
-longer between its attempts, and a cluster would stay cut for as long again as its links were."""
+"""The TCP user timeout between core nodes.
+
+Without it, TCP's exponential backoff would keep the nodes apart after an outage for as long again as it lasted.
+"""
 
 POOL_MAX: Final = 10_000
-"""Connections of one client; a cluster that names more nodes is not believed."""
+"""The most connections that one client opens, even if a cluster lists more nodes."""
 
 Buffers = list[bytes | memoryview]
 
@@ -64,9 +66,9 @@ class ClientOptions:
     login: Login = field(default_factory=Login)
     connect_timeout_ms: int
     request_timeout_ms: int | None
-    """None: whoever asks keeps the time."""
+    """None if the caller applies its own timeouts."""
     is_node: bool = False
-    """A core node: it asks for no versions, takes answers in any order, and gives up a broken link soon."""
+    """Set for a core node, which skips ApiVersions, accepts responses in any order, and drops a broken link quickly."""
     tokens: Tokens = field(init=False)
 
     def __post_init__(self) -> None:
@@ -80,7 +82,7 @@ class _Request(NamedTuple):
 
 
 class KafkaConnection(asyncio.BufferedProtocol):
-    """An open connection. `open` makes one; after `closed` turned true another one is needed."""
+    """A connection to one node, made by `open`. Once `closed` is true, it can't be reused."""
 
     def __init__(self, address: Address, options: ClientOptions) -> None:
         self.address = address
@@ -90,14 +92,14 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self.writable = True
         self._loop = asyncio.get_running_loop()
         self.heard_at = self._loop.time()
-        """When bytes came last (loop's clock)."""
+        """When data last arrived, by the event loop's clock."""
         self._throttled_until = 0.0
         self._answers = 0
         self._transport = cast("asyncio.Transport", None)
         self._failure = CoreUnreachable(f"the connection to {address} was closed")
         self._unsent: Buffers = []
         self._held: list[tuple[Buffers, int, _Request]] | None = None
-        """While logging in: nothing else may be sent then."""
+        """The requests that are held back during a login, when nothing else may be sent."""
         self._session: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._has_room = asyncio.Event()
@@ -106,12 +108,11 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     @classmethod
     async def open(cls, address: Address, options: ClientOptions) -> Self:
-        """Connect, ask what the node speaks, and log in.
+        """Connect, fetch the node's API versions, and log in.
 
         Raises:
-            CoreUnreachable: no connection, or no answer; or a file of the login can't be used, as for a moment while it
-                is renewed.
-            LoginRefused: this client is not let in.
+            CoreUnreachable: the connection failed or timed out, or a login file can't be used (as during a renewal).
+            LoginRefused: the node rejected the login.
         """
         try:
             return await cls._open(address, options)
@@ -141,7 +142,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     @classmethod
     async def _connect(cls, address: Address, options: ClientOptions) -> Self:
-        """To the first address of the host that takes it; the last one's error if none does."""
+        """Try the host's addresses in turn. If none accepts, raise the last error."""
         loop, context = asyncio.get_running_loop(), options.login.tls_context()
         tls: dict[str, Any] = {} if context is None else {"ssl": context, "server_hostname": address.host}
         failure = OSError(f"{address.host} has no address")
@@ -188,7 +189,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             _log.warning("login_not_renewed", address=str(self.address), reason=str(error))
             self.close(CoreUnreachable(str(error)))
 
-    # Asking.
+    # Requests.
 
     async def call(self, request: Any) -> Any:
         """Send one of kio's requests and wait for its response.
@@ -210,11 +211,11 @@ class KafkaConnection(asyncio.BufferedProtocol):
     def send(
         self, buffers: Buffers, correlation_id: int, decode: Callable[[memoryview], Any], *, at_once: bool = False
     ) -> asyncio.Future[Any]:
-        """Send a request that is encoded already, and have its answer's frame read by `decode`.
+        """Send an encoded request, and return a future for the result of `decode` on its response frame.
 
-        Unless `at_once`, it waits for a login that is under way, and goes out with all of this turn of the event loop
-        in one system call. The future fails with `CoreUnreachable` if it is not known what became of the request;
-        `decode` raises `MessageError` for a frame that makes no sense.
+        Unless `at_once` is set, the request waits for any login in progress, and is written in one system call with the
+        other requests of this event loop iteration. The future fails with `CoreUnreachable` if the request's fate is
+        unknown. `decode` must raise `MessageError` for a malformed frame.
         """
         request = _Request(decode, self._loop.create_future(), self._loop.time())
         if self.closed:
@@ -239,17 +240,17 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def _flush(self) -> None:
         if self._unsent and not self.closed:
-            self._transport.write(b"".join(self._unsent))  # from Python 3.12, writelines spins on an empty buffer
+            self._transport.write(b"".join(self._unsent))  # since Python 3.12, writelines spins on an empty buffer
         self._unsent = []
 
     @property
     def waited_s(self) -> float:
-        """How long the oldest request has had no answer, beyond the time for which the node throttles."""
+        """How long the oldest request has been waiting, not counting the time for which the node throttles."""
         oldest = next(iter(self.conversation.waiting.values()), None)
         return 0.0 if oldest is None else self._loop.time() - max(oldest.sent_at, self._throttled_until)
 
     def throttled(self, throttle_ms: int) -> None:
-        """The node said that it reads nothing for so long (KIP-219): that is no reason to give it up."""
+        """Note that the node will read nothing for this long (KIP-219), so that the pause does not cause a timeout."""
         self._throttled_until = self._loop.time() + throttle_ms / 1000
 
     def _check_timeout(self, timeout_s: float) -> None:
@@ -290,7 +291,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The socket is gone. With TLS 1.3 it shows only now that the node does not take our certificate."""
+        """Fail the pending requests. With TLS 1.3, a rejected client certificate shows only at this point."""
         what = f"the connection to {self.address} was lost"
         login = self.options.login
         if self._answers == 1 and self.conversation.versions and self.conversation.waiting and not login.mechanism:
@@ -298,21 +299,21 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self.close(_unreachable(what, exc or ConnectionError("closed by the core")))
 
     def pause_writing(self) -> None:
-        """The socket takes less than is written."""
+        """Note that the write buffer is full."""
         self.writable = False
         self._has_room.clear()
 
     def resume_writing(self) -> None:
-        """Most of what was written is sent."""
+        """Note that the write buffer has drained."""
         self.writable = True
         self._has_room.set()
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Where the next bytes go."""
+        """Return the buffer to receive into."""
         return self.conversation.buffer()
 
     def buffer_updated(self, size_bytes: int) -> None:
-        """Bytes came."""
+        """Process the received bytes."""
         self.heard_at = self._loop.time()
         try:
             for request, frame in self.conversation.received(size_bytes):
@@ -334,7 +335,7 @@ async def diagnosed(error: CoreUnreachable, address: Address, login: Login) -> C
 
 
 def _unreachable(what: str, error: Exception) -> CoreUnreachable:
-    """With what the system says, without the numbers and tuples that asyncio puts around it."""
+    """Build an error with the system's reason, without the numbers and tuples that asyncio adds."""
     if isinstance(error, ssl.SSLError):
         reason = tls_failure(error)
         return CoreUnreachable(f"{what}: {reason}", tls_failure=reason)
@@ -357,15 +358,15 @@ class Failure(NamedTuple):
     error: TidegateError
     in_a_row: int
     retry_at: float
-    """Loop's clock."""
+    """By the event loop's clock."""
 
 
 class ConnectionPool(Generic[K, C]):
     """A connection for each key, opened when it is first needed and again after it broke; for one event loop.
 
     Args:
-        connect: Opens one; all who need it meanwhile wait for the same try.
-        pause_s: How long after so many failures in a row the next try begins.
+        connect: Opens a connection. Callers that need it meanwhile share the same attempt.
+        pause_s: Returns the delay before the next attempt, given the number of consecutive failures.
     """
 
     def __init__(self, connect: Callable[[K], Awaitable[C]], pause_s: Callable[[int], float] = lambda _: 0.0) -> None:
@@ -373,18 +374,18 @@ class ConnectionPool(Generic[K, C]):
         self._connections: dict[K, C] = {}
         self._opening: dict[K, asyncio.Task[C]] = {}
         self.failures: dict[K, Failure] = {}
-        """Of keys whose last try failed."""
+        """The last failure of each key whose latest attempt failed."""
 
     def known(self) -> set[K]:
-        """All keys that were asked for, and not dropped."""
+        """Return all keys that were requested and not dropped."""
         return {*self._connections, *self._opening, *self.failures}
 
     def open_ones(self) -> list[C]:
-        """The connections that there are now."""
+        """Return the connections that are open."""
         return [connection for connection in self._connections.values() if not connection.closed]
 
     def ready(self, key: K) -> C | None:
-        """The connection, if there is one now."""
+        """Return the key's connection if it is open."""
         connection = self._connections.get(key)
         return None if connection is None or connection.closed else connection
 
@@ -401,7 +402,8 @@ class ConnectionPool(Generic[K, C]):
             if len(self.known() - {key}) >= POOL_MAX:
                 raise CoreUnreachable(f"{key} is one node too many: a client connects to {POOL_MAX}")
             opening = self._opening[key] = asyncio.create_task(self._open(key))
-            opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody may be left to see it
+            # Retrieve the exception even if nobody waits.
+            opening.add_done_callback(lambda task: task.cancelled() or task.exception())
         await asyncio.wait([opening])
         if opening.cancelled():
             raise CoreUnreachable(f"the connection to {key} was given up")
@@ -424,7 +426,7 @@ class ConnectionPool(Generic[K, C]):
         return connection
 
     def drop(self, keys: Iterable[K]) -> None:
-        """Close these connections; their requests without an answer fail."""
+        """Close these connections, failing their pending requests."""
         for key in keys:
             self.failures.pop(key, None)
             if key in self._opening:
@@ -433,8 +435,8 @@ class ConnectionPool(Generic[K, C]):
                 self._connections.pop(key).close()
 
     async def close(self) -> None:
-        """Drop all, and return when their sockets are closed."""
+        """Close all connections, and wait until their sockets are closed."""
         opening = list(self._opening.values())
         self.drop(self.known())
         await asyncio.gather(*opening, return_exceptions=True)
-        await asyncio.sleep(0)  # the transports' connection_lost
+        await asyncio.sleep(0)  # let the transports call connection_lost

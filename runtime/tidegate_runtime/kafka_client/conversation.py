@@ -1,11 +1,11 @@
-"""A client's side of one Kafka connection, without I/O.
+"""Implements the client's side of one Kafka connection, without I/O.
 
-`Conversation` cuts bytes into frames and knows whose answer each is. `log_in` is the exchange that comes first where a
-cluster wants a name, and again before a session ends (KIP-43, KIP-152, KIP-368).
+`Conversation` splits bytes into frames and matches each to its request. `log_in` is the SASL exchange, which runs
+first if the cluster requires a login, and again before a session expires (KIP-43, KIP-152, KIP-368).
 
 TidegateError
 +-- CoreUnreachable (UnreachableError)   no connection, or no answer in time; trying again may help
-+-- LoginRefused (RefusedError)          the cluster, or who gives its tokens, does not let this client in
++-- LoginRefused (RefusedError)          the cluster or its token server rejects this client
 +-- ApiMissing (RefusedError)            the cluster does not have an API in the version that is needed
 """
 
@@ -25,25 +25,26 @@ from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.kafka.scram import Scram, ScramClient, ScramError
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Far above what a fetch asks for, so that one large batch gets through."""
+"""Far more than a fetch asks for, so that one oversized batch still gets through."""
 
 LANDING_BYTES: Final = 64 * 1024
-"""Read at once while it is not known how long an answer is; the rest of a longer one goes into its own buffer."""
+"""The size of a read while the response's length is unknown. The rest of a longer response gets its own buffer."""
 
 _INT32: Final = struct.Struct(">i")
 _CORRELATION_ID_MAX: Final = 2**31 - 1
 _TLS_ALERT: Final = 0x1503
 _OTHER_LISTENER: Final = "see the cluster's listeners (docs/how-to/users.md)"
-_NO_LOGIN: Final = "it has no login at this address: leave out sasl_username, or take the port of a SASL listener"
+_NO_LOGIN: Final = "it has no login at this address: leave out sasl_username, or use the port of a SASL listener"
 
 T = TypeVar("T")
 
 
 class CoreUnreachable(UnreachableError):  # noqa: N818  # says what happened
-    """No node of the core can be connected to, or one did not answer in time.
+    """No core node accepts a connection, or one did not answer in time.
 
-    `is_down`: its kernel refused or ended the connection, so no process is there. `tls_failure`: why TLS failed, if so.
-    `is_diagnosed`: the node runs, and the message names a mistake in the client's address or login.
+    `is_down` means that the node's kernel refused or closed the connection, so the process is gone. `tls_failure` is
+    the reason if TLS failed. `is_diagnosed` means that the node is running, and that the message names a mistake in the
+    client's address or login.
     """
 
     def __init__(
@@ -56,36 +57,38 @@ class CoreUnreachable(UnreachableError):  # noqa: N818  # says what happened
 
 
 class LoginRefused(RefusedError):  # noqa: N818  # says what happened
-    """This client is not let in; the message says why, and what to change."""
+    """The login was rejected. The message says why, and what to change."""
 
 
 class ApiMissing(RefusedError):  # noqa: N818  # says what happened
     """The cluster does not have an API, or not in a version known here; `api` is Kafka's name for it."""
 
     def __init__(self, api: str) -> None:
-        super().__init__(f"this cluster does not have {api}", hint="it is too old for that, or its host keeps it back")
+        super().__init__(
+            f"this cluster does not have {api}", hint="it is too old for that, or its provider has disabled the API"
+        )
         self.api = api
 
 
 class VersionRange(NamedTuple):
-    """The versions of an API that a node speaks, both included."""
+    """The inclusive range of an API's versions that a node supports."""
 
     lowest: int
     highest: int
 
 
 class Conversation(Generic[T]):
-    """Requests on their way, each with a `T` of its sender, and the bytes that answer them.
+    """Matches response frames to pending requests, each of which carries a `T` from its sender.
 
-    `in_order`: answers come as they were asked for, as Kafka promises, and anything else is an error. Without it they
-    are found by their correlation ids, and one that nobody waits for is passed over.
+    With `in_order`, responses must arrive in the order of their requests, as Kafka guarantees. Without it, they are
+    matched by correlation id, and a response that nobody waits for is ignored.
     """
 
     def __init__(self, *, in_order: bool = True) -> None:
         self.versions: dict[int, VersionRange] = {}
-        """What the node speaks, by API key."""
+        """The versions that the node supports, by API key."""
         self.waiting: dict[int, T] = {}
-        """By correlation id, in the order of sending."""
+        """The pending requests by correlation id, in the order of sending."""
         self._in_order = in_order
         self._correlation_id = 0
         self._landing = memoryview(bytearray(LANDING_BYTES))
@@ -104,16 +107,16 @@ class Conversation(Generic[T]):
         return self._correlation_id
 
     def buffer(self) -> memoryview:
-        """Where the next bytes go."""
+        """Return the buffer to receive into."""
         return self._landing if self._frame is None else self._frame[self._filled :]
 
     def received(self, size_bytes: int) -> Generator[tuple[T, memoryview]]:
-        """So many bytes went into `buffer()`: the requests that are answered now, each with its frame.
+        """Process `size_bytes` new bytes in `buffer()`, and yield each answered request with its frame.
 
-        A request waits until its taker asks for the next.
+        A request stays in `waiting` until the caller asks for the next one.
 
         Raises:
-            MessageError: the bytes are no answers to what was asked.
+            MessageError: the bytes are not responses to the pending requests.
         """
         for frame in self._frames(size_bytes):
             (correlation_id,) = _INT32.unpack_from(frame)
@@ -148,12 +151,12 @@ class Conversation(Generic[T]):
         return frames
 
     def log_in(self, login: Login, secret: str, nonce: bytes) -> Generator[Any, Any, float]:
-        """Yields each request and is sent its response; returns the session's seconds, 0 if it does not end.
+        """Run the SASL exchange: yield each request, and receive its response through `send`.
 
-        `secret` is the password, or the token.
+        `secret` is the password or the token. The result is the session's lifetime in seconds, or 0 if it is unlimited.
 
         Raises:
-            LoginRefused: with what "it", the node, holds against the client.
+            LoginRefused: the node rejected the login. In the message, "it" is the node.
         """
         if not self.speaks(SaslHandshakeRequest.__api_key__, SaslHandshakeRequest.__version__):
             raise LoginRefused(_NO_LOGIN, hint=_OTHER_LISTENER)

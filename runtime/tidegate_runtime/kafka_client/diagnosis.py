@@ -1,4 +1,4 @@
-"""Finds out why a client can't connect to a Kafka cluster, and words the cause and the fix for every client.
+"""Finds out why a client can't connect to a Kafka cluster, and describes the cause and the fix.
 
 A failed connection rarely says why it failed: librdkafka reports a "transport failure", and a listener that expects
 something else just closes the socket. `diagnose` therefore makes a connection of its own, one step at a time. It sends

@@ -1,7 +1,7 @@
-"""`Login`: how a client gets into a Kafka cluster. One value for bridge, SDK, monitor and every command.
+"""Defines `Login`, the TLS and authentication settings that the bridge, SDK, monitor and commands all use for Kafka.
 
-It says whether TLS is spoken and whom it believes, and who the client is: by a certificate, a password, or a token that
-is fetched with a client id and its secret.
+A login says whether to use TLS and which CAs to trust. It also says how the client authenticates: with a certificate, a
+password, or an OAuth token that is fetched with a client id and secret.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PROTOCOLS: Final = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 MECHANISMS: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
 
 PASSWORD_VARIABLE: Final = "TIDEGATE_SASL_PASSWORD"
-"""Holds the password where nothing else does. There is no option for it: every user of a machine can read those."""
+"""The fallback source of the password. There is no option for it, because all users of a machine can read options."""
 
 _SETTINGS: Final = {
     "security_protocol": "protocol",
@@ -45,38 +45,40 @@ _SETTINGS: Final = {
     "oauth_scope": "scope",
     "core_authorities": "authorities",
 }
-"""The settings of parts and commands, and the field that each sets."""
+"""The `Login` field that each setting of a component or command sets."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Login:
-    """How to get into a Kafka cluster; `Login()` is plain text without a name. No secret shows in its `repr`.
+    """How to connect and authenticate to a Kafka cluster.
+
+    `Login()` means plain text without authentication. Its `repr` shows no secrets.
 
     Raises:
-        ConfigError: the fields do not fit together.
+        ConfigError: the fields contradict each other.
     """
 
     protocol: str = ""
-    """One of `PROTOCOLS`. Left out: SASL_SSL with a `username`, SSL with an `identity` or `authorities`."""
+    """One of `PROTOCOLS`. The default is SASL_SSL with a `username`, and SSL with an `identity` or `authorities`."""
     mechanism: str = ""
-    """One of `MECHANISMS`. Left out: OAUTHBEARER with a `token_url`, SCRAM-SHA-512 with a `username` alone."""
+    """One of `MECHANISMS`. The default is OAUTHBEARER with a `token_url`, and otherwise SCRAM-SHA-512."""
     username: str = ""
     """For OAUTHBEARER the client id."""
     password: str = field(default="", repr=False)
     """For OAUTHBEARER the client secret."""
     password_file: Path | None = None
-    """Holds the password, and wins over `password`. Without either, TIDEGATE_SASL_PASSWORD holds it."""
+    """A file with the password, which overrides `password`. Without either, TIDEGATE_SASL_PASSWORD is used."""
     token_url: str = ""
-    """Where tokens are given for client credentials (RFC 6749, 4.4)."""
+    """The OAuth token endpoint for the client credentials grant (RFC 6749, 4.4)."""
     scope: str = ""
     encodes_credentials: bool | None = None
     """Whether the token server gets client id and secret form-encoded (RFC 6749, 2.3.1). None: both ways are tried."""
     extensions: tuple[tuple[str, str], ...] = ()
     """Names and values that are sent with a token (KIP-342)."""
     authorities: Path | KeyStore | None = None
-    """Whose certificates are believed. None: those of a `TlsIdentity`, or else the system's."""
+    """The CAs to trust. If None, those of a `TlsIdentity` in `identity` are used, or else the system's."""
     identity: TlsIdentity | KeyStore | None = None
-    """The certificate that is shown, if any."""
+    """The client certificate, if any."""
     checks_hostname: bool = True
     core: str = ""
     """`bootstrap.servers`, if it was read from a file that has it."""
@@ -90,7 +92,7 @@ class Login:
             raise ConfigError(f"security_protocol: {protocol} is not one of {', '.join(PROTOCOLS)}")
         if not protocol.startswith("SASL"):
             if has_name:
-                raise ConfigError(f"security_protocol: nobody logs in with {protocol}; take SASL_{protocol}")
+                raise ConfigError(f"security_protocol: {protocol} has no login; use SASL_{protocol}")
             return
         mechanism = self.mechanism.upper() or ("OAUTHBEARER" if self.token_url else "SCRAM-SHA-512")
         object.__setattr__(self, "mechanism", mechanism)
@@ -105,21 +107,22 @@ class Login:
 
     @classmethod
     def from_properties(cls, path: Path | str) -> Login:
-        """Read a `client.properties` of Kafka's Java client or of librdkafka; what is not about the login is left.
+        """Read the login from a `client.properties` of Kafka's Java client or of librdkafka. Other keys are ignored.
 
         Raises:
-            ConfigError: it can't be read, or asks for a login that is not spoken here.
+            ConfigError: the file can't be read, or asks for an unsupported login.
         """
         return cls.from_settings({"client_properties": path})
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any], identity: TlsIdentity | None = None) -> Login:
-        """By a part's or a command's settings, which win over the file `client_properties`; others are passed over.
+        """Build a login from a component's or command's settings, which override the file `client_properties`.
 
-        `identity` is the login where there are no such settings, and else is used as `or_identity` says.
+        Unrelated settings are ignored. Without any login settings, `identity` is the login. Otherwise it is applied
+        with `or_identity`.
 
         Raises:
-            ConfigError: they do not fit together, or a file can't be used.
+            ConfigError: the settings contradict each other, or a file can't be used.
         """
         given = {name: settings[setting] for setting, name in _SETTINGS.items() if settings.get(setting)}
         path = settings.get("client_properties")
@@ -136,19 +139,19 @@ class Login:
         return login
 
     def or_identity(self, identity: TlsIdentity | None) -> Login:
-        """With this certificate, if TLS is spoken and the client has neither a name nor a certificate yet.
+        """Add this certificate if the login uses TLS, and has neither a user name nor a certificate yet.
 
-        A bridge's certificate is for its edges too, and a cluster that wants a password may know nothing of it.
+        A bridge also has its certificate for its edges, so a cluster that expects a password may not trust it.
         """
         return replace(self, identity=identity) if self.protocol == "SSL" and self.identity is None else self
 
     @property
     def is_tls(self) -> bool:
-        """Whether connections are in TLS."""
+        """Whether connections use TLS."""
         return self.protocol.endswith("SSL")
 
     def name(self) -> str | None:
-        """What ACLs call this client, where that can be told here."""
+        """Return the name that ACLs use for this client, if it can be determined locally."""
         return self.username or self.certificate_name() or None
 
     def certificate(self) -> Certificate | None:
@@ -172,7 +175,7 @@ class Login:
         return f"check the user name, and the password in {source}; an administrator can set a new one with `{reset}`"
 
     def secret(self) -> str:
-        """The password or client secret as it is now.
+        """Read the current password or client secret.
 
         Raises:
             ConfigError: there is none.
@@ -200,7 +203,7 @@ class Login:
 
     @property
     def believed(self) -> KeyStore | None:
-        """The authorities; None: the system's."""
+        """The trusted CAs; None means the system's."""
         if self.authorities is None:
             return KeyStore((Path(self.identity.authorities),)) if isinstance(self.identity, TlsIdentity) else None
         return self.authorities if isinstance(self.authorities, KeyStore) else KeyStore((Path(self.authorities),))
@@ -213,7 +216,7 @@ class Login:
         return self.identity
 
     def tls_context(self) -> ssl.SSLContext | None:
-        """For one connection, from the files as they are now; None without TLS.
+        """Build the TLS context for one connection from the current files. Return None without TLS.
 
         Raises:
             ConfigError: a file can't be used.
@@ -239,7 +242,7 @@ class Login:
 
 
 def _load_identity(context: ssl.SSLContext, store: KeyStore) -> None:
-    """Python takes a key from a file alone; this one is never on a disk."""
+    """Load the key through an in-memory file, because Python's ssl loads keys only from files."""
     has_memfd = hasattr(os, "memfd_create")  # not in a Python built for old kernels
     with os.fdopen(os.memfd_create("identity"), "w") if has_memfd else TemporaryFile("w", dir="/dev/shm") as file:
         file.write(store.certificates() + store.key())
@@ -258,7 +261,7 @@ def bootstrap_servers(client_properties: Path) -> list[str]:
 
 
 def _fields_of(path: Path) -> dict[str, Any]:
-    """Fields of `Login` by Java's names, or else by librdkafka's."""
+    """Read the fields of `Login` from a properties file, by Java's key names or else by librdkafka's."""
     file = ClientProperties.read(path)
     properties = dict(file.values)
     get = replace(file, values=properties).get  # it also sees the JAAS options that are added below

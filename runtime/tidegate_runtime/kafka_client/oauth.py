@@ -1,4 +1,4 @@
-"""Tokens for OAUTHBEARER, fetched with a client id and its secret (RFC 6749, 4.4; KIP-768)."""
+"""Fetches and caches OAUTHBEARER tokens with a client id and secret (RFC 6749, 4.4; KIP-768)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TIMEOUT_S: Final = 10.0
 ANSWER_BYTES_MAX: Final = 256 * 1024
 
 FRESH_SHARE: Final = 0.5
-"""Of its life, a token is used for new sessions so long; the rest is for a token server that is away."""
+"""A token is refreshed after this share of its lifetime. The rest is a reserve for token server outages."""
 
 _CREDENTIALS_REJECTED: Final = (400, 401, 403)
 
@@ -61,12 +61,12 @@ class Tokens:
             return self._token
 
     def forget(self) -> None:
-        """The cluster did not take it."""
+        """Discard the token, because the cluster rejected it."""
         self._stale_at = self._ends_at = 0.0
 
 
 def _fetch(login: Login) -> tuple[str, float]:
-    """A token, and its seconds; 0 where the server does not say, so that each session gets a new one."""
+    """Fetch a token and its lifetime in seconds. An unstated lifetime is 0, so that each session gets a new token."""
     _, status, answer = _request_token(login)
     token, life_s = answer.get("access_token"), str(answer.get("expires_in"))
     if status == 200 and isinstance(token, str) and re.fullmatch(r"[!-~]+", token):
@@ -117,7 +117,7 @@ def _post(login: Login, client_id: str, secret: str) -> tuple[int, dict[str, Any
     headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
     # Not urllib's default context: from Python 3.13 on it rejects many private CAs that curl and Java accept.
     context = TlsTrust().client_context() if login.token_url.startswith("https:") else None
-    opener = http.OpenerDirector()  # follows no redirect: the secret goes where it was told to, and nowhere else
+    opener = http.OpenerDirector()  # follows no redirects, so the secret goes only to the configured URL
     for handler in (http.ProxyHandler(), http.HTTPHandler(), http.HTTPSHandler(context=context)):
         opener.add_handler(handler)
     try:

@@ -1,4 +1,4 @@
-"""Words a missing right, and the `tidegate acl add` command that grants it, for every client."""
+"""Describes a missing permission, and builds the `tidegate acl add` command that grants it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What a part says of itself over HTTP: `/metrics` for Prometheus, `/healthz` and `/readyz` for whoever supervises it.
+"""Serves a component's `/metrics` for Prometheus, and `/healthz` and `/readyz` for its supervisor.
 
-- `metric`: what a part counts and how it is called. It imports nothing beyond the standard library.
-- `serving`: starts the endpoint if a part's settings ask for one. Only then are `endpoint` (prometheus_client) and
-  `http` (h11) imported: together they take 200 ms to load, and a small edge need not have them.
+`metric` defines metrics, and imports only the standard library. `serving` starts the endpoint if the settings ask for
+one. Only then are `endpoint` (prometheus_client) and `http` (h11) imported: together they take 200 ms to load, and a
+small edge need not have them installed.
 """

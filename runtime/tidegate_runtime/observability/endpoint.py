@@ -1,7 +1,7 @@
-"""`/metrics`, `/healthz` and `/readyz` of one part.
+"""Answers `/metrics`, `/healthz` and `/readyz` for one component.
 
-prometheus_client does the writing, and knows the process and the interpreter. It takes some ten microseconds a sample,
-so for a node with thousands of partitions this runs in a thread; what it is given does not change meanwhile.
+prometheus_client formats the metrics, and adds those of the process and the interpreter. It takes about ten
+microseconds per sample, which adds up on a node with thousands of partitions, so it runs in a thread on a snapshot.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from tidegate_runtime.observability.metric import Distribution, Kind, Metric, Ob
 from tidegate_runtime.tls.identity import certificates_in_use
 
 BUILD_INFO: Final = gauge(
-    "tidegate_build_info", "Always 1; the labels say which part and version runs.", "part", "version"
+    "tidegate_build_info", "Always 1; the labels say which component and version is running.", "part", "version"
 )
 RESTART_PENDING: Final = gauge(
-    "tidegate_restart_pending", "1 if another version is installed than the one that runs.", "installed"
+    "tidegate_restart_pending", "1 if the installed version differs from the running one.", "installed"
 )
 CERTIFICATE_EXPIRY: Final = gauge(
     "tidegate_certificate_expiry_timestamp_seconds",
-    "When a certificate that the part shows, or the last authority of a file, ends (Unix time).",
+    "When a certificate in use expires (Unix time); for a file of CAs, when the last of them does.",
     "file",
     "name",
 )
 
 _RUNNING: Final = version("tidegate")
-"""This is imported as the part starts."""
+"""The running version: this module is imported when the component starts."""
 
 
 class Exposition(NamedTuple):
@@ -54,7 +54,7 @@ class Exposition(NamedTuple):
 
 
 class _ReadingCollector(Collector):
-    """What a part read of itself, as prometheus_client asks for it."""
+    """Adapts a component's readings to prometheus_client's collector interface."""
 
     def __init__(self, readings: Iterable[Reading]) -> None:
         self._readings = readings
@@ -75,7 +75,7 @@ def wants_openmetrics(accept: str) -> bool:
 
 
 def render(part: str, readings: Sequence[Reading], accept: str) -> Exposition:
-    """The part's readings, its build, its process and its interpreter as text."""
+    """Format the component's readings, with the metrics of its build, process and interpreter."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_ReadingCollector([*readings, *_of_process(part)]))
     ProcessCollector(registry=registry)
@@ -88,7 +88,7 @@ def render(part: str, readings: Sequence[Reading], accept: str) -> Exposition:
 def _of_process(part: str) -> list[Reading]:
     try:
         installed = version("tidegate")
-    except PackageNotFoundError:  # pip is at work
+    except PackageNotFoundError:  # pip is in the middle of an upgrade
         installed = _RUNNING
     ends = [((str(path), one.name or ""), one.ends.timestamp()) for path, one in certificates_in_use()]
     return [
@@ -122,13 +122,13 @@ def _number_family(metric: Metric, samples: Sequence[tuple[tuple[str, ...], floa
 
 
 def _buckets(distribution: Distribution) -> list[tuple[str, float]]:
-    """Cumulative, as they are exposed."""
+    """Return cumulative bucket counts, as Prometheus expects them."""
     names = map(floatToGoString, (*distribution.bounds, math.inf))
     return [*zip(names, map(float, accumulate(distribution.counts)), strict=True)]
 
 
 ANSWER_TIMEOUT_S: Final = 10.0
-"""Prometheus' own default for a scrape: a later answer would reach nobody."""
+"""Prometheus's default scrape timeout, after which nobody would receive the answer."""
 
 _ALLOWED: Final = "GET, HEAD"
 
@@ -136,14 +136,13 @@ _log = structlog.get_logger()
 
 
 class ObservabilityEndpoint:
-    """Answers for one part; `start`, then `close`."""
+    """One component's HTTP endpoint. Call `start`, and later `close`."""
 
     def __init__(self, observed: Observed, limits: HttpLimits | None = None) -> None:
         self._observed = observed
         self._server = HttpServer(self._answer, limits)
         self._one_scrape = asyncio.Lock()
-        """Scrapes that come at once are answered one after the other, so that a dozen scrapers cost no more at a time
-        than one."""
+        """Serializes scrapes, so that a dozen scrapers cause no higher peak load than one."""
         self._routes: dict[str, Callable[[Request], Awaitable[Response]]] = {
             "/metrics": self._metrics,
             "/healthz": self._healthz,
@@ -151,7 +150,7 @@ class ObservabilityEndpoint:
         }
 
     async def start(self, address: Address) -> Address:
-        """Listen; returns the address it really listens on.
+        """Start listening, and return the bound address.
 
         Raises:
             OSError: the address can't be listened on.
@@ -179,7 +178,7 @@ class ObservabilityEndpoint:
             return Response(status=HTTPStatus.SERVICE_UNAVAILABLE, body=text.encode())
         except Exception:
             _log.exception("observability_failed", path=request.path)
-            return Response(status=HTTPStatus.INTERNAL_SERVER_ERROR, body=b"failed; the log of the part says why\n")
+            return Response(status=HTTPStatus.INTERNAL_SERVER_ERROR, body=b"failed; see the component's log\n")
 
     async def _metrics(self, request: Request) -> Response:
         async with self._one_scrape:

@@ -1,7 +1,7 @@
-"""A small HTTP/1.1 server for GET and HEAD: h11 reads and writes the protocol, this keeps everything bounded.
+"""Implements a small HTTP/1.1 server for GET and HEAD, on top of h11, with a limit on everything.
 
-It is meant for a scraper and a supervisor on a private address. A peer can make it hold one request head and one answer
-for each of a few connections, for as long as the timeouts say, and nothing else.
+It is meant for a scraper and a supervisor on a private address. The most that a peer can make it hold is one request
+head and one response on each of a few connections, until the timeouts expire.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ import structlog
 from tidegate_runtime.address import Address
 
 READ_BYTES: Final = 4_096
-"""One read: a scraper's whole request."""
+"""The size of one read, which fits a scraper's whole request."""
 
 LINGER_S: Final = 1.0
 LINGER_BYTES_MAX: Final = 64 * 1024
-"""How long, and for how many bytes, a peer that is refused is read on, lest a reset take the answer away."""
+"""How long and how much to keep reading from a refused peer, so that a TCP reset does not discard the response."""
 
 _BUSY: Final = (
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 21\r\nContent-Type: text/plain; charset=utf-8\r\n"
@@ -38,23 +38,22 @@ _log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpLimits:
-    """What one server holds and waits for at most."""
+    """The server's size and time limits."""
 
     connections_max: int = 32
-    """Two Prometheus servers, a supervisor and a few people; beyond it the connection that idles longest makes room."""
+    """Enough for two Prometheus servers, a supervisor and a few people. Beyond it, the longest idle one is closed."""
     head_bytes_max: int = 8 * 1024
     """Request line and headers; a scraper's are 300 bytes, a browser's with cookies some 2 KiB."""
     request_timeout_s: float = 5.0
-    """From a request's first byte to the end of its head, and from accept to the first byte: a scraper sends it at
-    once, a slow loris does not."""
+    """The time allowed from accept to the first byte, and from there to the end of the head. It stops slowloris."""
     idle_timeout_s: float = 120.0
     """Between two requests: longer than usual scrape intervals (15 s to 1 min), so that scrapers keep a connection."""
     write_timeout_s: float = 30.0
-    """For an answer: 3 MB of metrics over a 1 Mbit/s link."""
+    """Enough to send 3 MB of metrics over a 1 Mbit/s link."""
 
 
 class Request(NamedTuple):
-    """What an answer may depend on."""
+    """The parts of a request that a response may depend on."""
 
     method: str
     path: str
@@ -64,7 +63,7 @@ class Request(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Response:
-    """An answer; `allow` names the methods, with 405."""
+    """An HTTP response. `allow` lists the allowed methods in a 405 response."""
 
     status: HTTPStatus = HTTPStatus.OK
     content_type: str = "text/plain; charset=utf-8"
@@ -76,7 +75,7 @@ Answer = Callable[[Request], Awaitable[Response]]
 
 
 class HttpServer:
-    """Asks `answer` for each request, one after the other on a connection. `start`, then `close`."""
+    """Calls `answer` for each request, one at a time per connection. Call `start`, and later `close`."""
 
     def __init__(self, answer: Answer, limits: HttpLimits | None = None) -> None:
         self.limits = limits or HttpLimits()
@@ -84,10 +83,10 @@ class HttpServer:
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._idle: dict[asyncio.Task[None], None] = {}
-        """Connections between two requests, the one that idles longest first."""
+        """The idle connections, longest idle first."""
 
     async def start(self, address: Address) -> Address:
-        """Listen; returns the address it really listens on (port 0 asks for a free port).
+        """Start listening, and return the bound address. Port 0 asks for a free port.
 
         Raises:
             OSError: the address can't be listened on.
@@ -125,7 +124,7 @@ class HttpServer:
         try:
             await self._serve_requests(_Peer(reader, writer, self.limits))
         except (OSError, TimeoutError):
-            pass  # the peer is gone, or does not take its answer: nobody is left to be told
+            pass  # the peer is gone or is not reading, so it can't be told
         except Exception:
             _log.exception("http_connection_failed")
         finally:
@@ -165,15 +164,15 @@ class _Peer:
         self._reader = reader
         self._writer = writer
         self._limits = limits
-        writer.transport.set_write_buffer_limits(high=0)  # so that `drain` returns when the kernel has all of it
+        writer.transport.set_write_buffer_limits(high=0)  # so that `drain` returns only when the kernel has everything
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes_max)
 
     async def next_request(self, timeout_s: float, on_begin: Callable[[], object]) -> Request | None:
-        """The next request; None if the peer sends none, for `timeout_s` or any more. Its body is not read.
+        """Read the next request's head. Return None if the peer closes, or sends nothing for `timeout_s`.
 
         Raises:
-            h11.RemoteProtocolError: what came is no request that is taken.
-            _TooSlow: it began, and did not end in time.
+            h11.RemoteProtocolError: the request is malformed or unsupported.
+            _TooSlow: the request started but was not completed in time.
         """
         loop = asyncio.get_running_loop()
         has_begun = False
@@ -199,7 +198,7 @@ class _Peer:
         return Request(event.method.decode("ascii", "replace"), path, accept)
 
     async def send(self, request: Request, response: Response) -> bool:
-        """Send an answer; whether another request may follow on this connection."""
+        """Send a response, and return whether another request may follow on this connection."""
         has_body = not isinstance(self._http.next_event(), h11.EndOfMessage)
         self._write(response, with_body=request.method != "HEAD", is_last=has_body)
         async with asyncio.timeout(self._limits.write_timeout_s):
@@ -211,7 +210,7 @@ class _Peer:
         return True
 
     async def refuse(self, status: HTTPStatus, reason: str) -> None:
-        """Answer what is no request, and end the connection."""
+        """Answer an invalid request with an error, and close the connection."""
         if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         self._write(Response(status=status, body=reason.encode()), with_body=True, is_last=True)
@@ -238,7 +237,7 @@ class _Peer:
             self._writer.write(self._http.send(event) or b"")
 
     async def _say_goodbye(self) -> None:
-        """Let the answer reach a peer that may still be sending."""
+        """Half-close and keep reading briefly, so that the response reaches a peer that is still sending."""
         await self._writer.drain()
         self._writer.write_eof()
         left = LINGER_BYTES_MAX

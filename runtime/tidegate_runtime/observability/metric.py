@@ -1,9 +1,9 @@
-"""What a part measures: a metric is described once, and read when somebody asks.
+"""Defines metrics and their readings. A metric is declared once, and its value is read at each scrape.
 
-Names follow Prometheus' conventions: `tidegate_PART_WHAT_UNIT`, base units (`_seconds`, `_bytes`), counters end in
-`_total`. Labels have few values: streams, topics and partitions, never devices.
+Names follow Prometheus's conventions: `tidegate_COMPONENT_WHAT_UNIT`, with base units (`_seconds`, `_bytes`), and
+`_total` at the end of counters. Labels must have few values: streams, topics and partitions, but never devices.
 
-Each is owned by one thread, the event loop's: there is no lock.
+Only the event loop's thread touches a metric, so there are no locks.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from typing import Final, NamedTuple, Protocol
 LATENCY_BOUNDS_S: Final = (
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
-"""From a sync of a fast disk to a request timeout: 14 buckets, each 2 to 2.5 times the one before, so that a quantile
-read from them is off by no more than that."""
+"""14 buckets from a fast disk's sync to a request timeout.
+
+Each bound is 2 to 2.5 times the one before, which is also the largest error of a quantile.
+"""
 
 COUNT_BOUNDS: Final = (1.0, 5.0, 20.0, 100.0, 500.0, 2_000.0, 5_000.0, 20_000.0)
-"""Members of a group that is committed together: from one to the largest transaction."""
+"""Buckets for the size of a group commit, from one item to the largest transaction."""
 
 
 class Distribution(NamedTuple):
@@ -29,7 +31,7 @@ class Distribution(NamedTuple):
 
     bounds: Sequence[float]
     counts: Sequence[int]
-    """Of each bucket alone, one more than bounds: the last has what lies above all of them."""
+    """The count of each bucket, not cumulative. An extra last bucket has the values above all bounds."""
     total: float
     """The sum of all values."""
 
@@ -51,7 +53,7 @@ class Histogram:
         self.total += value
 
     def distribution(self) -> Distribution:
-        """What was counted up to now."""
+        """Return a snapshot of the counts."""
         return Distribution(self.bounds, tuple(self.counts), self.total)
 
 
@@ -59,7 +61,7 @@ class Kind(Enum):
     """A metric's type, by Prometheus' name for it."""
 
     COUNTER = "counter"
-    """Only rises, but for a restart."""
+    """Only increases, except at a restart."""
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
 
@@ -77,7 +79,7 @@ class Reading(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Metric:
-    """How a metric is called, and what it means."""
+    """A metric's name, type, help text and labels."""
 
     name: str
     """As it is scraped; a counter's with `_total`."""
@@ -119,23 +121,23 @@ def histogram(name: str, meaning: str, *labels: str) -> Metric:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Readiness:
-    """Whether a part can do its job."""
+    """Whether a component is ready to do its job."""
 
     missing: tuple[str, ...] = ()
-    """What it needs and does not have, in words; empty if it is ready."""
+    """A description of each thing that it is waiting for; empty if it is ready."""
     details: Mapping[str, object] = field(default_factory=dict)
-    """Worth knowing, as JSON values; none of it makes the part unready."""
+    """Further status as JSON values, which does not affect readiness."""
 
 
 class Observed(Protocol):
-    """A part, as the endpoint sees it."""
+    """The interface through which the endpoint reads a component."""
 
     @property
     def part(self) -> str:
-        """`edge`, `bridge` or `core`."""
+        """The component's name, such as `edge`, `bridge` or `core`."""
 
     async def read(self) -> Sequence[Reading]:
-        """All of its metrics, now. Called on the part's event loop, one call at a time."""
+        """Read all metrics. This is called on the component's event loop, one call at a time."""
 
     async def readiness(self) -> Readiness:
-        """Whether it can do its job, now."""
+        """Report whether the component is ready."""

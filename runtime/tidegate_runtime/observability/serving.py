@@ -1,4 +1,4 @@
-"""How a part gets its endpoint, if its settings ask for one."""
+"""Starts a component's metrics and health endpoint, if its settings ask for one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _log = structlog.get_logger()
 
 @asynccontextmanager
 async def observable(observed: Observed, listen: str | None) -> AsyncIterator[str | None]:
-    """Serve a part's metrics and health on `listen` (HOST:PORT), if it is not None; gives the real address.
+    """Serve a component's metrics and health on `listen` (HOST:PORT) unless it is None, and yield the bound address.
 
     Raises:
         ConfigError: the address can't be listened on.

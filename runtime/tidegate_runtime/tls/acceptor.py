@@ -1,8 +1,8 @@
-"""TLS for listeners: `loop.create_server(TlsAcceptor(context, make_protocol, ...), host, port)`.
+"""Adds TLS to a listener: `loop.create_server(TlsAcceptor(context, make_protocol, ...), host, port)`.
 
-asyncio's own TLS says nothing when a handshake fails, neither to us nor to the other side, and holds 256 KiB for each
-connection. Here a peer that is refused is told why (a TLS alert), and so is the listener; handshakes have a time limit
-and a number; and a connection at rest costs what OpenSSL needs.
+asyncio's own TLS reports a failed handshake to neither side, and holds 256 KiB per connection. Here, a rejected peer
+gets a TLS alert and the listener gets the reason. Handshakes are limited in time and number, and an idle connection
+needs only OpenSSL's own memory.
 """
 
 from __future__ import annotations
@@ -18,23 +18,22 @@ from tidegate_runtime.tls.certificates import Certificate
 from tidegate_runtime.tls.identity import ListenerContext, tls_failure
 
 HANDSHAKE_TIMEOUT_S: Final = 15.0
-"""From accept to the end of the handshake, which takes three round trips: a radio with 2 s each fits well."""
+"""The time allowed from accept to the end of the handshake: three round trips of 2 s on a radio link fit easily."""
 
 REVIEW_INTERVAL_S: Final = 1.0
-"""Between two looks whether somebody was revoked; each is a `stat` of three files."""
+"""How often to check open connections for revoked certificates. Each check is a `stat` of three files."""
 
 _NAME_LENGTH_MAX: Final = 64
 _BUFFER_BYTES: Final = 65_536
-"""Bytes of one read, and of one write; OpenSSL keeps such a buffer for a connection that has once filled it."""
+"""The size of one read or write. OpenSSL keeps a buffer this large for any connection that has once filled it."""
 
 
 class TlsAcceptor:
-    """Makes the protocols of a listener. Each shakes hands, then leaves the connection to a protocol of `make`, for
-    which it is the transport.
+    """A protocol factory that does the TLS handshake, and then acts as the transport of a protocol from `make`.
 
-    With more than `handshakes_max` half-done ones, the oldest is closed, so that a flood keeps nobody out for long.
-    `on_refused(host, reason)` is told of each connection that did not come about; of one that came and went without a
-    word it is not. Connections whose certificate is revoked meanwhile are cut, and told of in the same way.
+    If more than `handshakes_max` handshakes are in progress, the oldest is closed, so that a flood can't lock others
+    out for long. `on_refused(host, reason)` is called for each failed connection, unless the peer sent nothing. It is
+    also called when an open connection is closed because its certificate was revoked.
 
     A peer whose certificate is valid but rejected, for example as revoked, gets no TLS alert. If `explain` is given,
     `explain(first_bytes, reason)` returns the answer to the peer's first bytes, and the connection is closed after it.
@@ -58,7 +57,7 @@ class TlsAcceptor:
         self._handshake_timeout_s = handshake_timeout_s
         self._landing = memoryview(bytearray(_BUFFER_BYTES))
         self._half_done: dict[_TlsConnection, None] = {}
-        """The oldest first."""
+        """The connections whose handshake is in progress, oldest first."""
         self._judge = context if isinstance(context, ListenerContext) and not context.is_lenient else None
         self._admitted: dict[_TlsConnection, Certificate] = {}
         self._reviewed: object = None
@@ -69,12 +68,12 @@ class TlsAcceptor:
         return _TlsConnection(self)
 
     def close(self) -> None:
-        """Close the connections that are not handed over yet; call it after the listener was closed."""
+        """Close the connections that are still in their handshake. Call this after closing the listener."""
         for connection in list(self._half_done):
             connection.abort()
 
     def _admit(self, connection: _TlsConnection, der: bytes | None) -> str | None:
-        """Why a connection may not go on after its handshake; None: it may, until further notice."""
+        """Return why a connection is rejected after its handshake, or admit it and return None."""
         if self._judge is None or der is None:
             return None
         try:
@@ -112,7 +111,7 @@ class TlsAcceptor:
 
 
 class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
-    """One connection: to its socket a protocol, and to the protocol inside a transport."""
+    """One connection. It is the protocol of its socket, and the transport of the protocol inside."""
 
     def __init__(self, acceptor: TlsAcceptor) -> None:
         super().__init__()
@@ -122,7 +121,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         self._tls = acceptor._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._socket: asyncio.Transport
         self._inside: asyncio.BufferedProtocol | None = None
-        """None until hands are shaken."""
+        """None until the handshake is complete."""
         self._timeout: asyncio.TimerHandle | None = None
         self._has_spoken = False
         self._is_refused = False
@@ -143,7 +142,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         return self._acceptor._landing
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self._is_refused and self._objection is None:  # read on, so that the alert is not lost to a reset
+        if self._is_refused and self._objection is None:  # keep reading, so that a reset does not discard the alert
             return
         self._has_spoken = True
         self._incoming.write(self._acceptor._landing[:nbytes])
@@ -157,7 +156,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     def eof_received(self) -> bool | None:
         if self._inside is not None:
             return self._inside.eof_received()
-        self._refuse("it left during the handshake; perhaps it does not believe our certificate")
+        self._refuse("it left during the handshake; perhaps it does not trust our certificate")
         return None
 
     def pause_writing(self) -> None:
@@ -186,7 +185,8 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
             self._flush()
             self._end_writing()
         else:
-            self._tls.context = self._acceptor._context  # the handshake's has a hook, which every record would pay for
+            # The handshake's context has a hook that would slow down every record.
+            self._tls.context = self._acceptor._context
             if objection := self._acceptor._admit(self, self._tls.getpeercert(binary_form=True)):
                 self._refuse(objection)
                 self._objection = objection
@@ -198,7 +198,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
             self._inside.connection_made(self)
 
     def _explain_refusal(self, reason: str) -> None:
-        """While the first bytes are awaited, the limits of a handshake apply."""
+        """Answer the peer's first bytes with the reason. The handshake's limits apply while waiting for them."""
         if explain := self._acceptor._explain:
             try:
                 self.write(explain(self._tls.read(_BUFFER_BYTES), reason))
@@ -230,13 +230,13 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     # Reading
 
     def _deliver(self, inside: asyncio.BufferedProtocol) -> None:
-        """Hand over what has come, as far as it is wanted."""
+        """Pass decrypted data to the protocol inside, for as long as it is reading."""
         while self._is_reading and not self._socket.is_closing():
             buffer = memoryview(inside.get_buffer(-1))
             size_bytes = len(buffer)
             try:
                 count = self._decrypt(buffer)
-            except ssl.SSLError:  # these bytes are not what the other side has sent
+            except ssl.SSLError:  # the data is corrupt or was tampered with
                 self._flush()
                 self._socket.abort()
                 return
@@ -252,7 +252,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
                 return
 
     def _decrypt(self, buffer: memoryview) -> int:
-        """Fill the buffer, as far as what has come will do."""
+        """Decrypt as much of the received data as fits into the buffer."""
         filled = 0
         with contextlib.suppress(ssl.SSLWantReadError):
             while filled < len(buffer):
@@ -266,7 +266,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     # The transport of the protocol inside
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """As of asyncio's own TLS: the socket's, `peercert` and `ssl_object`."""
+        """Like asyncio's own TLS, provide `peercert`, `ssl_object` and the socket's information."""
         if name == "ssl_object":
             return self._tls
         return self._tls.getpeercert() if name == "peercert" else self._socket.get_extra_info(name, default)
@@ -323,10 +323,10 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         self._socket.abort()
 
     def _say_goodbye(self) -> None:
-        """Tell the other side that this was all, so that nobody can cut the end off unnoticed."""
+        """Send close_notify, so that the peer can tell a clean end from a truncation."""
         if not self._has_said_goodbye and not self._socket.is_closing():
             self._has_said_goodbye = True
-            with contextlib.suppress(ssl.SSLError):  # it has not said goodbye itself yet, and need not
+            with contextlib.suppress(ssl.SSLError):  # the peer has not sent its close_notify, and need not
                 self._tls.unwrap()
             self._flush()
 

@@ -1,7 +1,7 @@
-"""What certificates and revocation lists say (RFC 5280), and whom this process refuses in spite of a good signature.
+"""Parses certificates and revocation lists (RFC 5280), and tracks which names this process treats as revoked.
 
-OpenSSL checks signatures. The few fields that are needed beside it are read here from DER, because Python's ssl tells
-them of accepted peers alone, and `cryptography` would cost every edge a fifth of its memory.
+OpenSSL checks the signatures. The few other fields are read from DER here, because Python's ssl exposes them only for
+accepted peers, and `cryptography` would add a fifth to every edge's memory.
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError
 
 DEVICE_OF: Final = "tidegate device of "
-"""Begins the organizational unit of a certificate that opens one edge, whose name follows, and nothing else."""
+"""The prefix of the organizational unit in a device's certificate. The name of the only edge it may use follows."""
 
 ROLE: Final = "tidegate role "
-"""Begins the organizational unit of a certificate that says what its owner is; one of `ROLES` follows."""
+"""The prefix of the organizational unit in a certificate with a role. One of `ROLES` follows."""
 ROLES: Final = ("node", "bridge", "admin", "edge")
 
 SUCCESSOR: Final = "TIDEGATE SEALED SUCCESSOR"
-"""The label of the blocks behind a certificate that renews itself; TLS libraries pass over them."""
+"""The PEM label of the encrypted renewals that follow a self-renewing certificate. TLS libraries ignore them."""
 
 REVOKED_FILE: Final = "revoked.json"
-"""In a part's data directory."""
+"""The file of revoked names in a component's data directory."""
 
 _INTEGER, _UTC_TIME, _BMP_STRING, _SEQUENCE, _VERSION = 0x02, 0x17, 0x1E, 0x30, 0xA0
 _COMMON_NAME, _UNIT = bytes.fromhex("550403"), bytes.fromhex("55040b")
 
 
 class Serial(NamedTuple):
-    """What a revocation list knows a certificate by; both as they stand in DER."""
+    """How a revocation list identifies a certificate. Both fields are raw DER."""
 
     issuer: bytes
     number: bytes
 
 
 class Certificate(NamedTuple):
-    """What a certificate says, whether that is to be believed or not."""
+    """The fields of a certificate, which has not necessarily been verified."""
 
     name: str | None
     device_of: str | None
-    """The one edge that it opens; None: it is held to none."""
+    """The only edge that this device certificate is valid at; None if it has no such restriction."""
     role: str | None
     serial: Serial
     starts: datetime
@@ -54,15 +54,15 @@ class Certificate(NamedTuple):
 
     @property
     def full_name(self) -> str | None:
-        """By which it is revoked: `SITE/NAME` for a device, since every site may have its `boiler`."""
+        """The name used for revocation. For a device it is `SITE/NAME`, because sites may reuse device names."""
         return self.name if self.device_of is None else f"{self.device_of}/{self.name}"
 
     @classmethod
     def decode(cls, der: bytes) -> Certificate:
-        """Read one from DER.
+        """Parse a certificate from DER.
 
         Raises:
-            ValueError: it is none.
+            ValueError: the bytes are not a certificate.
         """
         number, _, issuer, validity, subject, *_ = (field for tag, field in _signed_fields(der) if tag != _VERSION)
         starts, ends = (_time(*element) for element in _elements(validity))
@@ -74,10 +74,10 @@ class Certificate(NamedTuple):
 
 
 def pem_blocks(content: bytes, label: str = "CERTIFICATE") -> list[bytes]:
-    """The DER of each block with this label.
+    """Return the DER content of each PEM block with this label.
 
     Raises:
-        ValueError: one is cut off, or no base64.
+        ValueError: a block is truncated, or is not base64.
     """
     begin = f"-----BEGIN {label}-----".encode()
     blocks = re.findall(begin + f"([^-]*)-----END {label}-----".encode(), content)
@@ -87,13 +87,15 @@ def pem_blocks(content: bytes, label: str = "CERTIFICATE") -> list[bytes]:
 
 
 def pem_block(content: bytes, label: str) -> bytes:
-    """What `pem_blocks` reads."""
+    """Encode content as a PEM block."""
     lines = (base64.b64encode(content[at : at + 48]).decode() for at in range(0, len(content), 48))
     return "\n".join([f"-----BEGIN {label}-----", *lines, f"-----END {label}-----\n"]).encode()
 
 
 def revoked_serials(content: bytes) -> frozenset[Serial]:
-    """Whom the revocation lists in a PEM file name. Lists count as the file's authorities do: because they are there.
+    """Return the certificates named by the revocation lists in a PEM file.
+
+    The lists' signatures are not checked: like the CAs in the same file, they are trusted because they are there.
 
     Raises:
         ValueError: a list is damaged.
@@ -108,27 +110,27 @@ def revoked_serials(content: bytes) -> frozenset[Serial]:
 
 
 class Revocations:
-    """Names whose certificates are void if they began at a certain time or before. It only grows."""
+    """Revoked names, each with a time: its certificates that start at or before then are invalid. It only grows."""
 
     def __init__(self) -> None:
         self.until_s: dict[str, int] = {}
         self.version = 0
-        """Rises with every change."""
+        """Increases with every change."""
 
     def has(self, name: str | None, starts_s: float) -> bool:
-        """Whether a certificate of this name that begins then is void; `SITE/` stands for all devices of a site."""
+        """Whether a certificate with this name and start time is revoked. An entry `SITE/` covers a site's devices."""
         names = () if name is None else (name, "".join(name.partition("/")[:2]))
         return any(one in self.until_s and starts_s <= self.until_s[one] for one in names)
 
     def add(self, until_s: Mapping[str, int]) -> bool:
-        """Take more in; whether any of it was news."""
+        """Merge in revocations, and return whether anything changed."""
         news = {name: time_s for name, time_s in until_s.items() if time_s > self.until_s.get(name, -1)}
         self.until_s |= news
         self.version += bool(news)
         return bool(news)
 
     def load(self, data_dir: Path) -> None:
-        """Take in what `save` wrote, if it did.
+        """Merge in the revocations that `save` wrote, if the file exists.
 
         Raises:
             ConfigError: the file can't be read.
@@ -139,19 +141,21 @@ class Revocations:
         except (FileNotFoundError, NotADirectoryError):
             return
         except (OSError, ValueError, TypeError, AttributeError) as error:
-            raise ConfigError(f"{path} can't be read: {error}", hint="remove it: the list is fetched anew") from error
+            raise ConfigError(
+                f"{path} can't be read: {error}", hint="remove it: the list will be fetched again"
+            ) from error
 
     def save(self, data_dir: Path) -> None:
-        """Write it down for the next start.
+        """Save the revocations for the next start.
 
         Raises:
-            OSError: the disk.
+            OSError: the file can't be written.
         """
         replace_file(data_dir / REVOKED_FILE, json.dumps(self.until_s.copy()).encode(), mode=0o644)
 
 
 REVOKED: Final = Revocations()
-"""One for the process: every listener in it asks here, so that none can be forgotten."""
+"""The process-wide revocations. Every listener checks this one object, so that none can miss an update."""
 
 
 def _signed_fields(der: bytes) -> Iterator[tuple[int, bytes]]:
@@ -161,7 +165,7 @@ def _signed_fields(der: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
-    """Tag and content of elements that follow each other."""
+    """Yield the tag and content of each DER element in a sequence."""
     at = 0
     while at < len(der):
         tag, length = der[at : at + 2]

@@ -1,12 +1,12 @@
-"""Who a part is in TLS: its certificate and key, and the authorities whose certificates it believes.
+"""Defines a component's TLS identity: its certificate, its key, and the CAs that it trusts.
 
-Both sides of a connection show a certificate, so TLS is also how a part knows whom it talks to. Files that change are
-taken up by new connections, without a restart: certificates are renewed. Where a password says who the client is, the
-listener alone shows one: `TlsCertificate` is that listener, `TlsTrust` its client.
+Both sides of a connection present a certificate (mutual TLS), which is how a component knows who its peer is. New
+connections pick up changed files, so certificates can be renewed without a restart. If clients authenticate with
+passwords, only the listener presents a certificate: `TlsCertificate` is such a listener, and `TlsTrust` its client.
 
-A certificate that is out of date, or not valid yet, is no reason not to start: a machine without a clock of its own
-wakes up in the past, and an edge has to take events meanwhile. The other side refuses it until the time is right;
-`TlsIdentity.validity` says so beforehand.
+A certificate that has expired or is not yet valid does not prevent start-up. A machine without a real-time clock boots
+with a time in the past, and an edge must accept events meanwhile. The peer rejects the certificate until the time is
+right; `TlsIdentity.validity` shows this in advance.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which ssl has no name."""
 
 _UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
-"""OpenSSL's codes for a certificate that leads to no authority that we believe."""
+"""OpenSSL's codes for a certificate that does not chain to a trusted CA."""
 
 _NO_TLS: Final = "it does not speak TLS"
 _FAILURES: Final = {
@@ -47,21 +47,21 @@ _FAILURES: Final = {
     "WRONG_VERSION_NUMBER": _NO_TLS,
     "UNSUPPORTED_PROTOCOL": "it speaks no TLS of version 1.2 or later",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate: set tls_certificate, tls_key and tls_authorities",
-    "TLSV1_ALERT_UNKNOWN_CA": "it does not believe the authority of our certificate",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it says that our certificate is out of date",
+    "TLSV1_ALERT_UNKNOWN_CA": "it does not trust the CA that signed our certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has expired",
     "SSLV3_ALERT_BAD_CERTIFICATE": "it does not accept our certificate",
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "it does not accept our certificate",
 }
-"""By OpenSSL's names; what is not here is said in its words."""
+"""Descriptions by OpenSSL's reason name. Other reasons are reported in OpenSSL's own words."""
 
 _files_in_use: Final[dict[Path, bool]] = {}
-"""Files of certificates that this process has shown (True), or believes as authorities (False)."""
+"""The certificate files that this process presents (True) or trusts as CAs (False)."""
 
 _log = structlog.get_logger()
 
 
 class IncompleteIdentityError(ConfigError, ValueError):
-    """Some of the three files are named, and some are not; a ValueError too, as validators of settings want it."""
+    """Only some of the three TLS files are set. It is also a ValueError, which pydantic's validators expect."""
 
 
 class Validity(NamedTuple):
@@ -73,21 +73,20 @@ class Validity(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TlsIdentity:
-    """The three PEM files of a part: its certificate (and those between it and the authority), the certificate's key,
-    and the authorities that it believes.
-    """
+    """A component's three PEM files: its certificate (with any intermediates), the key, and the trusted CAs."""
 
     certificate: Path
     key: Path
     authorities: Path
     site_authority: Path | None = None
-    """One more, believed of those who connect to this part, and never of those to whom it connects."""
+    """A further CA that is trusted for incoming connections, but never for outgoing ones."""
     edge: str | None = field(default=None, compare=False)
-    """At a listener for devices, the id of its edge."""
+    """For a device listener, the id of its edge."""
 
     @classmethod
     def of(cls, certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
-        """The identity that the settings `tls_certificate`, `tls_key` and `tls_authorities` name; None without any.
+        """Build the identity from the settings `tls_certificate`, `tls_key` and `tls_authorities`; None if all are
+        unset.
 
         Raises:
             IncompleteIdentityError: some are set, and some are not.
@@ -99,8 +98,10 @@ class TlsIdentity:
         return cls(certificate, key, authorities)
 
     def server_context(self) -> ssl.SSLContext:
-        """For a listener: whoever connects has to show a certificate of the authorities. Each handshake looks whether
-        the files have changed; files that are wrong by then are logged once, and those before them stay in use.
+        """Build a listener's context, which requires a client certificate from one of the CAs.
+
+        Each handshake checks whether the files have changed. Invalid new files are logged once, and the previous ones
+        stay in use.
 
         Raises:
             ConfigError: a file can't be used; the message says which, and why.
@@ -109,19 +110,20 @@ class TlsIdentity:
         return ListenerContext.of(self.certificate, self.key, authorities, edge=self.edge)
 
     def client_context(self) -> ssl.SSLContext:
-        """For one connection to a listener, which has to show a certificate of the authorities for the host name or
-        address that is connected to. Ask for a new one for each connection, so that files that changed are used.
+        """Build the context for one outgoing connection, which verifies the server's certificate and host name.
+
+        Build a new one for each connection, so that changed files take effect.
 
         Raises:
             ConfigError: a file can't be used; the message says which, and why.
         """
         context = _harden(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        _show(context, self.certificate, self.key)
-        _believe(context, self.authorities)
+        _present(context, self.certificate, self.key)
+        _trust(context, self.authorities)
         return context
 
     def validity(self) -> Validity:
-        """From when until when the certificate is valid.
+        """Return the certificate's validity period.
 
         Raises:
             ConfigError: it can't be read.
@@ -130,7 +132,7 @@ class TlsIdentity:
         return Validity(certificate.starts, certificate.ends)
 
     def name(self) -> str | None:
-        """The common name in the certificate, by which `peer_name` knows this part.
+        """Return the certificate's common name, which is what `peer_name` returns at the other end.
 
         Raises:
             ConfigError: it can't be read.
@@ -140,7 +142,7 @@ class TlsIdentity:
 
 @dataclass(frozen=True, slots=True)
 class TlsTrust:
-    """A client without a certificate of its own. It believes `authorities`; without them, those of the system."""
+    """A client without a certificate of its own. It trusts `authorities`, or by default the system's CAs."""
 
     authorities: Path | None = None
 
@@ -150,13 +152,13 @@ class TlsTrust:
         if self.authorities is None:
             context.load_default_certs()
         else:
-            _believe(context, self.authorities)
+            _trust(context, self.authorities)
         return context
 
 
 @dataclass(frozen=True, slots=True)
 class TlsCertificate:
-    """A listener that shows a certificate and asks for none; `peer_name` is None for its connections."""
+    """A listener that presents a certificate and requests none. `peer_name` is None for its connections."""
 
     certificate: Path
     key: Path
@@ -171,7 +173,7 @@ ServerTls: TypeAlias = TlsIdentity | TlsCertificate
 
 
 def client_tls(certificate: Path | None, key: Path | None, authorities: Path | None) -> ClientTls:
-    """What the three settings make of a client that is to speak TLS: all of them, the authorities alone, or none.
+    """Build a TLS client from the three settings: all of them, only the CAs, or none.
 
     Raises:
         IncompleteIdentityError: a certificate or a key is set, and not all the rest.
@@ -181,7 +183,9 @@ def client_tls(certificate: Path | None, key: Path | None, authorities: Path | N
 
 
 class ListenerContext(ssl.SSLContext):
-    """A listener's context: it follows its files, and knows whom to refuse although OpenSSL has nothing against it."""
+    """A listener's context that reloads changed files, and rejects revoked or misused certificates that OpenSSL
+    accepts.
+    """
 
     _certificate: Path
     _key: Path
@@ -205,9 +209,11 @@ class ListenerContext(ssl.SSLContext):
         further: str = "",
         edge: str | None = None,
     ) -> ListenerContext:
-        """Without `authorities` no certificate is asked for. A `lenient` listener lets in who shows none, or one that
-        is out of date or revoked: what is behind it has to ask for the `objection` itself. `further` is an
-        authority in PEM that stands in no file. `edge` is the id of the edge whose devices connect here.
+        """Build a context. Without `authorities`, no client certificate is requested.
+
+        A `lenient` listener also admits clients with no certificate, or with an expired or revoked one, so the code
+        behind it must call `objection` itself. `further` is an additional CA as PEM text. `edge` is the id of the edge
+        whose devices connect here.
 
         Raises:
             ConfigError: a file can't be used.
@@ -226,7 +232,7 @@ class ListenerContext(ssl.SSLContext):
         return self._is_lenient
 
     def refresh(self) -> object:
-        """Take up files that changed; returns what differs whenever `objection` may."""
+        """Reload changed files. The result changes whenever the result of `objection` may have changed."""
         stamps = self._stamps_now()
         if stamps != self._stamps:
             self._stamps = stamps
@@ -239,11 +245,11 @@ class ListenerContext(ssl.SSLContext):
         return stamps, REVOKED.version
 
     def is_revoked(self, shown: Certificate) -> bool:
-        """By a list in the authorities' files, or by its name."""
+        """Whether the certificate is revoked, by a revocation list in the CA files or by its name."""
         return shown.serial in self._listed or REVOKED.has(shown.full_name, shown.starts.timestamp())
 
     def objection(self, shown: Certificate) -> str | None:
-        """Why a certificate of the authorities does not open this listener; None: it does."""
+        """Return why this listener rejects a certificate from a trusted CA, or None if it accepts it."""
         if self.is_revoked(shown):
             return "its certificate is revoked"
         own = self._own
@@ -270,15 +276,16 @@ class ListenerContext(ssl.SSLContext):
         self._listed = listed
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._fill(context)
-        # ssl forgets a certificate that it refuses. Should this hook of its go away, refusals only lack the name.
+        # ssl discards a certificate that it rejects, so this private hook notes its name. Without the hook, rejections
+        # would only lack the name.
         context._msg_callback = _note_certificate  # type: ignore[attr-defined]
         self._current, self._own = context, read_certificate(self._certificate)
 
     def _fill(self, context: ssl.SSLContext) -> None:
         _harden(context).num_tickets = 0
-        _show(context, self._certificate, self._key)
+        _present(context, self._certificate, self._key)
         for path in self._authorities:
-            _believe(context, path)
+            _trust(context, path)
         if self._further:
             context.load_verify_locations(cadata=self._further)
         if self._is_lenient:
@@ -293,7 +300,7 @@ class ListenerContext(ssl.SSLContext):
 def _note_certificate(connection: Any, *told: Any) -> None:
     direction, version, record, kind, message = told
     if (direction, record, kind) == ("read", _HANDSHAKE_RECORD, _CERTIFICATE_MESSAGE):
-        at = 8 if version == ssl.TLSVersion.TLSv1_3 else 7  # behind the headers of message and list (RFC 8446, 4.4.2)
+        at = 8 if version == ssl.TLSVersion.TLSv1_3 else 7  # after the message and list headers (RFC 8446, 4.4.2)
         with suppress(ValueError):
             length = int.from_bytes(message[at : at + 3], "big")
             connection.claimed_name = Certificate.decode(message[at + 3 : at + 3 + length]).name
@@ -301,15 +308,15 @@ def _note_certificate(connection: Any, *told: Any) -> None:
 
 def _harden(context: ssl.SSLContext) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # Every connection shows its certificate; none goes on from what an earlier one had shown.
+    # Session resumption is off, so that every connection has to present its certificate.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     return context
 
 
-def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def _present(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     _read("tls_certificate", certificate, _PEM_CERTIFICATE)
     if _PEM_ENCRYPTED in _read("tls_key", key, _PEM_KEY):
-        raise ConfigError(f"tls_key: {key} has a passphrase, and nobody is there to type it; write it without")
+        raise ConfigError(f"tls_key: {key} has a passphrase, which a service can't enter; save the key without one")
     try:
         context.load_cert_chain(certificate, key)
     except ssl.SSLError as error:
@@ -319,7 +326,7 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     _files_in_use[certificate] = True
 
 
-def _believe(context: ssl.SSLContext, authorities: Path) -> None:
+def _trust(context: ssl.SSLContext, authorities: Path) -> None:
     _read("tls_authorities", authorities, _PEM_CERTIFICATE)
     context.verify_mode = ssl.CERT_REQUIRED
     try:
@@ -342,22 +349,23 @@ def read_certificate(path: Path) -> Certificate:
 
 
 def certificates_in_use() -> Iterator[tuple[Path, Certificate]]:
-    """For each file that this process shows or believes, as it is now, the certificate with whose end it is of no use:
-    the first of a chain to end, the last of several authorities.
+    """Yield each certificate file in use, with the certificate whose expiry makes the file useless.
+
+    For a chain that is the first to expire, and for a file of CAs the last.
     """
     for path, is_shown in list(_files_in_use.items()):
-        with suppress(OSError, ValueError):  # whoever connects next says what is wrong with it
+        with suppress(OSError, ValueError):  # the next connection reports the problem
             by_end = sorted(map(Certificate.decode, pem_blocks(path.read_bytes())), key=lambda one: one.ends)
             yield from ((path, one) for one in (by_end[:1] if is_shown else by_end[-1:]))
 
 
 async def watch_certificates() -> None:
-    """Log each certificate in use once a day from its last week on, until cancelled."""
+    """Log a daily warning for each certificate that expires within a week or has expired, until cancelled."""
     said: dict[Path, int] = {}
     pause_s = 1.0
     while True:
         await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, 3_600)  # often at first: files come into use as the part starts
+        pause_s = min(2 * pause_s, 3_600)  # often at first, while start-up loads more files
         for path, one in certificates_in_use():
             days = (one.ends - datetime.now(UTC)) // timedelta(days=1)
             if days < 7 and said.get(path) != days:
@@ -367,9 +375,7 @@ async def watch_certificates() -> None:
 
 
 def peer_name(transport: asyncio.BaseTransport) -> str | None:
-    """The common name in the certificate that the other side of a connection has shown, empty where it has none; None
-    without TLS, and where none was asked for.
-    """
+    """Return the common name in the peer's certificate, empty if it has none; None if there is no such certificate."""
     certificate: dict[str, Any] | None = transport.get_extra_info("peercert")
     if certificate is None:
         return None
@@ -378,21 +384,22 @@ def peer_name(transport: asyncio.BaseTransport) -> str | None:
 
 
 def peer_certificate(transport: asyncio.BaseTransport) -> Certificate | None:
-    """That certificate, of a connection that a listener has admitted."""
+    """Return the peer's certificate on a connection that a listener has admitted."""
     tls = transport.get_extra_info("ssl_object")
     der = tls and tls.getpeercert(binary_form=True)
     return Certificate.decode(der) if der else None
 
 
 def peer_role(transport: asyncio.BaseTransport) -> str | None:
-    """The role in that certificate."""
+    """Return the role in the peer's certificate."""
     certificate = peer_certificate(transport)
     return None if certificate is None else certificate.role
 
 
 async def speaks_tls(address: Address, timeout_s: float = 10.0) -> bool | None:
-    """Whether a handshake is answered in TLS, be it with a refusal; None: nothing answers. Nobody is believed, so that
-    none is completed.
+    """Probe whether a server speaks TLS, even if only to refuse. Return None if nothing answers.
+
+    No CA is trusted, so the handshake is never completed.
     """
     loop, plain = asyncio.get_running_loop(), None
     try:
@@ -410,10 +417,10 @@ async def speaks_tls(address: Address, timeout_s: float = 10.0) -> bool | None:
 
 
 def tls_failure(error: ssl.SSLError) -> str:
-    """Why there is no TLS connection to the other side ("it"), in words for people."""
+    """Describe a TLS failure for people. In the text, "it" is the peer."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _UNKNOWN_ISSUER:
-            return "its certificate is not of an authority in tls_authorities"
+            return "its certificate is not signed by a CA in tls_authorities"
         return f"its certificate is not accepted: {error.verify_message.rstrip('.')}"
     return _FAILURES.get(error.reason or "", f"TLS: {error.reason or error}")
 

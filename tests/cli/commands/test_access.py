@@ -53,10 +53,10 @@ def test_the_page_is_true(run, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("line", "exit_code", "words"),
     [
-        ("user add ben", 2, "not empty"),
+        ("user add ben", 2, "non-empty"),
         ("user remove ben", 4, "no user 'ben'"),
         ("acl add ben --allow read", 2, "with --stream"),
-        ("acl add ben --allow write --group g", 2, "there are read, delete, describe, all"),
+        ("acl add ben --allow write --group g", 2, "use one of: read, delete, describe, all"),
         ("acl add ben --allow read --stream a*b", 2, "end of a name"),
         ("acl add ben --allow read --stream a --host office", 4, "no IP address"),
         ("acl remove ben --all --stream a", 2, "leave out"),

@@ -38,15 +38,23 @@ HEAVY = (
 )
 
 
-def test_help_names_every_command_and_shows_examples_first() -> None:
+@pytest.mark.parametrize("columns", ["60", "80"])
+def test_help_says_what_tidegate_is_and_groups_every_command_with_its_whole_summary(
+    columns: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", columns)
     result = tidegate("--help")
-    assert result.returncode == 0
-    assert result.stderr == ""
-    usage, examples, *_ = [line for line in result.stdout.splitlines() if line.strip()]
+    assert (result.returncode, result.stderr) == (0, "")
+    usage, opening, *_ = (" ".join(paragraph.split()) for paragraph in result.stdout.split("\n\n"))
     assert usage.startswith("Usage: tidegate")
-    assert examples.strip() == "Examples:"
-    listed = result.stdout.partition("Commands:")[2]
-    assert sorted(re.findall(r"^  (\S+)", listed, re.MULTILINE)) == sorted(COMMANDS)
+    assert opening == "Tidegate is a store-and-forward gateway from MQTT to Kafka."
+    sections = dict(re.findall(r"^(\w[^:\n]*):\n((?:  .*\n)+)", result.stdout, re.MULTILINE))
+    del sections["Options"]
+    assert [heading.split()[0] for heading in sections][:4] == ["Try", "Run", "Read", "Operate"]
+    entries = re.findall(r"^  (\S+) +(.*(?:\n   .*)*)", "".join(sections.values()), re.MULTILINE)
+    assert sorted(name for name, _ in entries) == sorted(COMMANDS)
+    for name, summary in entries:
+        assert re.fullmatch(r"[A-Z][^.]+\.", summary), f"the summary of {name} is not one whole sentence"
 
 
 @pytest.mark.parametrize("command", COMMANDS)
@@ -83,7 +91,7 @@ def test_the_version_is_that_of_the_distribution() -> None:
 def test_no_command_shows_the_help_and_is_a_usage_error() -> None:
     result = tidegate()
     assert result.returncode == 2
-    assert "Commands:" in result.stdout + result.stderr
+    assert "Try it:" in result.stdout + result.stderr
 
 
 @pytest.mark.parametrize(
@@ -165,7 +173,7 @@ def test_a_missing_kafka_client_is_said_by_the_command_and_by_the_import() -> No
     [
         (["tial"], "error: no such command 'tial'. Did you mean 'tail'?", "`tidegate dev`"),
         (["tail", "events"], "error: missing option '--core'", "`tidegate tail events --core 127.0.0.1:9092`"),
-        (["init"], "error: missing argument 'part'. Choose from: core, bridge, edge, sim", "`tidegate init edge`"),
+        (["init"], "error: missing argument 'component'. Choose from: core, bridge, edge, sim", "`tidegate init edge`"),
         (["completion", "tcsh"], "error: invalid value for 'shell': 'tcsh' is not one of", "`tidegate completion bash"),
     ],
 )
@@ -177,5 +185,5 @@ def test_words_that_are_no_call_are_answered_with_one_that_works(
     assert result.stdout == ""
     said, hint = result.stderr.splitlines()
     assert said.startswith(error)
-    assert hint.startswith(f"hint: {example}")
+    assert hint.startswith(f"hint: for example {example}")
     assert hint.endswith("--help` says more")

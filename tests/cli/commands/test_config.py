@@ -12,24 +12,24 @@ import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.component_spec import Part
-from tidegate_cli.commands.components import PARTS
+from tidegate_cli.commands.component_spec import Component
+from tidegate_cli.commands.components import COMPONENTS
 from tidegate_cli.configuration.facts import config_template, plain
 from tidegate_cli.configuration.loading import load_settings
 
 EDGE = 'id = "plant-7"\nuplink = "mqtt://127.0.0.1:1884"\n\nlinger_ms = 20\n'
 
-each_part = pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
+each_component = pytest.mark.parametrize("component", COMPONENTS, ids=lambda component: component.name)
 
 
-def template(part: Part) -> str:
-    return config_template(settings_model(part), part=part.name)
+def template(component: Component) -> str:
+    return config_template(settings_model(component), component=component.name)
 
 
-def load(part: Part, text: str, directory: Path) -> dict[str, Any]:
-    file = directory / "part.toml"
+def load(component: Component, text: str, directory: Path) -> dict[str, Any]:
+    file = directory / "component.toml"
     file.write_text(text)
-    loaded = load_settings(settings_model(part), part=part.name, flags={}, environment={}, file=file)
+    loaded = load_settings(settings_model(component), component=component.name, flags={}, environment={}, file=file)
     values: dict[str, Any] = plain(loaded.settings)
     return values
 
@@ -41,37 +41,39 @@ def uncommented(text: str) -> str:
     )
 
 
-@each_part
-def test_the_file_loads_as_it_is_written(part: Part, tmp_path: Path) -> None:
-    model = settings_model(part)
-    values = load(part, template(part), tmp_path)
+@each_component
+def test_the_file_loads_as_it_is_written(component: Component, tmp_path: Path) -> None:
+    model = settings_model(component)
+    values = load(component, template(component), tmp_path)
     defaults = {name: info.get_default(call_default_factory=True) for name, info in model.model_fields.items()}
-    given = set(tomllib.loads(template(part)))
+    given = set(tomllib.loads(template(component)))
     assert {name: values[name] for name in values.keys() - given} == {
         name: plain(defaults[name]) for name in defaults.keys() - given
     }
 
 
-@each_part
-def test_the_file_loads_with_everything_uncommented_and_names_every_setting(part: Part, tmp_path: Path) -> None:
-    text = uncommented(template(part))
-    load(part, text, tmp_path)
-    exclusive = {"broker"} if part.name == "bridge" else set()
+@each_component
+def test_the_file_loads_with_everything_uncommented_and_names_every_setting(
+    component: Component, tmp_path: Path
+) -> None:
+    text = uncommented(template(component))
+    load(component, text, tmp_path)
+    exclusive = {"broker"} if component.name == "bridge" else set()
     without_example = {line.split()[-3] for line in text.splitlines() if line.startswith("# Unset by default: ")}
-    assert set(tomllib.loads(text)) | without_example | exclusive == set(settings_model(part).model_fields)
+    assert set(tomllib.loads(text)) | without_example | exclusive == set(settings_model(component).model_fields)
 
 
 def test_a_bridge_takes_the_broker_that_its_file_shows_instead_of_listen(tmp_path: Path) -> None:
-    part = next(part for part in PARTS if part.name == "bridge")
-    text = template(part).replace('\nlisten = "', '\n# listen = "').replace("# Instead of listen: ", "")
-    values = load(part, text, tmp_path)
+    component = next(component for component in COMPONENTS if component.name == "bridge")
+    text = template(component).replace('\nlisten = "', '\n# listen = "').replace("# Instead of listen: ", "")
+    values = load(component, text, tmp_path)
     assert (values["listen"], values["broker"]) == (None, "mqtt://127.0.0.1:1883")
 
 
-@each_part
-def test_every_setting_is_described(part: Part) -> None:
-    for name, field in settings_model(part).model_fields.items():
-        assert field.description, f"{part.name}.{name}"
+@each_component
+def test_every_setting_is_described(component: Component) -> None:
+    for name, field in settings_model(component).model_fields.items():
+        assert field.description, f"{component.name}.{name}"
 
 
 def test_init_writes_a_file_and_never_over_another(tmp_path: Path) -> None:
@@ -83,8 +85,8 @@ def test_init_writes_a_file_and_never_over_another(tmp_path: Path) -> None:
     second = tidegate("init", "edge", cwd=tmp_path)
     assert second.returncode == 2
     assert second.stderr.splitlines() == [
-        "error: --output: edge.toml is there already",
-        "hint: write elsewhere with --output FILE, or over it with --force",
+        "error: --output: edge.toml already exists",
+        "hint: choose another file, or overwrite it with --force",
     ]
     assert file.read_text() == "mine"
     assert tidegate("init", "edge", "--force", cwd=tmp_path).returncode == 0
@@ -92,9 +94,9 @@ def test_init_writes_a_file_and_never_over_another(tmp_path: Path) -> None:
 
 
 def test_init_to_stdout_and_to_a_place_that_is_not_there(tmp_path: Path) -> None:
-    assert tidegate("init", "core", "--output", "-", cwd=tmp_path).stdout == template(PARTS[0])
+    assert tidegate("init", "core", "--output", "-", cwd=tmp_path).stdout == template(COMPONENTS[0])
     assert tidegate("init", "core", "--output", "etc/tidegate/core.toml", cwd=tmp_path).returncode == 0
-    assert (tmp_path / "etc/tidegate/core.toml").read_text() == template(PARTS[0])
+    assert (tmp_path / "etc/tidegate/core.toml").read_text() == template(COMPONENTS[0])
     (tmp_path / "no").touch()
     result = tidegate("init", "core", "--output", "no/where.toml", cwd=tmp_path)
     assert result.returncode == 2
@@ -154,7 +156,7 @@ def test_for_people_each_setting_is_four_lines_without_colour_in_a_pipe(tmp_path
         "    How long events wait for a full batch while another is on its way.",
         "    may be an integer of at least 0 and of at most 60000; --linger-ms, TIDEGATE_EDGE_LINGER_MS",
     ]
-    assert set(blocks) == set(settings_model(PARTS[2]).model_fields)
+    assert set(blocks) == set(settings_model(COMPONENTS[2]).model_fields)
 
 
 def test_mistakes_come_with_file_and_line_beside_what_is_right(tmp_path: Path) -> None:
@@ -200,14 +202,14 @@ def test_a_command_looks_at_every_core_that_it_is_given():
     assert "first" in result.stderr
 
 
-@each_part
-def test_names_end_in_their_unit_and_then_in_their_bound(part):
+@each_component
+def test_names_end_in_their_unit_and_then_in_their_bound(component):
     odd = re.compile(r"_(min|max)_|_seconds?(_|$)|_every$|inflight|keep_alive")
-    assert [name for name in settings_model(part).model_fields if odd.search(name)] == []
+    assert [name for name in settings_model(component).model_fields if odd.search(name)] == []
 
 
 def test_a_former_name_works_and_is_not_shown(tmp_path):
     settings = explain(tmp_path, "core", "--data-dir", "x", "--heartbeat-ms", "77")
     assert settings["heartbeat_interval_ms"]["value"] == settings["heartbeat_ms"]["value"] == 77
-    assert settings_model(PARTS[0])(data_dir="x", heartbeat_ms=77).heartbeat_ms == 77
+    assert settings_model(COMPONENTS[0])(data_dir="x", heartbeat_ms=77).heartbeat_ms == 77
     assert "--heartbeat-ms" not in tidegate("core", "--help").stdout

@@ -91,7 +91,7 @@ def test_a_read_only_disk_is_refused(tmp_path: Path) -> None:
 def test_a_file_in_the_place_of_the_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("")
     found = examine("--data-dir", str(tmp_path / "data"), exit_code=4)
-    assert "is no directory" in found["data directory"]["found"]
+    assert "is not a directory" in found["data directory"]["found"]
 
 
 def test_a_port_that_is_taken_is_told_with_who_has_it() -> None:
@@ -142,7 +142,7 @@ def test_a_real_core_and_a_real_bridge_answer(core: Core, tmp_path: Path) -> Non
         found = examine("--core", core.address, "--uplink", f"mqtt://{listen}", exit_code=0)
         assert bridge.terminate() == 0
     assert found[f"core {core.address}"]["verdict"] == "ok"
-    assert "all led" in found["partitions"]["found"]
+    assert "all with a leader" in found["partitions"]["found"]
     assert found[f"uplink {listen}"]["verdict"] == "ok"
 
 
@@ -154,7 +154,7 @@ def test_the_settings_of_a_file_are_checked_and_say_what_to_look_at(tmp_path: Pa
     found = examine("edge", "--config", "edge.toml", cwd=tmp_path, exit_code=3)
     assert found["settings"]["verdict"] == "ok"
     assert found["port 127.0.0.1:0"]["verdict"] == "ok"
-    assert found["data directory"]["found"] == f"{tmp_path}/data is not there yet, and can be made"
+    assert found["data directory"]["found"] == f"{tmp_path}/data does not exist yet, and can be created"
     assert found["disk sync"]["verdict"] in {"ok", "warning"}
     assert f"uplink 127.0.0.1:{port}" in found
     assert not (tmp_path / "data").exists()

@@ -56,4 +56,7 @@ def test_a_port_that_another_part_has_is_a_failure():
         reason="",
         holders=("7 tidegate bridge",),
     )
-    assert [judge_port(state, part=part).verdict for part in ("core", "bridge")] == [Verdict.FAILED, Verdict.WARNING]
+    assert [judge_port(state, component=component).verdict for component in ("core", "bridge")] == [
+        Verdict.FAILED,
+        Verdict.WARNING,
+    ]

@@ -123,7 +123,7 @@ def test_a_file_system_that_is_not_known_is_not_spoken_of() -> None:
 def test_a_data_directory_has_to_be_writable(found: DataDir, verdict: Verdict) -> None:
     finding = judge_data_dir(found)
     assert finding.verdict is verdict
-    assert ("make room" in finding.remedy) == ("No space" in found.problem)
+    assert ("free up space" in finding.remedy) == ("No space" in found.problem)
     assert_helps(finding)
 
 
@@ -150,7 +150,7 @@ def test_a_backlog_that_does_not_fit_is_answered_with_one_that_does() -> None:
 
 
 def test_a_disk_of_200_samples_is_ok() -> None:
-    finding = judge_sync(sync_times(*range(300, 500), write_cache="write through"), EXT4, part="edge")
+    finding = judge_sync(sync_times(*range(300, 500), write_cache="write through"), EXT4, component="edge")
     assert finding.verdict is Verdict.OK
     assert finding.found == (
         "fdatasync of 512 bytes: p50 400 us, p99 498 us; a solid-state disk, write cache: write through"
@@ -158,21 +158,21 @@ def test_a_disk_of_200_samples_is_ok() -> None:
 
 
 def test_a_disk_that_is_too_fast_is_not_believed() -> None:
-    finding = judge_sync(sync_times(*[4] * 190, *[200] * 10), EXT4, part="edge")
+    finding = judge_sync(sync_times(*[4] * 190, *[200] * 10), EXT4, component="edge")
     assert finding.verdict is Verdict.WARNING
     assert "acknowledges before it has written, or it is RAM" in finding.found
     assert_helps(finding)
 
 
 def test_ram_is_called_ram_though_it_is_slow() -> None:
-    finding = judge_sync(sync_times(*[4_000] * 200), mount("tmpfs"), part="core")
+    finding = judge_sync(sync_times(*[4_000] * 200), mount("tmpfs"), component="core")
     assert finding.verdict is Verdict.WARNING
     assert "this is RAM" in finding.found
 
 
-@pytest.mark.parametrize(("part", "remedy"), [("edge", "--commit-interval-ms"), ("core", "a faster disk")])
-def test_a_slow_disk_is_warned_of_with_what_helps_the_part(part: str, remedy: str) -> None:
-    finding = judge_sync(sync_times(*[5_000] * 190, *[250_000] * 10), EXT4, part=part)
+@pytest.mark.parametrize(("component", "remedy"), [("edge", "--commit-interval-ms"), ("core", "a faster disk")])
+def test_a_slow_disk_is_warned_of_with_what_helps_the_part(component: str, remedy: str) -> None:
+    finding = judge_sync(sync_times(*[5_000] * 190, *[250_000] * 10), EXT4, component=component)
     assert finding.verdict is Verdict.WARNING
     assert "p99 250.0 ms" in finding.found
     assert remedy in finding.remedy
@@ -219,7 +219,7 @@ def port(error: int, *holders: str) -> PortState:
     ],
 )
 def test_ports(state: PortState, verdict: Verdict, words: str) -> None:
-    finding = judge_port(state, part="edge")
+    finding = judge_port(state, component="edge")
     assert finding.verdict is verdict
     assert words in finding.found
     assert_helps(finding)
@@ -326,7 +326,7 @@ ALL = frozenset(range(3, 13))
 
 
 @pytest.mark.parametrize(
-    ("allowed", "part", "options"),
+    ("allowed", "component", "options"),
     [
         (Allowed(cluster=ALL, topics={"tidegate.producers": ALL}), "bridge", []),
         (Allowed(cluster=frozenset(), topics={}), "bridge", []),  # its streams are not there yet, and it may know that
@@ -344,12 +344,14 @@ ALL = frozenset(range(3, 13))
         (Allowed(cluster=frozenset(), topics={}), None, ["--allow describe --cluster"]),
     ],
 )
-def test_what_no_acl_allows_is_told_with_the_one_to_add(allowed: Allowed, part: str | None, options: list[str]) -> None:
-    reach = replace(cluster(leader=1, in_step=(1, 2)), allowed=allowed, part=part, login=Login(username="x"))
+def test_what_no_acl_allows_is_told_with_the_one_to_add(
+    allowed: Allowed, component: str | None, options: list[str]
+) -> None:
+    reach = replace(cluster(leader=1, in_step=(1, 2)), allowed=allowed, component=component, login=Login(username="x"))
     _, *about_access, _ = judge_core(reach)
     assert [finding.remedy.partition("acl add x ")[2].partition(" --core")[0] for finding in about_access] == options
     for finding in about_access:
-        assert finding.verdict is (Verdict.FAILED if part == "bridge" else Verdict.WARNING)
+        assert finding.verdict is (Verdict.FAILED if component == "bridge" else Verdict.WARNING)
         assert_helps(finding)
 
 

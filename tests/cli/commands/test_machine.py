@@ -118,9 +118,9 @@ def test_what_only_a_running_edge_knows_is_told():
     details = {"twin_address": "10.0.1.8:4711", "uplink_trouble": "thrown out", "clock_offset_ms": -3_600_000}
     metrics = 'tidegate_restart_pending{installed="9"} 1.0\ntidegate_edge_disk_write_bytes_per_day 1.27e+11\n'
     running = Running(missing=[], details=details, metrics=metrics)
-    found = {one.check: one.found for one in judge_running(running, part="edge", uplink_answers=True)}
+    found = {one.check: one.found for one in judge_running(running, component="edge", uplink_answers=True)}
     assert found.keys() == {"running edge", "running version", "id", "clock offset"}
-    assert ("10.0.1.8" in found["id"], found["clock offset"][:10]) == (True, "60 minutes")
+    assert ("10.0.1.8" in found["id"], "is 60 minutes off" in found["clock offset"]) == (True, True)
     for asked, verdict in ((running, "warning"), (None, "ok")):
         (card,) = judge_card(asked, budget_gb_day=4, card_bytes=32 * 10**9)
         assert card.verdict.value == verdict
@@ -132,13 +132,13 @@ def test_a_list_of_devices_is_read_as_a_spreadsheet_saves_it_and_whole_or_not_at
     office.token("plant-7", hosts=[], hours=1)
     text = "Geräte, 2026\r\n\r\nRoom;Device ID;SITE\r\n1;boiler;Plant-7\r\n;;\r\n2; 007 ;PLANT-7\r\n"
     file.write_bytes(f"{text}3;fan;plant-9\r\n4;../fan;plant-7".encode("cp1252"))
-    with pytest.raises(ConfigError, match=r"(?s):7: 'plant-9' is no site.*:8: '../fan' can't be"):
+    with pytest.raises(ConfigError, match=r"(?s):7: 'plant-9' is not a known site.*:8: '../fan' can't be"):
         office.issue_devices(file, days=1, renew=False)
     file.write_bytes(f"{text}Total;2;".encode("utf-16"))
     issued = office.issue_devices(file, days=1, renew=False)
     assert {read_certificate(path).full_name for path in issued if issued[path]} == {"plant-7/boiler", "plant-7/007"}
     assert not any(office.issue_devices(file, days=1, renew=False).values())
-    with pytest.raises(ConfigError, match="knows no plnat-7"):
+    with pytest.raises(ConfigError, match="has no record of plnat-7"):
         office.revoke("plnat-7", remove=False, force=False)
 
 

@@ -26,7 +26,7 @@ def pki(tmp_path: Path) -> Path:
     directory = tmp_path / "pki"
     result = tidegate("pki", "init", str(directory))
     assert result.returncode == 0, result.stderr
-    assert result.stderr.startswith(f"{directory}/authority.crt goes to every machine")
+    assert result.stderr.startswith(f"copy {directory}/authority.crt to every machine")
     return directory
 
 
@@ -53,7 +53,7 @@ def test_it_prints_the_settings_that_use_what_it_issued(pki: Path) -> None:
     identity = TlsIdentity(*(Path(settings[f"tls_{name}"]) for name in ("certificate", "key", "authorities")))
     identity.client_context()
     assert identity.certificate == pki / "plant-7.crt"
-    assert "plant-7 may do all on the core" in issued.stderr
+    assert "plant-7 has full access to the core" in issued.stderr
     issue(pki, "core-1", hosts=["10.0.0.1"], days=365, role="node")
     assert tidegate("pki", "issue", "plant-8", "--dir", str(pki)).stderr == ""
 
@@ -76,7 +76,7 @@ def test_nothing_is_written_over_unless_it_is_renewed(pki: Path) -> None:
     for command in (issue, ["pki", "init", str(pki)]):
         again = tidegate(*command)
         assert again.returncode == USAGE
-        assert "is there already, and is not written over" in again.stderr
+        assert "already exists, and was not overwritten" in again.stderr
     assert {file: file.read_bytes() for file in pki.iterdir()} == before
 
     assert tidegate(*issue, "--renew").returncode == 0
@@ -99,11 +99,11 @@ def test_it_shows_whose_a_certificate_is_by_whom_and_until_when(pki: Path) -> No
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["issue", "plant-7", "--dir", "nowhere"], "there is no authority in nowhere"),
+        (["issue", "plant-7", "--dir", "nowhere"], "there is no CA in nowhere"),
         (["issue", "plant 7", "--dir", "pki"], "'plant 7' can't be in a certificate"),
         (["issue", "authority", "--dir", "pki"], "'authority' can't be in a certificate"),
         (["issue", "core-1", "--dir", "pki", "--host", "dü.example"], "'dü.example' is no host"),
-        (["issue", "plant-7", "--dir", "pki", "--role", "site"], "'site' is none of node, bridge, admin"),
+        (["issue", "plant-7", "--dir", "pki", "--role", "site"], "'site' is not one of node, bridge, admin"),
         (["issue", "core-1", "--dir", "pki", "--role", "node"], "give --host"),
         (["show", "pki/authority.key"], "pki/authority.key holds no certificate in PEM"),
         (["show", "pki/none.crt"], "pki/none.crt can't be read: No such file"),
@@ -126,8 +126,9 @@ def test_a_role_outlasts_a_renewal_and_a_service_gets_its_certificate_where_it_m
     installation.install(installation.settings_with({name: str(file) for name, file in files.items()}, {}))
     kept = installation.settings().tls_certificate
     assert (kept.parent, kept.read_bytes()) == (tmp_path / "var/lib/tidegate/core-tls", made.certificate.read_bytes())
-    kept.write_text("renewed")
+    renewed = kept.read_text() + "renewed\n"  # still the key's certificate, or install would replace it
+    kept.write_text(renewed)
     installation.install(installation.settings_with({}, {}))
-    assert kept.read_text() == "renewed"
+    assert kept.read_text() == renewed
     assert "StateDirectory=tidegate/core-tls\n" in installation.unit.read_text()
     assert "LoadCredential=tls_certificate" not in installation.unit.read_text()

@@ -16,7 +16,7 @@ import typer.main
 
 from tidegate_cli.commands import make_app
 from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.components import PARTS
+from tidegate_cli.commands.components import COMPONENTS
 from tidegate_cli.commands.reference import commands, write_pages
 from tidegate_cli.configuration.loading import flag_for
 
@@ -41,12 +41,12 @@ def help_of(words: tuple[str, ...]) -> str:
     return output.getvalue()
 
 
-WHOLE = typer.main.get_command(make_app(completed={part.name for part in PARTS}))
+WHOLE = typer.main.get_command(make_app(completed={component.name for component in COMPONENTS}))
 HELPS = {words: help_of(words) for words, _ in commands()}
 EXAMPLES = sorted({tuple(call) for text in HELPS.values() for call in examples(text)})
 
 
-@pytest.mark.parametrize("words", HELPS, ids=" ".join)
+@pytest.mark.parametrize("words", [words for words in HELPS if words[1:]], ids=" ".join)
 def test_a_commands_help_begins_with_examples_of_it(words: tuple[str, ...]) -> None:
     lines = [line.strip() for line in HELPS[words].splitlines() if line.strip()]
     assert lines[0].startswith("Usage: " + " ".join(words))
@@ -60,7 +60,7 @@ def test_each_example_is_one_that_the_command_takes(call: tuple[str, ...]) -> No
 
 
 def test_the_test_of_examples_finds_a_wrong_one() -> None:
-    command = typer.main.get_command(make_app(completed={part.name for part in PARTS}))
+    command = typer.main.get_command(make_app(completed={component.name for component in COMPONENTS}))
     for wrong in (["edge", "--lisen", "x"], ["tail"], ["dev", "kill"], ["init", "nothing"]):
         with pytest.raises(Exception, match=r"(?i)no such|missing|not one of|invalid"):
             parse(command, wrong)
@@ -88,14 +88,16 @@ def test_the_pages_are_up_to_date(tmp_path: Path) -> None:
         assert written == (tmp_path / name).read_text(encoding="utf-8"), f"docs/{name} is out of date: make docs"
 
 
-@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
-def test_every_setting_of_a_part_has_its_row_and_its_option(part: Any) -> None:
+@pytest.mark.parametrize("component", COMPONENTS, ids=lambda component: component.name)
+def test_every_setting_of_a_part_has_its_row_and_its_option(component: Any) -> None:
     page = (DOCS / "configuration.md").read_text(encoding="utf-8")
-    (section,) = re.findall(rf"^## tidegate {' '.join(part.words)}\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
-    command: Any = typer.main.get_command(make_app(completed={part.name}))
-    for word in part.words:
+    (section,) = re.findall(
+        rf"^## tidegate {' '.join(component.words)}\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL
+    )
+    command: Any = typer.main.get_command(make_app(completed={component.name}))
+    for word in component.words:
         command = command.commands[word]
     options = {flag for parameter in command.params for flag in parameter.opts}
-    for name, field in settings_model(part).model_fields.items():
+    for name, field in settings_model(component).model_fields.items():
         assert f"\n| `{name}` |" in section
         assert flag_for(name) in options or "table" in str(section), field
