@@ -1,6 +1,6 @@
-"""What downstream services import.
+"""Provides the SDK with which applications read events from Tidegate and send commands to devices.
 
-`from tidegate import Consumer, Event`; errors are in `tidegate.errors`.
+Start with `from tidegate import Consumer, Event`. The exceptions are in `tidegate.errors`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import a name when it is first used: the command must not load a Kafka client to print its help."""
+    """Import a name on first use, so that the command can print its help without loading a Kafka client."""
     if name not in _MODULES:
         raise AttributeError(f"module 'tidegate' has no attribute {name!r}")
     import importlib  # noqa: PLC0415 # as above

@@ -1,4 +1,4 @@
-"""`python -m tidegate` is the `tidegate` command."""
+"""Runs the `tidegate` command for `python -m tidegate`."""
 
 from tidegate_cli.commands import main
 

@@ -1,4 +1,4 @@
-"""`BlockingConsumer` reads streams with a plain `for` loop, for scripts and notebooks."""
+"""Provides `BlockingConsumer`, which reads streams with a plain `for` loop, for scripts and notebooks."""
 
 from __future__ import annotations
 
@@ -99,7 +99,10 @@ class BlockingConsumer:
         return self._consumer.expired_events
 
     def _run(self, call: Awaitable[T]) -> T:
-        """Run on the caller's thread, so that hooks do too. A notebook's thread already runs a loop, and can't."""
+        """Run a call on the caller's thread, so that hooks run there too.
+
+        If that thread already runs an event loop, as in a notebook, use a helper thread instead.
+        """
         if self._runner is None:
             raise RuntimeError("the consumer is not open: use `with BlockingConsumer(...) as consumer`")
         if not _is_in_event_loop():

@@ -1,4 +1,4 @@
-"""`CompletenessTracker` says for each edge up to which time all its events have arrived."""
+"""Provides `CompletenessTracker`, which reports for each edge up to which time all its events have arrived."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""`Consumer`: read streams as an asynchronous iterator of events.
+"""Provides `Consumer`, which reads streams as an asynchronous iterator of events.
 
-The blocking client (`kafka_reader`) runs on one thread of the consumer's own; this file is the asyncio side: what is
-handed to the application, and when it counts as handled. `progress` keeps the books.
+The blocking Kafka client (`kafka_reader`) runs on a thread that the consumer owns. This module is the asyncio side: it
+hands events to the application, and decides when they count as handled. `progress` tracks the offsets.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ RevokeHook = Callable[[list[StreamPartition]], object]
 _log = logging.getLogger("tidegate.consumer")
 
 _POLL_TIMEOUT_S: Final = 0.1
-"""How long the thread waits for an event before it looks whether anything else is to be done, a commit say."""
+"""How long the thread waits for an event before it checks for other work, such as a commit."""
 
 _POLL_INTERVAL_S: Final = 1.0
-"""An application that is slow over a batch still takes part in its group at least this often, between two events."""
+"""While the application works through a batch, the client is still polled this often, between two events."""
 
 _AUTO_COMMIT_INTERVAL_S: Final = 1.0
-"""After a crash, the events of about the last second come again."""
+"""After a crash, about the last second's events are delivered again."""
 
 _MAX_POLL_INTERVAL_MS: Final = 300_000
-"""librdkafka's default: a member that does not poll for so long is put out of its group."""
+"""librdkafka's default: a member that does not poll for this long is removed from its group."""
 
 
 class Consumer:
@@ -59,43 +59,43 @@ class Consumer:
             await consumer.commit()
     ```
 
-    With a `group`, its members share the partitions, and each partition goes on where the group committed last.
-    Without one, the consumer reads all partitions, and nothing is remembered. Events of a partition come in order,
-    each once, but for those that a group's member got and did not commit: its successor gets them again.
+    With a `group`, its members share the partitions, and each partition resumes at the group's committed offset.
+    Without one, the consumer reads all partitions, and stores no offsets. A partition's events arrive in order and
+    once each. The exception is events that a member received but did not commit: the next owner gets them again.
 
     Args:
         streams: The streams' names.
-        core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`; any Kafka cluster will do.
+        core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`; it can be any Kafka cluster.
         group: The consumer group, or None to read without one.
         start: Where to begin a partition: `"earliest"`, `"latest"`, a time (an aware datetime), or
-            `{partition: offset}` (partitions that are not named begin at their first event). In a group this is for
-            streams that the group has never read; the place is then written down at once, so that "latest" skips
+            `{partition: offset}` (partitions that are not named begin at their first event). In a group this applies to
+            streams that the group has never read; the position is then committed at once, so that "latest" skips
             nothing later. Partitions and streams that appear later begin at their first event.
-        auto_commit: Commit by itself, about every second and at the end. An event counts as handled once the loop
+        auto_commit: Commit automatically, about every second and at the end. An event counts as handled once the loop
             asked for the next one.
-        until_end: Stop after the events that were there when the consumer started.
+        until_end: Stop after the events that existed when the consumer started.
         on_assign: Called with newly assigned partitions before any of their events is delivered. It may be async. It
             may return where each starts, for example at the offsets that you keep in your own database.
         on_revoke: Called with partitions that the group has taken away. It may be async.
         skip_unreadable: Skip a record batch that can't be read, log it and count it in `skipped_events`. Tidegate's
             own streams are always read this way.
         sparkplug: Follow the births of Sparkplug B nodes, so that `Event.sparkplug()` resolves aliases.
-        wait_for_streams: A stream that is not there yet counts as empty, and is read when its first event comes.
-        handler_timeout_s: In a group: after so long over one event the consumer stops holding on to its partitions.
-            None: it keeps them however long it takes, and names the event in the log every `max.poll.interval.ms`.
+        wait_for_streams: Treat a stream that does not exist yet as empty, and read it once it is created.
+        handler_timeout_s: In a group, give up the partitions if the application spends this long on one event.
+            With None, keep them however long it takes, and log the event every `max.poll.interval.ms`.
         timeout_s: How long the core may take to answer at the start, and to a commit. Later the consumer waits for a
-            core that is gone as long as it takes.
-        limits: What is held in memory at most.
-        login: How to get in: TLS, SASL, or both. None: plain text, or as `tls` says.
-        tls: Short for `login=Login(identity=tls)`: your certificate, its key, and the authorities that you believe.
-        client_options: Further options of librdkafka, `client.rack` say.
+            core that is down without a time limit.
+        limits: Limits on what is buffered in memory.
+        login: How to authenticate: TLS, SASL, or both. Without `login` and `tls`, the connection is plain text.
+        tls: Short for `login=Login(identity=tls)`: your certificate, its key, and the CAs that you trust.
+        client_options: Further librdkafka options, such as `client.rack`.
 
     Raises:
-        ConfigError: the arguments do not fit together.
+        ConfigError: the arguments contradict each other.
         UnreachableError: (on entry, from `commit` and `lag`) the core did not answer in time.
         UnknownStreamError: (on entry, or when a stream is deleted) the core has no such stream.
         RefusedError: the core does not let this consumer read.
-        IntegrityError: (while iterating) a record batch is damaged, or a stream lost its end.
+        IntegrityError: (while iterating) a record batch is damaged, or a stream was truncated.
     """
 
     def __init__(
@@ -157,9 +157,9 @@ class Consumer:
         self._awaited = False
         self._finished = False
         self._batch: list[Event] = []
-        self._yielded = 0  # how many of the batch the application got
-        self._handled = 0  # how many of them it has done with: it asked for more
-        self._recorded = 0  # how many of them `_progress` knows of
+        self._yielded = 0  # how many events of the batch were handed to the application
+        self._handled = 0  # how many of those it has finished, which it shows by asking for more
+        self._recorded = 0  # how many of those are recorded in `_progress`
         self._polled_s = 0.0
         self._committed_s = 0.0
 
@@ -194,7 +194,7 @@ class Consumer:
         await self._close()
 
     async def _close(self) -> None:
-        """Commit what was handled (with `auto_commit`), and leave; to the end, even if cancelled meanwhile."""
+        """Commit what was handled (with `auto_commit`) and leave the group. This completes even if it is cancelled."""
         if self._thread is None or self._reader is None:
             return
         thread, reader = self._thread, self._reader
@@ -210,7 +210,7 @@ class Consumer:
         sigterm.unregister(self._leave_at_sigterm)
         self._identity.close()
         if self._reading is not None and not self._reading.cancelled():
-            self._reading.exception()  # nobody waits for it any more
+            self._reading.exception()  # retrieve it, because nobody awaits it any more
         if cancelled:
             closing.exception()
             raise asyncio.CancelledError
@@ -248,9 +248,9 @@ class Consumer:
         return asyncio.get_running_loop().run_in_executor(self._thread, function)
 
     async def _call(self, function: Callable[[], T]) -> T:
-        """Run a blocking call on the reader's thread; the call goes on if we are cancelled."""
+        """Run a blocking call on the reader's thread. The call continues if this task is cancelled."""
         call = self._start_call(function)
-        call.add_done_callback(_seen)  # how it ends then is nobody's business
+        call.add_done_callback(_seen)  # if this task is cancelled, nobody else retrieves the exception
         return await asyncio.shield(call)
 
     def _open_reader(self) -> KafkaReader:
@@ -319,7 +319,7 @@ class Consumer:
             if self._finished:
                 break
             if is_full:
-                await self._read(1, 0.0)  # only to take part in the group
+                await self._read(1, 0.0)  # only to stay active in the group
             else:
                 timeout_s = max(min(left_s, _POLL_TIMEOUT_S), 0.0) if count else _POLL_TIMEOUT_S
                 await self._read(self._options.limits.batch_events_max, timeout_s)
@@ -334,7 +334,7 @@ class Consumer:
         """
         while not self._stopping:
             if self._yielded < len(self._batch):
-                await self._read(1, 0.0)  # only to take part in the group
+                await self._read(1, 0.0)  # only to stay active in the group
             elif self._finished:
                 break
             else:
@@ -349,7 +349,7 @@ class Consumer:
         if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
             try:
                 await self.commit()
-            except (CommitRefusedError, UnreachableError) as error:  # the next commit makes up for it
+            except (CommitRefusedError, UnreachableError) as error:  # the next commit covers these events too
                 _log.warning("an automatic commit failed, events may come again: %s", error)
                 self._committed_s = time.monotonic()
         self._record(self._yielded)
@@ -432,10 +432,10 @@ class Consumer:
     # --- while the application is busy
 
     def _watch_handler(self, reader: KafkaReader, thread: ThreadPoolExecutor) -> None:
-        """Keep a slow application in its group, and say what it is at. A thread: a handler may block the event loop.
+        """Keep a slow application in its group, and log which event it is working on.
 
-        It steps in only when the group is about to lose patience. Until then a rebalance waits for the event in hand,
-        which is therefore not handled twice.
+        This runs on a thread, because a handler may block the event loop. It polls only as `max.poll.interval.ms` runs
+        down. Until then a rebalance waits for the current event, so that the event is not handled twice.
         """
         patience_s = float(self._options.client_options.get("max.poll.interval.ms", _MAX_POLL_INTERVAL_MS)) / 1000
         named_s = 0.0
@@ -454,7 +454,7 @@ class Consumer:
                     outcome,
                 )
             if holds_on and busy_s >= patience_s / 4:
-                with suppress(RuntimeError):  # closed this moment
+                with suppress(RuntimeError):  # the consumer was just closed
                     thread.submit(lambda: None if reader.stop.is_set() else reader.stay_in_group()).result()
 
     def _in_hand(self) -> str:
@@ -467,7 +467,7 @@ class Consumer:
     # --- committing
 
     async def commit(self, event: Event | None = None) -> None:
-        """Tell the group what is handled, and return when the core has stored it.
+        """Commit the group's offsets, and return when the core has stored them.
 
         Args:
             event: Everything of this event's partition up to and including it; None means every event that the
@@ -496,7 +496,7 @@ class Consumer:
             self._progress.deliver(self._batch[self._recorded : count])
             self._recorded = count
 
-    # --- looking
+    # --- positions and lag
 
     @property
     def positions(self) -> dict[StreamPartition, int]:

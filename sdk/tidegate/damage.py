@@ -1,4 +1,4 @@
-"""What the nodes of a core say of damage on their disks (docs/how-to/damage.md). Other Kafka clusters say nothing."""
+"""Reads the core nodes' reports of damaged data (docs/how-to/damage.md). Other Kafka clusters report none."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ DAMAGE_SETTING: Final = "tidegate.damage"
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """One damaged place of a partition."""
+    """One damaged range in a node's replica of a partition."""
 
     node: int
     stream: str
     partition: int
     first_offset: int
-    """-1 where it is not mended."""
+    """-1 if the damage is not repaired."""
     lost_records: int
-    """So many offsets from there on have no record any more; 0 where the node could put it right."""
+    """How many offsets from `first_offset` on have lost their records; 0 if the node repaired everything."""
     path: str
-    """On the node: what was set aside, or else the partition."""
+    """The path on the node of the data that was set aside, or else of the partition."""
     problem: str = ""
-    """What is wrong, as long as it is not mended."""
+    """What is wrong, as long as the damage is not repaired."""
 
     @property
     def is_loss(self) -> bool:
@@ -40,16 +40,16 @@ class Damage:
     def __str__(self) -> str:
         place = f"{self.stream}[{self.partition}] on node {self.node}"
         if self.problem:
-            return f"{place} is damaged and not mended: {self.problem}"
+            return f"{place} is damaged and not repaired: {self.problem}"
         if not self.lost_records:
-            return f"{place}: damage at offset {self.first_offset} was put right, nothing is lost"
+            return f"{place}: damage at offset {self.first_offset} was repaired, nothing is lost"
         last_offset = self.first_offset + self.lost_records - 1
         records = "1 record" if self.lost_records == 1 else f"{self.lost_records:,} records"
         return f"{place}: damage took {records}, offsets {self.first_offset} to {last_offset}"
 
 
 async def read_damage(admin: KafkaAdmin, nodes: Iterable[int]) -> list[Damage]:
-    """Ask each node; one that does not answer, or refuses, adds nothing."""
+    """Collect the damage reports of these nodes. A node that does not answer, or refuses, is skipped."""
     answers = await asyncio.gather(*(_damage_of(admin, node) for node in nodes))
     return [damage for answer in answers for damage in answer]
 

@@ -1,14 +1,14 @@
-"""What the SDK raises. Each error says what happened and why; `hint` says what to do next.
+"""Defines the SDK's exceptions. Each error says what happened and why; `hint` says what to do next.
 
 TidegateError                 from tidegate_wire.errors, as are the four below it
 +-- ConfigError               a setting is wrong
 +-- UnreachableError          the core does not answer
-+-- RefusedError              the core answered, and said no
++-- RefusedError              the core refused the request
 |   +-- UnknownStreamError    it has no such stream
-|   +-- CommitRefusedError    it does not take this consumer's commit
-+-- IntegrityError            data is lost, doubled, out of order or damaged
+|   +-- CommitRefusedError    it rejected this consumer's commit
++-- IntegrityError            data is lost, duplicated, out of order or damaged
 |   +-- StreamTruncatedError  a stream is shorter than what was already read of it
-+-- PayloadError              an event's payload is not what it was read as (also a ValueError)
++-- PayloadError              an event's payload does not have the expected format (also a ValueError)
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, Tide
 
 
 class UnknownStreamError(RefusedError):
-    """The core has no such stream; the hint names those it has."""
+    """The core has no such stream. The hint lists the streams that it has."""
 
 
 class CommitRefusedError(RefusedError):
-    """The partition went to another member of the group; that one will deliver the events again."""
+    """The partition was reassigned to another member of the group, which will receive the events again."""
 
 
 class StreamTruncatedError(IntegrityError):
@@ -29,7 +29,7 @@ class StreamTruncatedError(IntegrityError):
 
 
 class PayloadError(TidegateError, ValueError):
-    """An event's payload is not what it was read as; the message names its stream, partition and offset."""
+    """An event's payload does not have the expected format. The message names its stream, partition and offset."""
 
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""An event as a consumer sees it: one Kafka record, laid out as `tidegate_wire.uplink.event` says."""
+"""Defines `Event`, which is one Kafka record in the layout of `tidegate_wire.uplink.event`."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class DeviceId(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """One event: what a device published, where it came in, and where it stands in its stream.
+    """One event: what a device published, which edge received it, and its position in its stream.
 
     Records that were not written by Tidegate are events too: `device` is then the record's key (empty if it has
     none), `edge` and `topic` are empty, `sequence` and `receive_time` are None.
@@ -147,7 +147,7 @@ class Event:
 
     @property
     def content_type(self) -> str | None:
-        """What the device said that the payload is (MQTT 5), `application/json` say."""
+        """The payload's MQTT 5 content type, such as `application/json`."""
         return self._own_header(HEADER_CONTENT_TYPE).decode(errors="backslashreplace") or None
 
     @property
@@ -171,15 +171,15 @@ class Event:
 
     @property
     def receive_time_ms(self) -> int | None:
-        """When the edge took it in, in ms since the Unix epoch."""
+        """When the edge received the event, in ms since the Unix epoch."""
         return _number(self._own_header(HEADER_RECEIVED))
 
     @property
     def time_quality(self) -> Literal["ok", "off", "unset"]:
-        """What the edge knew of its clock, which gave `receive_time`, and `event_time` unless the device named one.
+        """The state of the edge's clock, which set `receive_time`, and `event_time` unless the device gave one.
 
-        `ok`: nothing spoke against it. `off`: it differed from the bridge's by `clock_offset_ms`. `unset`: it had not
-        been set since the machine started, and no bridge had answered yet.
+        `ok`: no problem was known. `off`: the clock differed from the bridge's by `clock_offset_ms`. `unset`: the clock
+        had not been set since the machine started, and no bridge had answered yet.
         """
         if not self._own_header(HEADER_CLOCK):
             return "ok"
@@ -187,26 +187,29 @@ class Event:
 
     @property
     def clock_offset_ms(self) -> int | None:
-        """How far the edge's clock was ahead (negative: behind), where `time_quality` is `off`: subtract it."""
+        """If `time_quality` is `off`, how far the edge's clock was ahead (negative: behind).
+
+        Subtract it from the times.
+        """
         text = self._own_header(HEADER_CLOCK)
         size_ms = _number(text.removeprefix(b"-"))
         return -size_ms if size_ms is not None and text.startswith(b"-") else size_ms
 
     @property
     def event_time(self) -> datetime:
-        """When it happened, in UTC.
+        """When the event happened, in UTC.
 
         Raises:
-            PayloadError: the device's clock names a year that datetime can't (`event_time_ms` has the number).
+            PayloadError: the time is outside the range of datetime; `event_time_ms` still has the number.
         """
         return self._datetime(self.event_time_ms)
 
     @property
     def receive_time(self) -> datetime | None:
-        """When the edge took it in, in UTC.
+        """When the edge received the event, in UTC.
 
         Raises:
-            PayloadError: the header names a year that datetime can't.
+            PayloadError: the time is outside the range of datetime.
         """
         time_ms = self.receive_time_ms
         return None if time_ms is None else self._datetime(time_ms)
@@ -243,7 +246,7 @@ class Event:
             raise PayloadError(f"{self._name()}: the payload is not Sparkplug B: {error}") from error
 
     def _own_header(self, name: str) -> bytes:
-        """The first header of that name: the edge writes its own before those that a device may choose."""
+        """Return the first header with this name. The edge writes its own headers before the device's."""
         headers: Any = self.headers
         return (headers.by_name or headers.index_by_name()).get(name) or b""
 
@@ -359,7 +362,7 @@ class _Draft:
 
 
 def to_event(message: Message[Any, Any], stream: str, partition: int, offset: int) -> Event:
-    """The event that a message carries; its place is already known to the caller."""
+    """Build the event for a Kafka message, whose stream, partition and offset the caller already has."""
     key, value = message.key(), message.value()
     headers = LazyHeaders()
     headers.source = message

@@ -1,4 +1,4 @@
-"""`Gateway`: send commands to devices and edges, and hear what came of them."""
+"""Provides `Gateway`, which sends commands to devices and edges and reports their outcomes."""
 
 from __future__ import annotations
 
@@ -40,22 +40,22 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.status_report import StatusReport
 
 LOOK_BACK_AFTER_S: Final = 1.0
-"""When nothing is heard for so long of a command whose id the caller chose, it may have ended before."""
+"""If a command with a caller-chosen id has no outcome after this long, check whether it had already finished."""
 UNCONFIRMED_MAX: Final = 1_000
-"""Commands on their way to the core; further ones wait for their turn."""
+"""The most commands that may await the core's acknowledgement. Further ones wait."""
 _POLL_S: Final = 0.1
 
 _log = logging.getLogger("tidegate.gateway")
 
 
 class Sent:
-    """A command that the core has. It goes its way whether or not anybody waits for it."""
+    """A command that the core has stored. It is delivered whether or not anyone waits for its outcome."""
 
     def __init__(self, gateway: Gateway, name: str, edges: tuple[str, ...], device: str, *, may_be_old: bool) -> None:
         self.id = name
         self.edges = edges
         self.last: dict[str, Outcome] = {}
-        """By edge, how far it is; nothing while it waits in the core."""
+        """The latest outcome by edge. An edge has no entry while the command is still queued in the core."""
         self._gateway = gateway
         self._device = device
         self._may_be_old = may_be_old
@@ -65,10 +65,10 @@ class Sent:
         self._changed = asyncio.Event()
 
     async def outcomes(self, timeout_s: float | None = None) -> AsyncIterator[Outcome]:
-        """The final outcome of each edge, as they come; for all devices that of each device, and then the sum.
+        """Yield each edge's final outcome as it arrives. For all devices, yield each device's and then the summary.
 
         Raises:
-            TimeoutError: not all came in time. The command stays on its way.
+            TimeoutError: not all arrived in time. The command stays queued.
             TidegateError: the outcomes can't be read.
         """
         deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
@@ -123,7 +123,7 @@ class Sent:
 
 
 class Gateway:
-    """The way down, for `async with`; any number of tasks may share one.
+    """Sends commands to devices and edges. Use it with `async with`; any number of tasks may share one.
 
     ```python
     async with Gateway(core="127.0.0.1:9092") as gateway:
@@ -142,7 +142,7 @@ class Gateway:
     Raises:
         ConfigError: an argument is wrong.
         UnreachableError: the core did not answer in time.
-        UnknownStreamError: no bridge has made the streams.
+        UnknownStreamError: no bridge has created the streams.
         RefusedError: the core's ACLs do not allow it.
     """
 
@@ -207,10 +207,10 @@ class Gateway:
     async def command(
         self, edge: str, device: str | None, payload: object = b"", *, timeout_s: float | None = None, **options: Any
     ) -> Outcome:
-        """`send` to one edge, and wait for the end: look at the outcome's `ok` or `status`.
+        """Send a command to one edge, and return its final outcome. Check the outcome's `ok` or `status`.
 
         Raises:
-            TimeoutError: it has not ended within `timeout_s`, and stays on its way.
+            TimeoutError: the command did not finish within `timeout_s`. It stays queued.
         """
         if edge == ALL or edge != str(edge):
             raise ConfigError("edge: command() takes one", hint="for several use send(), and read its outcomes()")
@@ -230,7 +230,7 @@ class Gateway:
         retain: bool = False,
         id: str | None = None,  # noqa: A002 # as the record calls it
     ) -> Sent:
-        """Return when the core has the command.
+        """Send a command, and return when the core has stored it.
 
         Args:
             edges: An edge's id, several, or `"*"` for all that have ever reported and were not removed.
@@ -245,7 +245,7 @@ class Gateway:
             id: Sent again to an edge under the same id, it is the same command. By default a random one.
 
         Raises:
-            UnreachableError: the core may have it or not; the hint has the id to send it again under.
+            UnreachableError: the command may or may not be stored. The hint has the id with which to resend it.
         """
         self._check_open()
         if edges == ALL:
@@ -348,13 +348,13 @@ class Gateway:
                 )
         raise UnreachableError(
             f"the core at {self._core} has not confirmed the command for {command.edge}: {error.str()}",
-            hint=f"it may have it: send it again with the id {command.id}",
+            hint=f"it may have been stored: send it again with the id {command.id}",
         )
 
     def _serve(self, closing: threading.Event) -> None:
-        """The producer tells what it has delivered only to a thread that asks."""
+        """Poll the producer, which reports deliveries only to a thread that polls it."""
         while not closing.is_set():
-            with suppress(KafkaException):  # a fatal one, which each command is told too
+            with suppress(KafkaException):  # a fatal error, which each command's report also gets
                 self._producer.poll(_POLL_S)
         with suppress(KafkaException):
             self._producer.purge()
@@ -371,7 +371,7 @@ class Gateway:
                     sent._changed.set()
 
     async def _look_back(self) -> None:
-        """One reading serves all who asked before it began."""
+        """Read the stream of outcomes from its start. One pass serves all callers that asked before it began."""
         begun = self._looks_begun
         async with self._looking:
             if self._last_look_done <= begun:
@@ -381,7 +381,7 @@ class Gateway:
                 self._last_look_done = self._looks_begun
 
     def _deal(self, event: Event) -> None:
-        with suppress(UplinkMessageError):  # somebody else's record
+        with suppress(UplinkMessageError):  # a record from another producer
             outcome = Outcome.decode(event.payload)
             for sent in self._waiting_for(outcome.id):
                 sent._take(outcome)
@@ -390,7 +390,7 @@ class Gateway:
         return [sent for reference in self._awaited.get(name, ()) if (sent := reference()) is not None]
 
     def _abandoned(self, loop: asyncio.AbstractEventLoop, name: str, _reference: object) -> None:
-        """The collector may call on any thread, and after the loop's end."""
+        """Forget a garbage-collected command. This may be called on any thread, even after the loop has closed."""
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(lambda: self._waiting_for(name) or self._awaited.pop(name, None))
 

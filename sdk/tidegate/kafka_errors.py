@@ -62,7 +62,7 @@ _REFUSED: Final = NOT_AUTHORIZED | {
     KafkaError.UNSUPPORTED_VERSION,
 }
 _LOGIN_CUT_SHORT: Final = ("Local: Broker transport failure", "Local: Timed out")
-"""Only its words tell a link that broke during a login from a login that was refused."""
+"""Only the error's text distinguishes a link that broke during a login from a rejected login."""
 
 _NO_LONGER_OURS: Final = frozenset(
     {
@@ -97,14 +97,14 @@ class MissingRightError(RefusedError):
 
 
 def is_refusal(error: KafkaError) -> bool:
-    """Whether trying again is no use: someone must change a right or a setting first."""
+    """Whether retrying is useless until someone changes a permission or a setting."""
     if error.code() == KafkaError._AUTHENTICATION and any(words in error.str() for words in _LOGIN_CUT_SHORT):
         return False
     return error.code() in _REFUSED
 
 
 def is_about_token_server(error: KafkaError) -> bool:
-    """Whether it is OAuth's token that could not be had; librdkafka has no code of its own for that."""
+    """Whether an OAuth token could not be fetched. librdkafka has no error code for that."""
     words = error.str()
     return (
         error.code() == KafkaError._AUTHENTICATION and "token" in words and ("acquire" in words or "retrieve" in words)
@@ -112,7 +112,7 @@ def is_about_token_server(error: KafkaError) -> bool:
 
 
 def is_passing(error: KafkaError) -> bool:
-    """Whether librdkafka mends it by itself, given time."""
+    """Whether the error is transient, so that librdkafka recovers by itself."""
     return not error.fatal() and (error.retriable() or error.code() in _UNREACHABLE)
 
 
@@ -122,21 +122,21 @@ def is_unreadable(error: KafkaError) -> bool:
 
 
 def is_rebalance(error: KafkaError) -> bool:
-    """Whether a commit came between two generations of its group: the member has its partitions still."""
+    """Whether a commit failed because a rebalance is in progress. The member still has its partitions."""
     return error.code() == KafkaError.REBALANCE_IN_PROGRESS
 
 
 def may_pass(error: KafkaError) -> bool:
-    """Whether it passes of a stream that is known to be there.
+    """Whether the error is transient, for a stream that is known to exist.
 
-    A node that was not told of it yet does not know a new stream; whether one is gone is asked for on its own.
+    A node may not know a new stream yet. Deleted streams are detected by a separate check.
     """
     return is_passing(error) or error.code() in _UNKNOWN_STREAM
 
 
 @contextmanager
 def unless_it_may_pass() -> Iterator[None]:
-    """Leave the block quietly at an error that may pass: for what is tried again later."""
+    """Suppress a transient error, around work that will be retried later."""
     try:
         yield
     except KafkaException as exception:
@@ -145,7 +145,7 @@ def unless_it_may_pass() -> Iterator[None]:
 
 
 def patiently(ask: Callable[[], T], timeout_s: float, passes: Callable[[KafkaError], bool] = is_passing) -> T:
-    """Ask again after an error that `passes`, until the time is over."""
+    """Call `ask`, and retry after errors for which `passes` is true until the timeout."""
     end_s = time.monotonic() + timeout_s
     while True:
         try:
@@ -157,10 +157,10 @@ def patiently(ask: Callable[[], T], timeout_s: float, passes: Callable[[KafkaErr
 
 
 def offsets_of(answers: Iterable[TopicPartition]) -> dict[StreamPartition, int]:
-    """The offsets in an answer of the client.
+    """Extract the offsets from a response of the client.
 
     Raises:
-        KafkaException: a partition has an error in its place.
+        KafkaException: a partition has an error instead of an offset.
     """
     offsets = {}
     for answer in answers:
@@ -189,10 +189,10 @@ def raise_if_misconfigured(client: Client, failure: KafkaError | None, *, is_las
 
 @contextmanager
 def translated(client: Client) -> Iterator[None]:
-    """Raise the SDK's errors for those of the Kafka client.
+    """Translate the Kafka client's exceptions into the SDK's.
 
     Raises:
-        TidegateError: the one of its subclasses that says what the code means.
+        TidegateError: the subclass that matches the error code.
     """
     try:
         yield

@@ -1,8 +1,9 @@
-"""Reading streams with librdkafka: everything here blocks, and runs on the one thread that `Consumer` gives it.
+"""Reads streams with librdkafka. Every call blocks, and runs on the one thread that `Consumer` provides.
 
-Offsets are resolved here and nowhere else, in a group and without one: what the group committed, else where the caller
-wants to start. librdkafka's own reset is switched off, because it jumps over expired events without a word.
-Why librdkafka: docs/adr/0005.
+Start offsets are resolved only here, with or without a group: the group's committed offset, or else the caller's
+`start`. librdkafka's automatic offset reset is turned off, because it skips expired events silently.
+
+docs/adr/0005 explains the choice of librdkafka.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ from tidegate.unreadable import OWN_RECORD_BYTES_MAX, OWN_STREAMS, BatchInspecto
 _log = logging.getLogger("tidegate.consumer")
 
 _NEVER: Final = 2**63
-"""Beyond the last offset that there can be."""
+"""Greater than any possible offset."""
 
 _PARTITIONS_CHECK_INTERVAL_S: Final = 30.0
-"""Nobody tells us of a stream that was deleted, nor, without a group, of partitions that were added."""
+"""librdkafka reports neither a deleted stream nor, without a group, added partitions, so the reader polls for them."""
 
 _AWAITED_STREAMS_CHECK_INTERVAL_S: Final = 0.5
 
@@ -40,19 +41,19 @@ _GROUP_SETTLES_S: Final = 3.0
 """Moving a partition takes two rebalances. A member with `until_end` waits this long for the second one."""
 
 _FIRST_ANSWER_S: Final = 0.5
-"""Then it is first looked whether the core has refused us."""
+"""How long to wait for the first answer before checking whether the core has refused the client."""
 
 _PARTITIONS_CHECK_TIMEOUT_S: Final = 1.0
-"""The consumer can't be closed meanwhile, so a core that is gone must not hold it up for long."""
+"""This is short because the consumer can't be closed during the check, even if the core is down."""
 
 
 @dataclass(slots=True)
 class Reading:
-    """What one call of `KafkaReader.read` brought."""
+    """The result of one call of `KafkaReader.read`."""
 
     events: list[Event] = field(default_factory=list)
     revoked: list[StreamPartition] = field(default_factory=list)
-    """Partitions that went away during the call: what is still buffered of them must not be delivered."""
+    """The partitions that were revoked during the call. Their buffered events must not be delivered."""
     held: list[StreamPartition] = field(default_factory=list)
     """Assigned partitions that wait for `KafkaReader.begin`."""
     positions: dict[StreamPartition, int] = field(default_factory=dict)
@@ -69,19 +70,20 @@ class KafkaReader:
 
     def __init__(self, options: ReaderOptions, *, wait_for_streams: bool) -> None:
         self.stop = threading.Event()
-        """Set by any thread: the consumer is closing, begin nothing long."""
+        """Set from any thread when the consumer is closing, so that no long call is started."""
         self._options = options
         self._awaited_streams = set(options.streams if wait_for_streams else ())  # those that were never seen
-        self._unwritten: dict[StreamPartition, int] = {}  # where the group begins, until the core has stored it
+        self._unwritten: dict[StreamPartition, int] = {}  # the group's start offsets, until they are committed
         self._missed: TidegateError | None = None  # raised while nobody was waiting for an event
         self._positions: dict[StreamPartition, int] = {}  # of our partitions, the next offset; negative: not known yet
         self._ends: dict[StreamPartition, int] | None = None
-        self._displaced: set[StreamPartition] = set()  # librdkafka has stopped reading them, for want of an offset
+        # Librdkafka has stopped reading these, because it has no valid offset.
+        self._displaced: set[StreamPartition] = set()
         self._revoked: list[StreamPartition] = []  # since the last `Reading`
         self._revoke_commits: Mapping[StreamPartition, int] = {}
         self._failure: KafkaError | None = None
         self._has_connected = False
-        self._core_down = True  # until it answered once; that it never did is an error, not a warning
+        self._core_down = True  # until the first answer; never answering is an error, not a warning
         self._partitions_checked_s = 0.0
         self._held: set[StreamPartition] = set()  # their messages are dropped until `begin`
         self._inspector = BatchInspector(options)
@@ -100,7 +102,7 @@ class KafkaReader:
     # --- opening and closing
 
     def open(self) -> None:
-        """Find the streams, and take part in the group or take all partitions.
+        """Find the streams, and join the group or assign all partitions.
 
         Raises:
             UnreachableError: the core did not answer in time.
@@ -120,12 +122,13 @@ class KafkaReader:
             if self._options.until_end:
                 self._ends = {partition: self._offsets.watermarks(partition)[1] for partition in partitions}
             if self._options.group is not None:
-                if self._options.start == "latest":  # which means now, not when the group has let us in
+                if self._options.start == "latest":  # "latest" means now, not when the group join completes
                     with kafka_errors.unless_it_may_pass():
                         kafka_errors.patiently(lambda: self._offsets.resolve(partitions), self._options.timeout_s)
                 self._subscribe()
                 return
-            # Last, because the core answers a connection's questions in turn, and a Fetch may wait for half a second.
+            # This comes last, because the core answers a connection's requests in order, and a Fetch may wait for half
+            # a second.
             self._take_new(self._offsets.resolve(partitions))
 
     def close(self) -> None:
@@ -133,7 +136,7 @@ class KafkaReader:
         self._client.close()
 
     def _connect(self) -> None:
-        """Return when the core answers. That a login was refused librdkafka tells to a poll only, and tries on."""
+        """Wait until the core answers. librdkafka reports a refused login only to a poll, and keeps retrying."""
         end_s = time.monotonic() + self._options.timeout_s
         wait_s = _FIRST_ANSWER_S
         with kafka_errors.translated(self._identity):
@@ -149,7 +152,7 @@ class KafkaReader:
                         raise KafkaException(self._failure) from error
                     if is_last_try or self.stop.is_set():
                         raise
-                    wait_s *= 2  # a slow link needs its time in one piece
+                    wait_s *= 2  # a slow link needs one long wait, not several short ones
                 else:
                     self._has_connected = True
                     return
@@ -176,7 +179,7 @@ class KafkaReader:
         return found
 
     def _check_allowed(self, stream: str, timeout_s: float) -> None:
-        """Of streams that we may not know of a core says so only when asked for them by name."""
+        """Raise if a stream is hidden by ACLs. The core reveals that only when asked for the stream by name."""
         answer = kafka_errors.patiently(lambda: self._client.list_topics(stream, timeout=timeout_s), timeout_s)
         error = answer.topics[stream].error
         if error is not None and kafka_errors.is_refusal(error):
@@ -255,7 +258,7 @@ class KafkaReader:
             self._check_if_past_end(partition)
 
     def stay_in_group(self) -> None:
-        """Answer the group while the application is busy; whatever comes of it is for the next `read`."""
+        """Poll to stay in the group while the application is busy. Any result is kept for the next `read`."""
         try:
             reading = self.read(1, 0.0, {})
         except TidegateError as error:
@@ -266,7 +269,7 @@ class KafkaReader:
             self._reposition(StreamPartition(event.stream, event.partition), event.offset)
 
     def _to_events(self, messages: Sequence[Message]) -> list[Event]:
-        """The hot path: messages come in runs of one partition, and what is the same for a run is done once."""
+        """Convert messages to events. This is the hot path, so per-partition work is done once for each run of them."""
         events: list[Event] = []
         append, positions = events.append, self._positions
         run: StreamPartition | None = None
@@ -299,7 +302,7 @@ class KafkaReader:
         return events
 
     def _given_back(self, messages: Sequence[Message]) -> set[StreamPartition]:
-        """Partitions taken away and given back for one `Reading`: which of their messages came after is not known."""
+        """Return the partitions revoked and reassigned within one read, whose old and new messages look alike."""
         if not self._revoked:
             return set()
         seen = {StreamPartition(message.topic() or "", message.partition() or 0) for message in messages}
@@ -328,7 +331,7 @@ class KafkaReader:
             self._displaced.add(partition)
 
     def _look_at_partitions(self) -> None:
-        """Whether the streams are still there, which librdkafka keeps to itself; without a group, also what is new."""
+        """Check that the streams still exist, which librdkafka does not report. Without a group, add new partitions."""
         awaited = len(self._awaited_streams)
         interval_s = _AWAITED_STREAMS_CHECK_INTERVAL_S if awaited else _PARTITIONS_CHECK_INTERVAL_S
         if time.monotonic() - self._partitions_checked_s < interval_s:
@@ -344,7 +347,7 @@ class KafkaReader:
                 elif added and self._ends is None:
                     self._take_new(dict.fromkeys(added, OFFSET_BEGINNING))  # nothing in them was seen yet
         except UnreachableError:
-            return  # the connection is librdkafka's to mend; the next look is as good
+            return  # librdkafka reconnects by itself, and the next check tries again
 
     # --- records that can't be read
 
@@ -384,7 +387,7 @@ class KafkaReader:
         self.skipped_events += skipped.last_offset - skipped.first_offset + 1
         _log.warning("skipped %s, which can't be read: %s", skipped, skipped.reason)
 
-    # --- what librdkafka tells us
+    # --- librdkafka's errors
 
     def _on_partition_error(self, message: Message, error: KafkaError) -> None:
         topic = message.topic()
@@ -405,20 +408,20 @@ class KafkaReader:
             _log.warning("left the group: this consumer did not take part for longer than max.poll.interval.ms")
         elif kafka_errors.is_passing(error):
             _log.debug("passing error of %s[%d]: %s", *partition, error)
-            if topic is None:  # of the group: librdkafka asks for its offsets once, and not again if it is refused
+            if topic is None:  # a group error: librdkafka does not retry a failed request for the group's offsets
                 self._displaced.update(ours for ours, offset in self._positions.items() if offset == OFFSET_STORED)
         else:
             raise KafkaException(error)
 
     def _resume_displaced(self) -> None:
-        """Go on with partitions that have no place to read from, unless the core is gone; then at the next call."""
+        """Resume the partitions that have no valid offset. If the core is down, try again at the next call."""
         with kafka_errors.unless_it_may_pass():
             for partition in self._displaced - self._held:
                 self._resume(partition)
                 self._displaced.discard(partition)
 
     def _resume(self, partition: StreamPartition) -> None:
-        """The group has no offset, or it is outside the log: retention overtook us, or the log lost its end."""
+        """Resume a partition without a committed offset, or with one outside the log (expired or truncated)."""
         position = self._positions[partition]
         if position < 0:
             self._reposition(partition, self._places([partition])[partition] if position == OFFSET_STORED else position)
@@ -444,14 +447,17 @@ class KafkaReader:
     def _on_error(self, error: KafkaError) -> None:
         if error.code() == KafkaError._ALL_BROKERS_DOWN and not self._core_down:
             self._core_down = True
-            _log.warning("the core at %s does not answer; trying on", self._options.core)
+            _log.warning("the core at %s does not answer; retrying", self._options.core)
         elif self._has_connected and kafka_errors.is_about_token_server(error):
-            _log.warning("the login's token can't be renewed; trying on: %s", error.str())
+            _log.warning("the login's token can't be renewed; retrying: %s", error.str())
         elif error.fatal() or (kafka_errors.is_refusal(error) and not self._is_about_no_group(error)):
             self._failure = error
 
     def _is_about_no_group(self, error: KafkaError) -> bool:
-        """librdkafka looks for a coordinator also where there is no group; we need no right to that."""
+        """Whether this is a group error without a group.
+
+        librdkafka looks for a coordinator anyway, and may be refused.
+        """
         return self._options.group is None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
 
     # --- the group
@@ -463,9 +469,10 @@ class KafkaReader:
 
     def _on_assign(self, _client: KafkaConsumer, assigned: list[TopicPartition]) -> None:
         partitions = [StreamPartition(item.topic, item.partition) for item in assigned]
-        # Then librdkafka asks; where it is refused, or the group has no offset, it says so, and `_resume` does it.
+        # With OFFSET_STORED, librdkafka fetches the offsets itself. If that fails or the group has none, it reports an
+        # error, and `_resume` takes over.
         places = dict.fromkeys(partitions, OFFSET_STORED)
-        if partitions and not self.stop.is_set():  # a client that is closing answers no question
+        if partitions and not self.stop.is_set():  # a closing client answers no requests
             with kafka_errors.unless_it_may_pass():
                 places = self._places(partitions)
         self._take_new(places)
@@ -474,7 +481,7 @@ class KafkaReader:
             self._check_if_past_end(partition)
 
     def _places(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
-        """Where the group goes on. In a stream that it has read, a partition without an offset was added since."""
+        """Return where the group resumes. In a stream that it has read, a partition without an offset is a new one."""
         known = sorted({*self._offsets.first_partitions, *partitions})
         places = self._committed(known)
         new_streams = {partition.stream for partition in partitions} - {partition.stream for partition in places}
@@ -483,7 +490,8 @@ class KafkaReader:
                 [partition for partition in known if partition.stream in new_streams]
             )
             _log.warning(
-                "the group %r has no place in %s (it is new, or was forgotten): it passes over all before start=%s",
+                "the group %r has no committed offsets in %s (it is new, or has expired): skipping everything before"
+                " start=%s",
                 self._options.group,
                 ", ".join(sorted(new_streams)),
                 self._options.start,
@@ -498,14 +506,17 @@ class KafkaReader:
         return {partition: offset for partition, offset in kafka_errors.offsets_of(answered).items() if offset >= 0}
 
     def _write_down_beginnings(self) -> None:
-        """Of all partitions of a stream in one commit, other members' too: one that has none then is a new one."""
+        """Commit the start offsets of all of a stream's partitions at once, including other members' partitions.
+
+        A partition that has no offset later on must then be a new one.
+        """
         if not self._unwritten:
             return
         try:
             committed = self._committed(list(self._unwritten))  # another member may have been quicker
             self._store({place: offset for place, offset in self._unwritten.items() if place not in committed})
         except KafkaException as error:
-            _log.debug("where the group begins is not written down yet: %s", error)
+            _log.debug("the group's start offsets are not committed yet: %s", error)
         else:
             self._unwritten = {}
 
@@ -518,7 +529,7 @@ class KafkaReader:
         self._give_up(partitions)
 
     def _on_lost(self, _client: KafkaConsumer, lost: list[TopicPartition]) -> None:
-        """Someone else may have had them for a while already: nothing may be committed."""
+        """Give up lost partitions without committing, because another member may already be reading them."""
         self._give_up([StreamPartition(item.topic, item.partition) for item in lost])
 
     def _take_new(self, positions: dict[StreamPartition, int]) -> None:
@@ -531,7 +542,7 @@ class KafkaReader:
         self._client.incremental_assign(_topic_partitions(positions))
 
     def _reposition(self, partition: StreamPartition, offset: int) -> None:
-        """Read on from `offset`; unlike a seek this works whatever librdkafka is doing with the partition."""
+        """Continue at `offset`. Unlike a seek, this works in any state of librdkafka's fetcher."""
         self._client.incremental_unassign([TopicPartition(*partition)])
         self._take({partition: offset})
 
@@ -559,7 +570,7 @@ class KafkaReader:
         return ours
 
     def _still_ours(self, positions: Mapping[StreamPartition, int]) -> dict[StreamPartition, int]:
-        """Without partitions that another member has, or has had meanwhile."""
+        """Leave out the partitions that another member owns, or has owned in the meantime."""
         return {p: offset for p, offset in positions.items() if p in self._positions and p not in self._revoked}
 
     def _store(self, positions: Mapping[StreamPartition, int]) -> None:
@@ -582,7 +593,10 @@ class KafkaReader:
             }
 
     def _end(self, partition: StreamPartition) -> int:
-        """The end offset as of the last Fetch, which is now: a Fetch is always waiting for what is new."""
+        """Return the end offset from the last Fetch.
+
+        It is current, because a Fetch is always waiting for new records.
+        """
         _, end = self._fetched_range(partition)
         return end if end >= 0 else self._offsets.watermarks(partition)[1]  # nothing fetched yet
 

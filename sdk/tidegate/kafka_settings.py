@@ -1,4 +1,4 @@
-"""What a consumer may be asked for, and the librdkafka configuration that follows from it."""
+"""Validates a consumer's options, and derives the librdkafka configuration from them."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ Position = int | Literal["earliest", "latest"]
 """Where to continue one partition: the offset of the next event to read, or one end of the partition."""
 
 _HEARTBEAT_INTERVAL_MS: Final = 1000
-"""A member hears of a rebalance with its next heartbeat; librdkafka's default makes everyone wait three seconds."""
+"""A member learns of a rebalance from its next heartbeat. librdkafka's default would delay that by three seconds."""
 
 _FETCH_PAUSE_MS: Final = 5
-"""How long a full buffer keeps librdkafka from fetching again; its default, a second, is most of the time."""
+"""The pause in fetching when the buffer is full. With the default of a second, the client would mostly be paused."""
 
 _METADATA_MAX_AGE_MS: Final = 60_000
-"""In a group, how soon its members hear of added partitions (librdkafka's default is five minutes)."""
+"""How soon a group's members notice added partitions. librdkafka's default is five minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerLimits:
-    """What a consumer holds in memory: librdkafka's buffer, one answer from each core node, and one batch of events.
+    """Limits on a consumer's memory: librdkafka's buffer, one response from each core node, and one batch of events.
 
-    Each event takes some 400 bytes beside its own in the buffer. More read ahead was measured, and is not faster.
+    Each buffered event takes about 400 bytes in addition to its size. In measurements, more read-ahead was not faster.
     """
 
     batch_events_max: int = 1000
-    """Events handed over at once: enough that the hop between threads costs nothing per event."""
+    """How many events are passed between threads at once: enough to make the cost per event negligible."""
     buffered_events_max: int = 10_000
-    """Events of a partition from which no more of it is fetched: some 20 ms of one core's work."""
+    """Fetching a partition pauses when this many of its events are buffered, about 20 ms of work for one CPU core."""
     buffered_bytes_max: int = 16 * 1024 * 1024
-    """Bytes of events, over all partitions, from which nothing more is fetched."""
+    """Fetching pauses when this many bytes of events are buffered, over all partitions."""
     fetch_bytes_max: int = 4 * 1024 * 1024
-    """One answer to a Fetch, as compressed as it was written; a larger single batch is taken all the same."""
+    """The size of one Fetch response, as stored (compressed). A single larger batch is still accepted."""
     partition_fetch_bytes_max: int = 256 * 1024
-    """One partition's share of an answer; over a link of 50 ms that still is 5 MB a second, compressed."""
+    """One partition's share of a response. With a 50 ms round trip, that allows 5 MB per second, compressed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +90,7 @@ def _is_classic(options: ReaderOptions) -> bool:
 
 
 def required(options: ReaderOptions) -> dict[str, Any]:
-    """What the consumer's promises rest on, and its limits; `client_options` may not change it."""
+    """Return the settings that the consumer's guarantees and limits depend on. `client_options` can't override them."""
     limits = options.limits
     assignor = {"partition.assignment.strategy": "cooperative-sticky"} if _is_classic(options) else {}
     return {
@@ -119,7 +119,7 @@ def login_of(options: ReaderOptions) -> Login:
 
 
 def login_settings(login: Login) -> dict[str, Any]:
-    """A login in librdkafka's words, secrets included; nothing for plain text without a name.
+    """Translate a login into librdkafka's settings, including secrets. Plain text without a login needs none.
 
     Raises:
         ConfigError: a file can't be used, or there is no password.
@@ -151,7 +151,7 @@ def login_settings(login: Login) -> dict[str, Any]:
 
 
 def check(options: ReaderOptions, *, auto_commit: bool) -> None:
-    """Refuse arguments that do not fit together, before anything is connected."""
+    """Raise `ConfigError` for invalid or contradictory arguments, before anything connects."""
     streams, start = options.streams, options.start
     if not streams or not all(streams) or len(set(streams)) < len(streams):
         raise ConfigError(f"streams: {', '.join(map(repr, streams)) or 'none'}: name one or more, each once")
@@ -165,7 +165,7 @@ def check(options: ReaderOptions, *, auto_commit: bool) -> None:
         raise ConfigError("group: must not be empty")
     if isinstance(start, datetime):
         if start.tzinfo is None:
-            raise ConfigError(f"start: {start} has no time zone; give an aware datetime, datetime.now(UTC) say")
+            raise ConfigError(f"start: {start} has no time zone; give an aware datetime, such as datetime.now(UTC)")
     elif isinstance(start, Mapping):
         if len(streams) > 1:
             raise ConfigError("start: offsets by partition are for one stream")

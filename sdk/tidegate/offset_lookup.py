@@ -17,7 +17,10 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_settings import LibrdkafkaLog, ReaderOptions, configuration
 
 _ONE_LEADER_S: Final = 2.0
-"""How long one leader is asked for offsets: librdkafka stays with the one it knew when it began, dead or not."""
+"""How long to wait for one leader's offsets.
+
+librdkafka keeps asking the leader that it started with, even if it died.
+"""
 
 
 class OffsetLookup:
@@ -35,11 +38,11 @@ class OffsetLookup:
         self._starts: dict[StreamPartition, int] = {}
 
     def resolve(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
-        """Where `start` is in each; looked for once."""
+        """Return the offset that `start` stands for in each partition. Each is looked up only once."""
         start, starts = self._options.start, self._starts
         if start == "earliest":
             return dict.fromkeys(partitions, OFFSET_BEGINNING)  # librdkafka asks, and finds the leader by itself
-        ask = self.watermarks if self._options.group is None else self._ask_once  # a group's asks again anyway
+        ask = self.watermarks if self._options.group is None else self._ask_once  # a group's reader retries by itself
         wanted = [p for p in partitions if p not in starts and p in self.first_partitions]
         if isinstance(start, Mapping):
             starts |= {p: start[p.partition] for p in wanted if p.partition in start}
@@ -55,7 +58,7 @@ class OffsetLookup:
         return {p: starts[p] if p in starts else ask(p)[0] for p in partitions}
 
     def watermarks(self, partition: StreamPartition) -> tuple[int, int]:
-        """First offset and end offset, asked of the core now; not for librdkafka's callbacks."""
+        """Fetch a partition's first and end offsets from the core. Do not call this from librdkafka's callbacks."""
         end_s = time.monotonic() + self._options.timeout_s
         # Before anything is read, the stream may be so new that its leader, or librdkafka, does not know it yet.
         may_pass = kafka_errors.is_passing if self._is_reading() else kafka_errors.may_pass
@@ -65,7 +68,8 @@ class OffsetLookup:
             except KafkaException as error:
                 if time.monotonic() > end_s or not may_pass(error.args[0]):
                     raise
-            # Who leads now; within a callback list_topics takes the callback's state away, and the process ends.
+            # Refresh the leader. Inside a callback, list_topics would destroy the callback's state and crash the
+            # process.
             with kafka_errors.unless_it_may_pass():
                 self._client.list_topics(partition.stream, timeout=_ONE_LEADER_S)
 

@@ -1,7 +1,7 @@
-"""How far the application is in each partition it owns: what may be committed, and what must not.
+"""Tracks the application's position in each partition that it owns, and so what may be committed. It does no I/O.
 
-Pure bookkeeping without I/O. The rule it keeps: a commit never passes an event that was not delivered to the
-application, and nothing is committed for a partition that went to someone else.
+A commit never passes an event that was not delivered to the application, and nothing is committed for a partition that
+has been reassigned.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ class Progress:
         return {StreamPartition(*partition): position for partition, position in self._delivered.items()}
 
     def deliver(self, events: Sequence[Event]) -> None:
-        """The application got these events."""
+        """Record that the application has received these events."""
         delivered = self._delivered
         for event in events:
             delivered[event.stream, event.partition] = event.offset + 1
 
     def release(self, partitions: Iterable[StreamPartition]) -> None:
-        """These partitions are no longer ours."""
+        """Forget partitions that this consumer no longer owns."""
         for partition in partitions:
             self._delivered.pop(partition, None)
             self._committed.pop(partition, None)
@@ -60,7 +60,7 @@ class Progress:
         return {partition: event.offset + 1} if event.offset >= self._committed.get(partition, -1) else {}
 
     def commit_done(self, positions: Mapping[StreamPartition, int]) -> None:
-        """The core has stored these positions."""
+        """Record that the core has stored these positions."""
         for partition, position in positions.items():
             if partition in self._delivered:
                 self._committed[partition] = max(position, self._committed.get(partition, -1))
@@ -70,5 +70,5 @@ def lost_partition(partition: StreamPartition) -> CommitRefusedError:
     """The error for a commit of a partition that the group has taken away."""
     return CommitRefusedError(
         f"{partition.stream}[{partition.partition}] belongs to another member of the group by now",
-        hint="handle events idempotently: the new owner gets those again that were not committed",
+        hint="handle events idempotently: the new owner receives the uncommitted ones again",
     )

@@ -1,4 +1,4 @@
-"""`Table`: the last event of each key of a stream, as a mapping that keeps itself up to date."""
+"""Provides `Table`, a mapping of the latest event for each key in a stream, which keeps itself up to date."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ class Table(Mapping[Any, Event]):
             await machines.changed()
     ```
 
-    A tombstone takes its key out. Of two events with one key in different partitions (a device that was moved to
-    another edge) the one that was received later counts. Once following has failed every look at the table raises why:
-    it does not pass old values off as the last ones.
+    A tombstone removes its key. Of two events with one key in different partitions (a device that was moved to
+    another edge) the one that was received later wins. If reading the stream fails, every access raises that error,
+    so that stale values are never returned as current.
 
     Args:
         stream: The stream's name; it need not be compacted.
-        key: What an event is filed under. The default is the device's name, which merges devices of the same name at
+        key: Returns an event's key. The default is the device's name, which merges devices of the same name at
             different sites, with a warning. `lambda event: event.device_id` keeps them apart.
         keys_max: How many keys are held in memory at most.
-        **options: `core` and what else `Consumer` takes, but no group and no place to start or end.
+        **options: `core` and the other arguments of `Consumer`, except for a group, a start or an end.
 
     Raises:
         ConfigError: the arguments do not fit together, or the stream has more than `keys_max` keys.
@@ -118,7 +118,7 @@ class Table(Mapping[Any, Event]):
         return self._current()[key]
 
     def __iter__(self) -> Iterator[Any]:
-        """Over the keys of this moment that are still there when their turn comes: the loop's body may await."""
+        """Iterate over a snapshot of the keys, skipping any deleted meanwhile, so that the loop's body may await."""
         return (key for key in list(self._current()) if key in self._last)
 
     def __len__(self) -> int:

@@ -1,8 +1,8 @@
-"""Where "since then" begins in a partition whose devices can't all be trusted with the time.
+"""Finds the first offset since a given time, even if some devices have wrong clocks.
 
-A Kafka cluster answers with the first record whose timestamp is not before the time asked for. One event stamped 2099
-is that record for every question, however long ago it came. So its answer is only where the search begins: events are
-read from there until one is found whose time can be believed.
+Kafka returns the first record whose timestamp is not before the requested time. A single event stamped 2099 would be
+the answer to every request, however long ago it arrived. So Kafka's answer is only where the search starts: events are
+read from there until one has a plausible time.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ from tidegate import kafka_errors
 from tidegate.event import Event, StreamPartition, to_event
 
 CLOCKS_DIFFER_MS_MAX: Final = 300_000
-"""A time that lies further ahead of this machine's clock has not come yet."""
+"""A time further ahead of this machine's clock than this counts as being in the future."""
 
 SEARCH_SETTINGS: Final = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 10}
-"""What the client that searches needs, over the consumer's own settings."""
+"""The settings that the searching client needs in addition to the consumer's."""
 
 _POLL_TIMEOUT_S: Final = 0.1
 
 
 def is_since(event: Event, since_ms: int, now_ms: int) -> bool:
-    """Whether an event is not older than `since_ms`; where its own time has not come yet, by when the edge got it."""
+    """Whether an event is not older than `since_ms`. If its own time is in the future, its receive time is used."""
     latest_ms = now_ms + CLOCKS_DIFFER_MS_MAX
-    if event.event_time_ms <= latest_ms or since_ms > latest_ms:  # who asks for the future believes in it
+    # A search for a future time takes future times at face value.
+    if event.event_time_ms <= latest_ms or since_ms > latest_ms:
         return event.event_time_ms >= since_ms
     received_ms = event.receive_time_ms
     return received_ms is not None and since_ms <= received_ms <= latest_ms
@@ -44,12 +45,12 @@ def offsets_since(
     timeout_s: float,
     stop: threading.Event,
 ) -> dict[StreamPartition, int]:
-    """For each partition the offset of its first event since then, or its end; `client` reads nothing else.
+    """Return each partition's first offset since `since_ms`, or else its end. `client` must read nothing else.
 
     Raises:
         KafkaException: the core refused, or was silent for `timeout_s`; or `stop` was set.
     """
-    ends = _list_offsets(client, partitions, -1, timeout_s)  # first: what comes meanwhile lies behind them
+    ends = _list_offsets(client, partitions, -1, timeout_s)  # first, so that new events come after these offsets
     named = _list_offsets(client, partitions, max(since_ms, 0), timeout_s)
     searching = {partition for partition in partitions if 0 <= named[partition] < ends[partition]}
     client.incremental_assign([TopicPartition(*partition, named[partition]) for partition in searching])

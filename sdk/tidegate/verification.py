@@ -101,7 +101,7 @@ class SequenceSet:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LostEvent:
-    """Acknowledged to its device, and not read."""
+    """An event that was acknowledged to its device, but not read."""
 
     device: str
     sequence: int
@@ -109,7 +109,7 @@ class LostEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DuplicatedEvent:
-    """Read again, here."""
+    """An event that was read again at this position."""
 
     device: str
     sequence: int
@@ -120,7 +120,7 @@ class DuplicatedEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MisplacedEvent:
-    """Read for the first time here, in a partition where a higher sequence of its device was read before it."""
+    """An event that was first read after a higher sequence number of its device in the same partition."""
 
     device: str
     sequence: int
@@ -158,7 +158,7 @@ class Verdict:
     duplicated_examples: tuple[DuplicatedEvent, ...] = ()
     out_of_order_examples: tuple[MisplacedEvent, ...] = ()
     damage: tuple[Damage, ...] = ()
-    """What the core says its disks did to the streams that were read."""
+    """The disk damage that the core reports for the streams that were read."""
 
     @property
     def holds(self) -> bool:

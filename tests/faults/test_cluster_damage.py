@@ -28,7 +28,7 @@ async def test_a_damaged_majority_is_named_in_the_monitor_and_comes_back_as_the_
         for node in damaged:
             flip(cluster.plans[node].data_dir / "readings-0", b"second")
         cluster.start()
-        named = {f"readings[0] on node {node} is damaged and not mended" for node in damaged}
+        named = {f"readings[0] on node {node} is damaged and not repaired" for node in damaged}
         async with watching(cluster.bootstrap) as feed:
             await see(feed, lambda picture: named <= {alert.text.partition(":")[0] for alert in picture.alerts})
         cluster.stop(*damaged)

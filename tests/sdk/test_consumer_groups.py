@@ -331,7 +331,7 @@ async def test_members_that_begin_together_at_latest_get_all_that_comes_and_noth
             lambda: bool(one.events and two.events) and set(numbers(one.events + two.events)) >= set(range(21, 41))
         )
     assert min(numbers(one.events + two.events)) == 21
-    assert f"has no place in {stream}" in caplog.text
+    assert f"has no committed offsets in {stream}" in caplog.text
 
 
 IMPATIENT = {"max.poll.interval.ms": 4000, "session.timeout.ms": 4000, "heartbeat.interval.ms": 200}

@@ -371,7 +371,7 @@ async def test_a_group_that_is_read_is_not_reset() -> None:
 
 async def test_what_the_cluster_refuses_is_shown_with_its_reason() -> None:
     app = monitor(pictures.healthy_picture(), write=True)
-    feed_of(app).refusal = "node 2 is not in step"
+    feed_of(app).refusal = "node 2 is not in sync"
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("3", "enter", "m")
         await shown_within_a_moment(pilot, app, "New leader of")
@@ -379,7 +379,7 @@ async def test_what_the_cluster_refuses_is_shown_with_its_reason() -> None:
         await shown_within_a_moment(pilot, app, "Type events-0")
         await type_text(pilot, "events-0")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "node 2 is not in step")
+        await shown_within_a_moment(pilot, app, "node 2 is not in sync")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The name under which installed scripts and other programs know the command."""
+"""Re-exports the `tidegate` command under the name that installed scripts and other programs import."""
 
 from tidegate_cli.commands import main, make_app
 

@@ -1,4 +1,4 @@
-"""`python -m tidegate.cli.reference DIRECTORY` writes the reference pages."""
+"""Writes the reference pages, for `python -m tidegate.cli.reference DIRECTORY`."""
 
 import sys
 from pathlib import Path

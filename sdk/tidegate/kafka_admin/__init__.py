@@ -1,14 +1,14 @@
-"""What an operator asks of a Kafka cluster, and the few things that one changes: for the monitor and `doctor`.
+"""Provides an admin client for Kafka clusters, which the monitor, `doctor` and the other commands use.
 
-It keeps to the public protocol, so that the cluster may be this project's core or any Apache Kafka from 2.4 on. An API
-that a cluster does not have is an `ApiMissing` of its own, so that whoever asks can do without.
+It uses only the public protocol, so the cluster may be Tidegate's core or Apache Kafka 2.4 or later. An API
+that a cluster does not support raises `ApiMissing`, so that the caller can do without it.
 
     values.py        what is read, as plain values
     requests.py      the requests, and their responses as values (sans-IO)
     client.py        `KafkaAdmin`: asks the right node, or all of them
     changes.py       a group's offsets, a partition's leader
     access.py        users and ACLs
-    voters.py        who votes on the metadata
+    voters.py        the voters of the metadata quorum
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A cluster's users (KIP-554) and ACLs (KIP-140).
+"""Manages a cluster's users (KIP-554) and ACLs (KIP-140).
 
-Each function raises `CoreUnreachable` without an answer, `RequestRefused` for a no, and `ApiMissing` where the cluster
-keeps these things elsewhere, as hosted ones do.
+Each function raises `CoreUnreachable` if there is no answer, `RequestRefused` if the cluster refuses, and `ApiMissing`
+if the cluster manages users or ACLs elsewhere, as hosted clusters do.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ async def set_password(admin: KafkaAdmin, name: str, password: str) -> None:
 
 
 async def _check_all_nodes_know_users(admin: KafkaAdmin) -> None:
-    """An older node would leave them out of its snapshot of the metadata."""
+    """Refuse if a node does not support users, because it would drop them from its metadata snapshot."""
 
     async def ask(node: int) -> None:
         with contextlib.suppress(CoreUnreachable):
@@ -77,7 +77,7 @@ async def remove_user(admin: KafkaAdmin, name: str) -> None:
 
 
 async def add_acls(admin: KafkaAdmin, acls: Iterable[Acl]) -> None:
-    """Put ACLs in force; those that are there stay."""
+    """Create ACLs. Existing ones are kept."""
     creations = tuple(
         AclCreation(
             resource_type=i8(acl.resource),
@@ -94,14 +94,14 @@ async def add_acls(admin: KafkaAdmin, acls: Iterable[Acl]) -> None:
 
 
 async def list_acls(admin: KafkaAdmin, wanted: AclFilter) -> list[Acl]:
-    """Those about topics, groups and the cluster that a filter takes."""
+    """Return the ACLs on topics, groups and the cluster that match a filter."""
     answer = await admin.call_any(DescribeAclsRequest(**_filter_fields(wanted)))
     check(answer.error_code, "the ACLs", answer.error_message)
     return _read_acls((resource, entry) for resource in answer.resources for entry in resource.acls)
 
 
 async def remove_acls(admin: KafkaAdmin, filters: Iterable[AclFilter]) -> list[Acl]:
-    """Take back what the filters take, and return it."""
+    """Delete the ACLs that match the filters, and return them."""
     request = DeleteAclsRequest(filters=tuple(DeleteAclsFilter(**_filter_fields(wanted)) for wanted in filters))
     results = (await admin.call_any(request)).filter_results
     matches = [match for result in results for match in result.matching_acls]

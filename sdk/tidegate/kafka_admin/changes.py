@@ -1,4 +1,4 @@
-"""The changes that an operator makes: where a group reads on, and who leads a partition."""
+"""Resets a consumer group's offsets, and moves the leadership of a partition."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.kafka.messages import ErrorCode
 
 MOVE_TIMEOUT_S: Final = 10.0
-"""From the request until the new leader is known; replicas that are in step take over in well under a second."""
+"""How long to wait for the new leader. An in-sync replica takes over in well under a second."""
 
 _POLL_S: Final = 0.1
 _NOT_EMPTY: Final = frozenset(
@@ -29,7 +29,7 @@ _NOT_EMPTY: Final = frozenset(
 
 
 async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms: int) -> Mapping[Place, int]:
-    """Let a group without members read a stream on from a time (ms), or from `EARLIEST` or `LATEST`.
+    """Reset the offsets of a group without members to a time (ms), `EARLIEST` or `LATEST`.
 
     Returns:
         The offsets that the group has now.
@@ -53,7 +53,7 @@ async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms
                 f"{place.topic}[{place.partition}] {reason}, so nothing was changed", hint="try again when it has one"
             )
         offsets[place] = answer.offset
-    late = [place for place, offset in offsets.items() if offset < 0]  # nothing is as young as the time asked for
+    late = [place for place, offset in offsets.items() if offset < 0]  # no record is that recent
     if late:
         ends = await admin.list_offsets(late, LATEST)
         offsets |= {place: ends[place].offset for place in late if place in ends}
@@ -62,7 +62,7 @@ async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms
 
 
 async def _check_empty(admin: KafkaAdmin, group: str) -> None:
-    """The coordinator would refuse a commit of a group with members, and does not say how many there are."""
+    """Refuse if the group has members. The coordinator would refuse too, but without saying how many there are."""
 
     async def describe() -> int:
         node = await admin.find_coordinator(group)
@@ -87,7 +87,7 @@ async def _commit(admin: KafkaAdmin, group: str, offsets: Mapping[Place, int]) -
 
 
 async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:
-    """Have a replica that is in step lead a partition: it becomes the preferred one, and is elected.
+    """Make an in-sync replica the leader of a partition, by making it the preferred replica and holding an election.
 
     Returns:
         Who led before.
@@ -117,7 +117,9 @@ async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:
                 await asyncio.sleep(_POLL_S)
     except TimeoutError as error:
         name = f"{place.topic}[{place.partition}]"
-        raise CoreUnreachable(f"node {node} was elected to lead {name}, and is not seen to in time") from error
+        raise CoreUnreachable(
+            f"node {node} was elected to lead {name}, but did not become its leader in time"
+        ) from error
     return before
 
 
@@ -133,12 +135,12 @@ def _check_candidate(cluster: ClusterInfo, place: Place, partition: PartitionInf
         )
     if node not in partition.in_step or node not in cluster.nodes:
         raise RefusedError(
-            f"node {node} is not in step with {name}, and would lack events", hint="wait until it has caught up"
+            f"node {node} is not in sync with {name}, and would lack events", hint="wait until it has caught up"
         )
 
 
 async def _prefer(admin: KafkaAdmin, place: Place, replicas: tuple[int, ...]) -> None:
-    """The same replicas in another order: the first is the preferred leader."""
+    """Reorder a partition's replicas. The first is the preferred leader."""
 
     async def reassign() -> None:
         request = requests.reassign_request(place, replicas, admin.request_timeout_ms)
@@ -158,7 +160,7 @@ async def _prefer(admin: KafkaAdmin, place: Place, replicas: tuple[int, ...]) ->
                 await asyncio.sleep(_POLL_S)
     except TimeoutError as error:
         name = f"{place.topic}[{place.partition}]"
-        raise CoreUnreachable(f"the replicas of {name} were not put in order in time") from error
+        raise CoreUnreachable(f"the replicas of {name} were not reordered in time") from error
 
 
 def _partitions(cluster: ClusterInfo, stream: str) -> tuple[PartitionInfo, ...]:

@@ -1,4 +1,4 @@
-"""`KafkaAdmin`: asks the right node, or all of them at once."""
+"""Provides `KafkaAdmin`, which sends each admin request to the right node, or to all nodes in parallel."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ from tidegate_wire.kafka.messages import ErrorCode
 CLIENT_ID: Final = "tidegate-admin"
 
 CONNECT_TIMEOUT_MS: Final = 3_000
-"""TCP repeats a lost SYN after one second; an operator waits no longer than for the third."""
+"""TCP resends a lost SYN after one second. An operator should not have to wait for more than the third attempt."""
 
 RETRY_INTERVAL_S: Final = 0.5
-"""After a failure, whoever asks is told of it at once for this long, instead of each running into it anew."""
+"""After a failed connection attempt, callers get the same error immediately for this long."""
 
 REQUEST_TIMEOUT_MS: Final = 3_000
-"""An operator's questions are answered from memory; a node that takes longer is as good as gone."""
+"""Admin requests are answered from memory, so a node that takes longer is effectively down."""
 
 PARTITIONS_ASKED_MAX: Final = 1_000
-"""In one ListOffsets: a few milliseconds of a node's and of our event loop."""
+"""The most partitions in one ListOffsets, which then takes a few milliseconds on both sides."""
 
 GROUPS_ASKED_MAX: Final = 100
-"""In one DescribeGroups; their members come along, and may be many."""
+"""The most groups in one DescribeGroups. The response lists their members, which may be many."""
 
 _LOG_DIRS: Final = 35
 _LIST_GROUPS: Final = 16
@@ -54,7 +54,7 @@ _MOVED: Final = frozenset(
         ErrorCode.not_controller,
     }
 )
-"""Another node has it by now, or soon: looking it up again may help."""
+"""Errors that mean that the coordinator or controller has moved, so that a new lookup may help."""
 
 TRIES: Final = 3
 _TRY_AGAIN_S: Final = 0.2
@@ -63,12 +63,12 @@ T = TypeVar("T")
 
 
 class KafkaAdmin:
-    """An operator's client; to be used with `async with`, by one event loop.
+    """An admin client. Use it with `async with`, on one event loop.
 
     Args:
         core: Addresses of some nodes, `HOST:PORT[,HOST:PORT...]`; the others are found through them.
         request_timeout_ms: How long a node may take to answer.
-        login: How to get in; every method may raise `LoginRefused`. None: plain text, or as `tls` says.
+        login: How to authenticate; every method may raise `LoginRefused`. None: plain text, or as `tls` says.
         tls: Short for `login=Login(identity=tls)`.
 
     Raises:
@@ -124,7 +124,7 @@ class KafkaAdmin:
         return cluster
 
     async def known_cluster(self) -> ClusterInfo:
-        """The newest answer to `describe_cluster`, asked for where there is none.
+        """Return the latest result of `describe_cluster`, calling it if there is none yet.
 
         Raises:
             CoreUnreachable: no node answers.
@@ -132,7 +132,7 @@ class KafkaAdmin:
         return self.cluster or await self.describe_cluster()
 
     async def allowed(self, topics: Iterable[str]) -> Allowed:
-        """What ACLs let us do to the cluster, and to these topics.
+        """Return the operations that ACLs allow this client on the cluster and on these topics.
 
         Raises:
             CoreUnreachable: no node answers.
@@ -153,17 +153,17 @@ class KafkaAdmin:
         return (loop.time() - began) * 1000
 
     async def describe_quorum(self) -> QuorumInfo:
-        """Who leads the metadata.
+        """Return the leader of the metadata quorum.
 
         Raises:
             CoreUnreachable: no node answers.
-            ApiMissing: the cluster has no such quorum, or does not tell.
-            RequestRefused: nobody leads just now.
+            ApiMissing: the cluster has no such quorum, or does not describe it.
+            RequestRefused: the quorum has no leader at the moment.
         """
         return requests.read_quorum(await self.call_any(requests.quorum_request()))
 
     async def describe_disk(self, node: int) -> DiskUsage:
-        """Sizes of the node's replicas, and room on its disk.
+        """Return the sizes of a node's replicas, and the free space on its disk.
 
         Raises:
             CoreUnreachable: the node does not answer.
@@ -214,7 +214,7 @@ class KafkaAdmin:
         return found
 
     async def fetch_batches(self, place: Place, offset: int, bytes_max: int) -> bytes | memoryview:
-        """Record batches from the one with `offset` on; the first comes however large it is.
+        """Fetch record batches, starting with the one that holds `offset`. The first is returned whatever its size.
 
         Raises:
             CoreUnreachable: the leader does not answer, or there is none.
@@ -243,7 +243,9 @@ class KafkaAdmin:
         return requests.read_groups(await self.call_node(node, requests.groups_request(version)), node)
 
     async def describe_groups(self, coordinators: Mapping[str, int]) -> dict[str, GroupInfo]:
-        """States and members of groups, given the coordinator of each; those that nobody tells of are left out.
+        """Return the state and members of groups, given each one's coordinator.
+
+        Groups without an answer are left out.
 
         Raises:
             CoreUnreachable: no coordinator answers.
@@ -275,7 +277,9 @@ class KafkaAdmin:
         return requests.read_coordinator(await self.call_any(requests.coordinator_request(group)), group)
 
     async def committed_offsets(self, coordinators: Mapping[str, int]) -> dict[str, dict[Place, int]]:
-        """What groups have committed, given the coordinator of each; those that nobody tells of are left out.
+        """Return the committed offsets of groups, given each one's coordinator.
+
+        Groups without an answer are left out.
 
         Raises:
             CoreUnreachable: no coordinator answers.
@@ -293,14 +297,14 @@ class KafkaAdmin:
         return requests.read_committed(await self.call_node(node, requests.committed_request(group)), group)
 
     async def call_coordinator(self, group: str, request: Any) -> Any:
-        """Ask a group's coordinator, wherever it is.
+        """Find a group's coordinator, and send it a request.
 
         Raises:
             CoreUnreachable, RequestRefused: there is none just now.
         """
         return await self.call_node(await self.find_coordinator(group), request)
 
-    # --- asking
+    # --- sending requests
 
     async def call_node(self, node: int, request: Any) -> Any:
         """Ask a node by its id.
@@ -312,7 +316,7 @@ class KafkaAdmin:
         return await self._call(await self._address(node), request)
 
     async def speaks(self, node: int, request_type: Any) -> bool:
-        """Whether a node takes such requests.
+        """Whether a node supports this request type and version.
 
         Raises:
             CoreUnreachable: it does not answer.
@@ -320,7 +324,7 @@ class KafkaAdmin:
         return await self._speaks(await self._address(node), request_type.__api_key__, request_type.__version__)
 
     async def call_any(self, request: Any) -> Any:
-        """Ask nodes in turn, those with a connection first, until one answers.
+        """Send a request to one node after another, connected ones first, until one answers.
 
         Raises:
             CoreUnreachable: none does.
@@ -345,7 +349,7 @@ class KafkaAdmin:
         raise CoreUnreachable(str(failure), hint=f"none of {len(addresses)} addresses answers: {remedy}")
 
     async def controller(self) -> int:
-        """The controller's node id, asked for anew.
+        """Fetch the current controller's node id.
 
         Raises:
             CoreUnreachable: no node answers, or there is no controller just now.
@@ -375,7 +379,7 @@ class KafkaAdmin:
 
 
 def leader_of(cluster: ClusterInfo, place: Place) -> int | None:
-    """Who leads a partition; None: nobody just now, or there is no such partition."""
+    """Return a partition's leader, or None if it has none or does not exist."""
     topic = cluster.topics.get(place.topic)
     if topic is None or not 0 <= place.partition < len(topic.partitions):
         return None
@@ -383,7 +387,7 @@ def leader_of(cluster: ClusterInfo, place: Place) -> int | None:
 
 
 async def try_again(function: Callable[[], Awaitable[T]]) -> T:
-    """Await `function()`, and again where the right node was somebody else a moment ago.
+    """Await `function()`, and retry if a node is unreachable, or the coordinator or controller has moved.
 
     Raises:
         TidegateError: what the last try ended with.
@@ -402,10 +406,10 @@ async def try_again(function: Callable[[], Awaitable[T]]) -> T:
 
 
 def _some(answers: Sequence[T | BaseException]) -> list[T]:
-    """The answers that came, if there are any.
+    """Return the successful answers.
 
     Raises:
-        TidegateError: none came; the first reason.
+        TidegateError: all of them failed; this is the first error.
     """
     found = [answer for answer in answers if not isinstance(answer, BaseException)]
     for answer in answers:

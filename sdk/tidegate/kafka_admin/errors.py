@@ -1,4 +1,4 @@
-"""What asking a Kafka cluster may come to.
+"""Defines the errors of the admin client.
 
 TidegateError
 +-- CoreUnreachable (UnreachableError)   no connection, or no answer in time

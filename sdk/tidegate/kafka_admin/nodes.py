@@ -1,4 +1,4 @@
-"""A cluster's nodes as an operator sees them: whether all is well, and how partitions are moved off one or onto one."""
+"""Checks the health of a cluster's nodes, and plans and carries out partition moves to or from a node."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ELECTION_S: Final = 10.0
 """How long a cluster without a controller is waited for."""
 
 BEHIND_MS: Final = 2_000
-"""A replica that has not had everything for so long is behind; the list in Metadata takes ten seconds to say so."""
+"""A replica that has not caught up for this long is lagging. The ISR in Metadata takes ten seconds to show that."""
 
 Placement = Mapping[Place, tuple[int, ...]]
 """The nodes of each partition, the preferred leader first."""
@@ -63,15 +63,16 @@ class Health:
     controller: int
     nodes: tuple[NodeHealth, ...]
     moving: int
-    """Partitions on their way to other nodes."""
+    """The number of partitions that are being reassigned."""
     fragile: int
-    """Partitions with fewer than three replicas: they stand still while one of their nodes is away."""
+    """The number of partitions with fewer than three replicas, which are unavailable while one of their nodes is down.
+    """
     problems: tuple[str, ...]
-    """One line for each cause; none if a node can be spared."""
+    """One line for each problem. It is empty if a node can safely be stopped."""
 
 
 async def check_health(admin: KafkaAdmin) -> Health:
-    """Ask every node, and every leader how far its followers are.
+    """Probe every node, and ask every leader how far its followers lag.
 
     Raises:
         CoreUnreachable, RequestRefused: no node answers, or there is no controller.
@@ -113,7 +114,7 @@ async def check_health(admin: KafkaAdmin) -> Health:
 
 
 async def _ask_leader(admin: KafkaAdmin, leader: int, places: Iterable[Place]) -> list[set[int]]:
-    """For each partition that a node does lead, the voters that are behind."""
+    """Return the lagging replicas of each partition that this node really leads."""
     topics = tuple(
         describe_quorum.TopicData(
             topic_name=TopicName(topic), partitions=(describe_quorum.PartitionData(partition_index=i32(index)),)
@@ -134,7 +135,7 @@ def _behind(voters: Collection[Any]) -> set[int]:
 
 
 async def until_healthy(admin: KafkaAdmin) -> AsyncIterator[str]:
-    """Ends when a node can be spared; yields what is waited for."""
+    """Yield what is being waited for, until the cluster is healthy."""
     while True:
         try:
             problems = (await check_health(admin)).problems
@@ -147,7 +148,7 @@ async def until_healthy(admin: KafkaAdmin) -> AsyncIterator[str]:
 
 
 async def until_gone(admin: KafkaAdmin, node: int) -> None:
-    """Return when a node can't be reached; it is asked so often that no restart is missed."""
+    """Wait until a node is unreachable, probing often enough not to miss a quick restart."""
     with contextlib.suppress(CoreUnreachable):
         while True:
             with contextlib.suppress(TimeoutError):
@@ -159,7 +160,7 @@ async def until_gone(admin: KafkaAdmin, node: int) -> None:
 
 
 def plan_drain(placement: Placement, node: int, others: Collection[int]) -> Placement:
-    """The moves that leave `node` without replicas; each goes to the one of `others` that has fewest.
+    """Plan the moves that empty `node`. Each replica goes to the node in `others` that has the fewest.
 
     Raises:
         RefusedError: a partition would be left with fewer replicas.
@@ -181,7 +182,7 @@ def plan_drain(placement: Placement, node: int, others: Collection[int]) -> Plac
 
 
 def plan_add(placement: Placement, node: int, replicas_min: int) -> Placement:
-    """The moves that give `node` its share of the replicas and of the leaders; nothing is copied to another node.
+    """Plan the moves that give `node` its share of the replicas and leaders. No data is copied to any other node.
 
     A partition with fewer than `replicas_min` replicas gets one more.
     """
@@ -211,7 +212,7 @@ def plan_add(placement: Placement, node: int, replicas_min: int) -> Placement:
 
 
 async def read_placement(admin: KafkaAdmin) -> Placement:
-    """Where the partitions are once all moves that were begun are over."""
+    """Return where each partition will be once the reassignments in progress have finished."""
     moves = await _moves(admin)
     topics = requests.read_metadata(await _ask_controller(admin, requests.metadata_request(None))).topics
     now = {Place(name, part.partition): part.replicas for name, topic in topics.items() for part in topic.partitions}
@@ -242,7 +243,7 @@ async def _ask_controller(admin: KafkaAdmin, request: Any) -> Any:
 
 
 async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
-    """Ask on through an election of the controller."""
+    """Call `ask`, and keep retrying during a controller election."""
     loop = asyncio.get_running_loop()
     end_s = loop.time() + ELECTION_S
     while loop.time() < end_s:
@@ -256,7 +257,7 @@ async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
 
 
 async def move(admin: KafkaAdmin, moves: Placement) -> AsyncIterator[str]:
-    """Begin the moves, and end when nothing moves any more; yields the progress. The cluster goes on by itself."""
+    """Start the moves, and yield progress until none is left. The cluster finishes them even if the caller stops."""
     for place, replicas in moves.items():
         request = requests.reassign_request(place, replicas, admin.request_timeout_ms)
         requests.read_reassign(await _ask_controller(admin, request), place)
@@ -269,7 +270,7 @@ async def move(admin: KafkaAdmin, moves: Placement) -> AsyncIterator[str]:
 
 
 async def retire(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:
-    """Take a node without replicas out of the voters, for another one where there is one, and off the list."""
+    """Unregister a node that has no replicas. If it is a voter, remove it, and replace it if another node can vote."""
     nodes = (await check_health(admin)).nodes
     voters = [one.node for one in nodes if one.votes]
     if node in voters:

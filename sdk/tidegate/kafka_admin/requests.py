@@ -1,8 +1,9 @@
-"""The requests of an operator, and what is wanted of their answers.
+"""Builds admin requests and turns their responses into plain values, without I/O.
 
-One version of each message where one will do: one that Apache Kafka 2.4 and 4.x and this project's core have in common.
+Where possible there is one version of each message, which Apache Kafka 2.4 to 4.x and Tidegate's core all support.
 
-The coordinator passes them on unread. Their versions only add fields at the end, so the first version's reader does.
+A group's coordinator passes consumer assignments on without reading them. Their later versions only add fields at the
+end, so the first version's decoder reads them all.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _VERSION: Final = struct.Struct(">h")
 
 
 def decode_assignment(assignment: bytes | memoryview) -> tuple[Place, ...]:
-    """The partitions of a member, in order; none for bytes that are no consumer's (groups may agree on their own)."""
+    """Return a member's partitions in order, or nothing if the group does not use the consumer protocol."""
     if len(assignment) < _VERSION.size:
         return ()
     try:
@@ -123,7 +124,7 @@ def metadata_request(topics: Iterable[str] | None) -> metadata.MetadataRequest:
 
 
 def read_metadata(response: MetadataResponse) -> ClusterInfo:
-    """Topics that the cluster has an error for are left out: they are not there, or not for us."""
+    """Read a Metadata response. Topics with an error are left out: they don't exist, or are hidden by ACLs."""
     return ClusterInfo(
         cluster_id=response.cluster_id or "",
         controller=_node(response.controller_id),
@@ -150,14 +151,14 @@ def read_metadata(response: MetadataResponse) -> ClusterInfo:
 
 
 def allowed_request(topics: Iterable[str]) -> metadata.MetadataRequest:
-    """Asks what we may do to the cluster and to topics."""
+    """Ask which operations ACLs allow this client on the cluster and on topics."""
     return replace(
         metadata_request(topics), include_cluster_authorized_operations=True, include_topic_authorized_operations=True
     )
 
 
 def read_allowed(response: MetadataResponse) -> Allowed:
-    """A cluster without ACLs allows everything."""
+    """Read the allowed operations. A cluster without ACLs allows everything."""
     known = (ErrorCode.none, ErrorCode.topic_authorization_failed)
     return Allowed(
         cluster=_operations(response.cluster_authorized_operations),
@@ -209,7 +210,7 @@ def settings_request(node: int, names: Iterable[str]) -> describe_configs.Descri
 
 
 def read_settings(response: DescribeConfigsResponse) -> dict[str, str]:
-    """Those that the node has and tells.
+    """Return the settings that the node has and discloses.
 
     Raises:
         RequestRefused: we may not ask.
@@ -229,7 +230,7 @@ def quorum_request() -> describe_quorum.DescribeQuorumRequest:
 
 
 def read_quorum(response: DescribeQuorumResponse) -> QuorumInfo:
-    """A node that does not lead says who does, beside its error.
+    """Read the quorum's leader. A node that is not the leader returns an error, but still names the leader.
 
     Raises:
         RequestRefused: it does not know.
@@ -241,7 +242,7 @@ def read_quorum(response: DescribeQuorumResponse) -> QuorumInfo:
             if leader is None:
                 check(part.error_code, "the quorum")
             return QuorumInfo(leader=leader, leader_epoch=part.leader_epoch)
-    raise RequestRefused("the quorum: an answer about nothing", ErrorCode.unknown_server_error)
+    raise RequestRefused("the quorum: the response is empty", ErrorCode.unknown_server_error)
 
 
 # --- offsets
@@ -288,7 +289,7 @@ def fetch_request(place: Place, offset: int, bytes_max: int) -> fetch.FetchReque
 
 
 def read_fetched(response: FetchResponse) -> bytes | memoryview:
-    """Batches back to back; the last may be cut.
+    """Return the concatenated record batches. The last one may be truncated.
 
     Raises:
         RequestRefused: the node does not lead the partition, or does not have the offset.
@@ -459,7 +460,7 @@ def read_reassign(response: AlterPartitionReassignmentsResponse, place: Place) -
 
 
 def reassigning_request(place: Place, timeout_ms: int) -> list_reassignments.ListPartitionReassignmentsRequest:
-    """Asks whether a partition is on its way."""
+    """Ask whether a partition is being reassigned."""
     topic = list_reassignments.ListPartitionReassignmentsTopics(
         name=TopicName(place.topic), partition_indexes=(i32(place.partition),)
     )
@@ -467,12 +468,12 @@ def reassigning_request(place: Place, timeout_ms: int) -> list_reassignments.Lis
 
 
 def read_reassigning(response: ListPartitionReassignmentsResponse) -> bool:
-    """Whether it is.
+    """Return whether the partition is being reassigned.
 
     Raises:
         RequestRefused: the node is not the controller.
     """
-    check(response.error_code, "partitions on their way", response.error_message)
+    check(response.error_code, "partition reassignments", response.error_message)
     return any(topic.partitions for topic in response.topics)
 
 

@@ -1,4 +1,4 @@
-"""What a Kafka cluster says of itself, as plain values."""
+"""Defines plain values for what the admin client reads from a Kafka cluster."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class PartitionInfo:
     partition: int
     leader: int | None
     leader_epoch: int
-    """-1: not told."""
+    """-1 if the cluster does not report it."""
     replicas: tuple[int, ...]
     in_step: tuple[int, ...]
-    """Replicas that have everything that is committed (Kafka's ISR)."""
+    """The in-sync replicas (Kafka's ISR)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,12 +52,12 @@ class ClusterInfo:
     cluster_id: str
     controller: int | None
     nodes: Mapping[int, Address]
-    """Those that are there."""
+    """The nodes that are online."""
     topics: Mapping[str, TopicInfo]
 
     @property
     def missing_nodes(self) -> frozenset[int]:
-        """Nodes that have replicas and are not there."""
+        """The nodes that have replicas but are offline."""
         hosts = {node for topic in self.topics.values() for part in topic.partitions for node in part.replicas}
         return frozenset(hosts - self.nodes.keys())
 
@@ -75,7 +75,7 @@ class DiskUsage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuorumInfo:
-    """Who leads the metadata (DescribeQuorum)."""
+    """The leader of the metadata quorum, from DescribeQuorum."""
 
     leader: int | None
     leader_epoch: int
@@ -83,11 +83,11 @@ class QuorumInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Allowed:
-    """What ACLs let us do, as sets of Kafka's operations by their numbers (KIP-430)."""
+    """The operations that ACLs allow this client, as sets of Kafka's operation numbers (KIP-430)."""
 
     cluster: frozenset[int]
     topics: Mapping[str, frozenset[int]]
-    """Empty for a topic of which we may not even know; those that are not there are left out."""
+    """The set is empty for a topic that the client may not even describe. Topics that don't exist are left out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +97,7 @@ class GroupListing:
     name: str
     protocol_type: str
     state: str
-    """Empty: not told before version 4."""
+    """Empty before version 4 of ListGroups."""
     coordinator: int
     """The node that listed it."""
 
@@ -128,4 +128,4 @@ class OffsetFound:
 
     error_code: ErrorCode
     offset: int
-    """-1: nothing is as young as the time asked for."""
+    """-1 if no record is as recent as the requested time."""

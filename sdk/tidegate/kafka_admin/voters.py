@@ -1,4 +1,4 @@
-"""Who votes on a cluster's metadata, and how that is changed while it runs (DescribeQuorum, KIP-853)."""
+"""Describes and changes the voters of a running cluster's metadata quorum (DescribeQuorum, KIP-853)."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER
 from tidegate_wire.kafka.messages import ErrorCode
 
 ANSWER_MS: Final = 2_000
-"""For the answer to a change, after the time that the cluster is given for it."""
+"""Extra time for the response to a change, beyond the timeout that the cluster is given."""
 
 PROBE_S: Final = 3.0
 
 _HINTS: Final[Mapping[ErrorCode, str]] = {
     ErrorCode.broker_id_not_registered: "start it with the cluster's nodes in its --voters, and itself not among them",
-    ErrorCode.request_timed_out: "`tidegate quorum describe` says who votes now, and how far the others are",
+    ErrorCode.request_timed_out: "`tidegate quorum describe` shows the current voters, and how far each node lags",
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetadataReplica:
-    """A node that follows the metadata, as its leader sees it."""
+    """A node that replicates the metadata, as the quorum's leader sees it."""
 
     node: int
     address: str | None
     """Where clients reach it; None while it is not registered."""
     directory_id: str | None
-    """Of its disk."""
+    """The id of its data directory."""
     votes: bool
     behind: int | None
     """Records that it lacks; None while that is not known."""
     caught_up_ms: int | None
-    """When it last had everything (Unix time); None: never, since the leader leads."""
+    """When it was last caught up (Unix time); None if it never was under this leader."""
     answers: bool | None = None
-    """Whether it answers this client; None: it was not asked."""
+    """Whether it answers this client; None if it was not probed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetadataQuorum:
-    """The voters on the metadata first, then the nodes that only follow."""
+    """The metadata quorum. `replicas` lists the voters first, then the observers."""
 
     leader: int
     leader_epoch: int
@@ -59,7 +59,7 @@ class MetadataQuorum:
 
 
 async def describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
-    """Who votes on the metadata, and who could.
+    """Return the voters and observers of the metadata quorum.
 
     Raises:
         CoreUnreachable: no node answers.
@@ -71,7 +71,7 @@ async def describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
     except RequestRefused as error:
         if error.code is not ErrorCode.request_timed_out:
             raise
-    return await _describe_voters(admin)  # the question went to a leader that hangs; there is another one by now
+    return await _describe_voters(admin)  # the request went to a hung leader, which has been replaced by now
 
 
 async def _describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
@@ -102,7 +102,7 @@ async def _describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
 
 
 async def probe_replicas(admin: KafkaAdmin, quorum: MetadataQuorum) -> MetadataQuorum:
-    """The quorum with `answers` of each node: one that died lacks nothing until the metadata changes."""
+    """Probe each node and fill in `answers`. A dead node shows no lag until the metadata changes."""
 
     async def probed(replica: MetadataReplica) -> MetadataReplica:
         try:
@@ -116,9 +116,9 @@ async def probe_replicas(admin: KafkaAdmin, quorum: MetadataQuorum) -> MetadataQ
 
 
 async def add_voter(admin: KafkaAdmin, node: int) -> None:
-    """Let a node vote that runs as a part of the cluster; returns when it does.
+    """Make a running node of the cluster a voter, and return when it is one.
 
-    `admin` has to wait `ANSWER_MS` longer than the cluster: what it has for a request is shared out so.
+    The cluster is given the client's request timeout less `ANSWER_MS`, so that its answer arrives in time.
 
     Raises:
         RequestRefused: it votes already, is no node of the cluster, or does not catch up.
@@ -136,7 +136,7 @@ async def add_voter(admin: KafkaAdmin, node: int) -> None:
 
 
 async def remove_voter(admin: KafkaAdmin, node: int) -> None:
-    """Let a node vote no more, which may be gone for good; returns when that is so.
+    """Remove a node from the voters, even if it is permanently gone, and return when that is done.
 
     Raises:
         RequestRefused: it does not vote, or too few would be left.

@@ -119,7 +119,7 @@ async def test_a_leader_is_not_moved_to_a_node_that_is_down(cluster: Cluster) ->
         cluster.kill(victim)
         try:
             await see(feed, lambda seen: victim not in _partitions(seen)[2].in_step)
-            with pytest.raises(RefusedError, match="is not in step"):
+            with pytest.raises(RefusedError, match="is not in sync"):
                 await feed.move_leader(STREAM, 2, victim)
         finally:
             await asyncio.to_thread(cluster.start, victim)
