@@ -98,7 +98,12 @@ class Agent:
             if policy.age_ms_max is not None:
                 self._chores.append(asyncio.create_task(self._log.keep_dropping_expired(name, policy.age_ms_max)))
         status = EdgeStatus(
-            settings, self._log, endpoint, self._devices, lambda: (self.settings_version, self.settings_trouble)
+            settings,
+            self._log,
+            endpoint,
+            self._devices,
+            lambda: (self.settings_version, self.settings_trouble),
+            filtered=store.screening.withheld.filtered,
         )
         uplink = Uplink(self._log, status, self._uplink_options(), downlink)
         self._uplink = asyncio.create_task(uplink.run(), name="uplink")

@@ -11,6 +11,7 @@ from typing import Final
 
 from tidegate_broker import EndpointStats
 from tidegate_edge.agent import Agent
+from tidegate_edge.devices.screening import Screening
 from tidegate_edge.event_log import metrics as log_metrics
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.uplink import Uplink
@@ -55,6 +56,13 @@ OVERSIZED: Final = counter(
 SHED: Final = counter(
     "tidegate_edge_shed_messages_total",
     "QoS 0 messages and wills that only local subscribers got: the backlog was full.",
+)
+FILTERED: Final = counter("tidegate_edge_filtered_events_total", "Events that report by exception left out.", "stream")
+RATE_LIMITED: Final = counter(
+    "tidegate_edge_rate_limited_events_total", "Events dropped because their device was over its rate limit.", "stream"
+)
+UNUSABLE_TIMES: Final = counter(
+    "tidegate_edge_unusable_times_total", "Events whose time_field was missing or implausible.", "stream"
 )
 ID_CONFLICTS: Final = counter(
     "tidegate_edge_client_id_conflicts_total", "Times that two clients with one client id threw each other out."
@@ -121,6 +129,9 @@ METRICS: Final = (
     DELIVERY_DROPS,
     OVERSIZED,
     SHED,
+    FILTERED,
+    RATE_LIMITED,
+    UNUSABLE_TIMES,
     ID_CONFLICTS,
     SESSIONS,
     SESSIONS_DROPPED,
@@ -166,6 +177,7 @@ class EdgeMetrics:
         return [
             *await log_metrics.read(running.log, self._settings),
             *_of_endpoint(running.endpoint.stats),
+            *_of_screening(running.store.screening),
             COMMANDS_WAITING.of(mailbox.waiting),
             COMMAND_OUTCOMES.by({one.value: mailbox.counts[one] for one in Status if one is not Status.SENT}),
             *_of_uplink(running.uplink),
@@ -228,6 +240,15 @@ def _of_endpoint(stats: EndpointStats) -> list[Reading]:
         RETAINED.of(stats.retained_now),
         NOT_RETAINED.of(stats.retained_dropped),
     ]
+
+
+def _of_screening(screening: Screening) -> list[Reading]:
+    counts = (
+        (FILTERED, screening.filtered),
+        (RATE_LIMITED, screening.over_rate),
+        (UNUSABLE_TIMES, screening.unusable_times),
+    )
+    return [metric.by({stream: count[stream] for stream in screening.policies}) for metric, count in counts]
 
 
 def _of_uplink(uplink: Uplink) -> list[Reading]:

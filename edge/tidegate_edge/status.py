@@ -31,7 +31,10 @@ class EdgeStatus:
         endpoint: MqttEndpoint,
         devices: DeviceTable,
         wanted: Callable[[], tuple[int, str]] = lambda: (0, ""),
+        *,
+        filtered: Callable[[str], int] = lambda _stream: 0,
     ) -> None:
+        self._filtered = filtered
         self._wanted = wanted
         self._settings = settings
         self._log = log
@@ -102,7 +105,10 @@ class EdgeStatus:
     def _streams(self) -> tuple[StreamStatus, ...]:
         return tuple(
             StreamStatus(
-                name=stream.name, stored=stream.next_sequence - 1, freed=stream.next_sequence - 1 - stream.events
+                name=stream.name,
+                stored=stream.next_sequence - 1,
+                freed=stream.next_sequence - 1 - stream.events,
+                filtered=self._filtered(stream.name),
             )
             for stream in self._log.stats.streams.values()
         )

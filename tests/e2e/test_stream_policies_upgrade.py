@@ -7,7 +7,7 @@ from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
 from tests.support.relay import Relay
-from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription
+from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -21,6 +21,11 @@ POLICIES = """priority = 9
 uplink_linger_ms = 0
 age_s_max = 3600
 backlog_bytes_max = 1000000
+
+[[streams]]
+name = "lamps"
+topics = ["hub/+"]
+device_topic = "hub/{device}"
 """
 
 
@@ -68,6 +73,14 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
         gateway.wait_drained(90)
         for stream in ("alarms", "events"):
             assert [event.payload for event in gateway.read(stream)] == payloads
+
+        with Device(gateway.ports["edge"], "hub") as hub:
+            hub.connect()
+            hub.send(Publish(topic="hub/lamp", payload=b"on", qos=1, packet_id=1, retain=True))
+            hub.receive(Puback)
+        gateway.wait_drained(90)
+        (lamp,) = gateway.read("lamps")
+        assert (lamp.device, lamp.client_id, lamp.retained) == ("lamp", "hub", True)
 
         gateway.stop("edge")
         config.write_text(STREAMS)

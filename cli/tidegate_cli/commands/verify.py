@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from tidegate.damage import Damage, read_damage
+from tidegate.errors import UnknownStreamError
 from tidegate.verification import Verdict, Verification
 from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
 from tidegate_cli.commands.terminal import Show, printable, progress_shown
 from tidegate_cli.commands.tls_options import LoginOptions, with_login
 from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 from tidegate_wire.ledger import LedgerError, read_ledger
+from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
+from tidegate_wire.uplink.status_report import StatusReport
 
 if TYPE_CHECKING:
+    from tidegate import Event
     from tidegate_runtime.kafka_client.login import Login
 
 HELP = """\b
@@ -27,11 +33,13 @@ Compare the events that were acknowledged to simulated devices (recorded by `tid
 the core. The command reads each partition from its beginning to its current end, and counts:
 
 \b
-lost          acknowledged to the device, and not read
+lost          acknowledged to the device, and neither read nor filtered by its edge
 duplicated    read more than once
 out of order  read after a higher sequence of the same device, in the same partition
 
 The exit code is 0 if all three counts are 0, and 5 otherwise.
+Edges report filtered events and losses as counts, so use streams that only the ledgers' devices publish to. If a device
+name occurs at several sites, give --edge for each --ledger.
 """
 
 DEFAULT_STREAM: Final = "events"
@@ -48,6 +56,13 @@ def verify(
         list[str] | None,
         typer.Option(help=f"A stream to read; may be repeated.  [default: {DEFAULT_STREAM}]", show_default=False),
     ] = None,
+    edge: Annotated[
+        list[str] | None,
+        typer.Option(help="The edge of each --ledger, in the same order, or one for all.", show_default=False),
+    ] = None,
+    allow_recorded_losses: Annotated[
+        bool, typer.Option("--allow-recorded-losses", help="Accept lost events that loss records account for.")
+    ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
     login: LoginOptions,
@@ -60,8 +75,8 @@ def verify(
         resolved = login.resolve()
         verification = Verification()
         with progress_shown("entries") as show:
-            for path in ledger:
-                _read_ledger(path, verification, show)
+            for path, its_edge in zip(ledger, _edge_of_each(ledger, edge or [""]), strict=True):
+                _read_ledger(path, its_edge, verification, show)
         streams = tuple(dict.fromkeys(stream or [DEFAULT_STREAM]))
         with progress_shown("events") as show:
             finished = run_until_stopped(_read_streams(streams, core, timeout, verification, show, login=resolved))
@@ -69,16 +84,30 @@ def verify(
             raise KeyboardInterrupt
         verdict = verification.verdict()
         typer.echo(verdict.to_json() if as_json else _report(verdict))
-        if not verdict.holds:
+        if verdict.filtered and verdict.lost > verdict.in_loss_records:
+            say("note: an edge's count of filtered events can be an hour old; open `tidegate tui` to refresh it")
+        if verdict.guessed_devices:
+            say(f"note: the edge of {verdict.guessed_devices:,} devices is a guess, as sites share names; use --edge")
+        if not (verdict.is_accounted_for if allow_recorded_losses else verdict.holds):
             raise IntegrityError(
                 f"{verdict.lost} lost, {verdict.duplicated} duplicated, {verdict.out_of_order} out of order"
             )
 
 
-def _read_ledger(path: Path, verification: Verification, show: Show) -> None:
+def _edge_of_each(ledgers: list[Path], edges: list[str]) -> list[str]:
+    if len(edges) not in (1, len(ledgers)):
+        raise ConfigError(
+            f"--edge is given {len(edges)} times and --ledger {len(ledgers)} times",
+            hint="give one --edge for each --ledger, or one for all",
+        )
+    return edges * (len(ledgers) // len(edges))
+
+
+def _read_ledger(path: Path, edge: str, verification: Verification, show: Show) -> None:
+    name = str(path.resolve())
     try:
         for number, entry in enumerate(read_ledger(path), start=1):
-            verification.add_ledger_entry(entry)
+            verification.add_ledger_entry(entry, name, edge)
             if number % _PROGRESS_CHECK_ENTRIES == 0:
                 show(f"reading {path}", number, None)
     except OSError as error:
@@ -105,7 +134,7 @@ async def _read_streams(
                 say(f"note: reading is blocked by damaged data: {printable(str(damage))}")
         async for events in consumer.batches():
             for event in events:
-                verification.add_read(event.payload, event.stream, event.partition, event.offset)
+                verification.add_read(event.payload, event.stream, event.partition, event.offset, event.edge)
             if total is None:
                 total = len(events) + sum((await consumer.lag()).values())
             count += len(events)
@@ -113,7 +142,30 @@ async def _read_streams(
         if consumer.expired_events:
             say(f"note: retention deleted {consumer.expired_events:,} events while they were being read")
     verification.damage = await _damage_of(streams, core, login)  # reading may have revealed more damage
+    if verification.verdict().lost:
+        for stream in (EDGES_STREAM, LOSS_STREAM):
+            try:
+                async with Consumer(stream, core=core, until_end=True, timeout_s=timeout_s, login=login) as consumer:
+                    async for event in consumer:
+                        with suppress(UplinkMessageError):
+                            _account(event, streams, verification)
+            except UnknownStreamError:
+                pass
+            except TidegateError as error:
+                say(f"note: {stream} can't be read, so it can't explain missing events: {printable(str(error))}")
     return True
+
+
+def _account(event: Event, streams: tuple[str, ...], verification: Verification) -> None:
+    """Take the counts of a status report or a loss record."""
+    if event.stream == LOSS_STREAM:
+        fields = from_json(event.payload, "loss record")
+        if get(fields, "stream", str) in streams:
+            verification.add_loss(event.edge, max(0, get(fields, "count", int)), get(fields, "device", str, ""))
+    elif (report := StatusReport.decode(event.payload, with_devices=False)).streams:  # a last will has none
+        verification.set_filtered(
+            report.edge, sum(max(0, one.filtered) for one in report.streams if one.name in streams)
+        )
 
 
 async def _damage_of(streams: tuple[str, ...], core: str, login: Login) -> tuple[Damage, ...]:
@@ -135,10 +187,14 @@ def _report(verdict: Verdict) -> str:
         ("published", verdict.published, "sent by the devices"),
         ("acknowledged", verdict.acknowledged, "answered with PUBACK or PUBREC"),
         ("read", verdict.read, "of those published, by a fresh consumer"),
-        ("lost", verdict.lost, "acknowledged, and not read"),
+        ("lost", verdict.lost, "acknowledged, and not read" + " or filtered" * bool(verdict.filtered)),
         ("duplicated", verdict.duplicated, "read more than once"),
         ("out of order", verdict.out_of_order, "read after a higher sequence of the same device"),
     ]
+    if verdict.in_loss_records:
+        rows.insert(4, ("recorded", verdict.in_loss_records, "of those lost, covered by loss records"))
+    if verdict.filtered:
+        rows.insert(3, ("filtered", verdict.filtered, "left out by report by exception, as the edges count"))
     if verdict.not_in_ledger:
         rows.append(("not in ledger", verdict.not_in_ledger, "read, but published by others"))
     lines = [f"{name:<13} {count:>12,}  {meaning}" for name, count, meaning in rows]
@@ -154,6 +210,7 @@ def _report(verdict: Verdict) -> str:
         for event in verdict.out_of_order_examples
     ]
     lines += [f"damage: {printable(str(damage))} (docs/how-to/damage.md)" for damage in verdict.damage]
-    if verdict.holds:
-        lines.append("Every acknowledged event was read exactly once, in order.")
+    if verdict.is_accounted_for:
+        others = ", or was filtered" * bool(verdict.filtered) + ", or is in a loss record" * bool(verdict.lost)
+        lines.append(f"Every acknowledged event was read exactly once, in order{others}.")
     return "\n".join(lines)

@@ -6,6 +6,7 @@ The broker keeps its host's retained messages in memory only, so these cause no 
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Final, NoReturn
 
 from tidegate_broker import MqttEndpoint
@@ -29,7 +30,7 @@ async def publish_uplink_topics(endpoint: MqttEndpoint, uplink: Uplink, log: Eve
         values: dict[str, object] = {"uplink/connected": int(uplink.is_up), "uplink/state": _state_of(uplink)}
         if loop.time() >= backlog_due_s:
             backlog_due_s = loop.time() + interval_s
-            values |= await _backlog_of(log)
+            values |= await _backlog_of(uplink, log)
         for name, value in values.items():
             if published.get(name) != str(value):
                 published[name] = str(value)
@@ -43,13 +44,14 @@ def _state_of(uplink: Uplink) -> str:
     return "no_bridge" if uplink.hears_no_bridge else "offline"
 
 
-async def _backlog_of(log: EventLog) -> dict[str, object]:
+async def _backlog_of(uplink: Uplink, log: EventLog) -> dict[str, object]:
     age_ms = await log.backlog_age_ms()
-    stats = log.stats
+    stats, drain_s = log.stats, uplink.drain_s
     return {
         "backlog/events": stats.events,
         "backlog/bytes": stats.used_bytes,
         "backlog/age_s": (age_ms or 0) // 1000,
+        "backlog/drain_s": -1 if drain_s is None or math.isinf(drain_s) else math.ceil(drain_s),
         "backlog/full": int(bool(log.blocked or log.refusing)),
         "backlog/lost_events": stats.lost_events,
         **{f"streams/{name}/backlog/events": stream.events for name, stream in stats.streams.items()},

@@ -106,7 +106,7 @@ def _state(presence: StatusReport) -> tuple[object, ...]:
 
 
 def _counts(presence: StatusReport) -> tuple[object, ...]:
-    return [(one.name, one.stored, one.freed) for one in presence.streams], presence.devices_connected
+    return [(one.name, one.stored, one.freed, one.filtered) for one in presence.streams], presence.devices_connected
 
 
 def _has_moved(last: StatusReport, now: StatusReport) -> bool:

@@ -9,7 +9,7 @@ from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, Prot
 from tidegate_wire.mqtt.primitives import decode_utf8, decode_without_controls
 
 SHARE_PREFIX: Final = "$share/"
-_BROKERS_PREFIXES: Final = ("$SYS/broker/", "$sparkplug/certificates/", SHARE_PREFIX)
+_BROKERS_PREFIXES: Final = ("$SYS/broker/", "$SYS/tidegate/", "$sparkplug/certificates/", SHARE_PREFIX)
 _BRIDGE_STATE: Final = ("$SYS", "broker", "connection", "+", "state")
 _WILDCARDS: Final = ("+", "#")
 

@@ -35,6 +35,8 @@ class StreamStatus:
     """How many of them are not in the log any more: with the core, or written down as lost."""
     complete_ms: int | None = None
     """If events wait: every event of this stream that was received before this time has left the log."""
+    filtered: int = 0
+    """Events that report by exception has left out since the log was made. They have no sequence."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,6 +195,7 @@ def _stream(fields: Any) -> StreamStatus:
         name=get(fields, "name", str),
         stored=get(fields, "stored", int),
         freed=get(fields, "freed", int),
+        filtered=get(fields, "filtered", int, 0),
         complete_ms=get_optional(fields, "complete_ms", int),
     )
 
