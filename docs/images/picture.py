@@ -1,10 +1,11 @@
-"""Makes `monitor.svg`: the real monitor on a real three-node cluster, a consumer group, and an outage that has begun.
+"""Makes `monitor.svg`: the real monitor on a real three-node cluster, a consumer group, and an outage of one site.
 
 make picture
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -13,12 +14,16 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from tidegate_cli.dev import control, remote
+from tidegate_cli.dev.data_dir import DataDir
+
 PICTURE = Path(__file__).with_name("monitor.svg")
 TIDEGATE = [sys.executable, "-m", "tidegate"]
-CALM_S = 70.0
+CALM_S = 50.0
 """What the picture shows before the outage: rates of the last minute."""
-OUTAGE_S = 25
-WATCHED_S = 85.0
+OUTAGE_S = 300
+"""Longer than the rest of the run, so that the outage is in the picture however slow the machine is."""
+WATCHED_S = 70.0
 
 
 def main() -> None:
@@ -26,7 +31,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         data = Path(directory) / "data"
         here = ["--data-dir", str(data)]
-        dev = subprocess.Popen([*TIDEGATE, "dev", "--devices", "40", "--rate", "5", *here], stdout=subprocess.DEVNULL)
+        dev = subprocess.Popen([*TIDEGATE, "dev", "--devices", "40", "--rate", "2", *here], stdout=subprocess.DEVNULL)
         stack.callback(dev.wait, 60)
         stack.callback(dev.terminate)
         core = _core(here)
@@ -38,8 +43,7 @@ def main() -> None:
             [*TIDEGATE, "tui", "--core", core, "--screenshot", str(PICTURE), "--seconds", str(WATCHED_S)]
         )
         time.sleep(CALM_S)
-        cut = subprocess.Popen([*TIDEGATE, "dev", "cut-uplink", str(OUTAGE_S), *here], stdout=subprocess.DEVNULL)
-        stack.callback(cut.wait, 120)
+        asyncio.run(remote.ask(DataDir(data).socket, control.CutUplink(seconds=OUTAGE_S)))
         if monitor.wait(120):
             raise SystemExit("the monitor made no picture")
 
