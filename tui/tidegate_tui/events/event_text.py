@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
+from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import WHOLE_PAYLOAD, measurements_first, payload_fields, value_text
 from tidegate_tui.events.payload import one_line
 from tidegate_tui.events.timeline import time_of_day
@@ -67,6 +68,8 @@ def row_line(event: Event, columns: Sequence[Column], width: int, *, ellipsis: s
 
 def _payload_line(event: Event, chars_max: int) -> Line:
     """Return the payload's fields with the measurements first, or else the payload's beginning."""
+    if (message := sparkplug.message_of(event)) is not None:
+        return (Piece(safe_text(message.summary(), chars_max)),)
     fields = payload_fields(event)
     if not fields or WHOLE_PAYLOAD in fields:
         return one_line(event.payload, chars_max)

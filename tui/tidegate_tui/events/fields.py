@@ -6,6 +6,7 @@ import json
 from typing import Any, Final, TypeAlias
 
 from tidegate.event import Event
+from tidegate_tui.events import sparkplug
 from tidegate_tui.text import safe_text
 
 PARSED_BYTES_MAX: Final = 64 * 1024
@@ -79,6 +80,8 @@ def payload_fields(event: Event) -> dict[str, Value]:
     The sensor list, the plots and Tail's rows all get their fields here. A payload that is a single JSON value or a
     short text has one field, `WHOLE_PAYLOAD`. A binary payload has none.
     """
+    if (message := sparkplug.message_of(event)) is not None:
+        return _metric_fields(sparkplug.readings(message))
     value = parsed(event.payload)
     if value is MISSING:
         text = _short_text(event.payload)
@@ -107,6 +110,13 @@ def value_text(value: Value) -> str:
     if isinstance(value, float):
         return f"{value:.8g}"
     return safe_text(json.dumps(value), TEXT_CHARS_MAX)
+
+
+def _metric_fields(readings: dict[str, Any]) -> dict[str, Value]:
+    """Every scalar metric is a field. The items of arrays and data sets follow, as far as there is room."""
+    fields = {name: value for name, value in readings.items() if not isinstance(value, list)}
+    _flatten({name: value for name, value in readings.items() if isinstance(value, list)}, "", 1, fields)
+    return {name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()}
 
 
 def _flatten(container: dict[str, Any] | list[Any], prefix: str, level: int, fields: dict[str, Value]) -> None:

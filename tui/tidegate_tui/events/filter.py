@@ -27,6 +27,7 @@ from typing import Any, Final
 import re2  # type: ignore[import-untyped] # google-re2 ships no types
 
 from tidegate.event import Event
+from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import MISSING, field, parsed, split_path
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import MqttError
@@ -295,7 +296,8 @@ class EventFilter:
             if not test(event):
                 return False
         if self._field_tests:
-            value = parsed(event.payload)  # the dearest comes last, and once for all fields
+            message = sparkplug.message_of(event)  # decoding costs most, so it comes last and happens once
+            value = parsed(event.payload) if message is None else message.values
             if value is MISSING:
                 return False
             for path, holds in self._field_tests:

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
+from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import TEXT_CHARS_MAX, WHOLE_PAYLOAD, Value, measurements, number, payload_fields
 
 SENSORS_MAX: Final = 50_000
@@ -92,9 +93,11 @@ class SensorIndex:
                 self._add(event, fields)
 
     def _add(self, event: Event, fields: dict[str, Value]) -> None:
-        edge, device, topic, time_ms = event.edge, event.device, event.topic, reading_time_ms(event)
+        edge, device, topic, time_ms = event.edge, event.device, sparkplug.sensor_topic(event), reading_time_ms(event)
+        message = sparkplug.message_of(event)
+        units = {"value": fields.get("unit")} if message is None else sparkplug.units(message)
         field_chars_max = NAME_CHARS_MAX - len(edge) - len(device) - len(topic)
-        for path, value in measurements(fields).items():
+        for path, value in (measurements(fields) if message is None else fields).items():
             if len(path) > field_chars_max:
                 self.is_incomplete = True
                 continue
@@ -103,7 +106,7 @@ class SensorIndex:
             history = () if before is None else before.history
             if (plotted := number(value)) is not None:
                 history = (*history[1 - HISTORY_VALUES :], plotted)
-            unit = fields.get("unit") if path == "value" else None
+            unit = units.get(path)
             kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
             unit_text = unit[:TEXT_CHARS_MAX] if isinstance(unit, str) else ""
             self._sensors[key] = Sensor(key, event.stream, kept, unit_text, time_ms, history)

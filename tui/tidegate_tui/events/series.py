@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate.event import Event
+from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import number, payload_fields
 from tidegate_tui.events.sensors import SensorKey, reading_time_ms
 
@@ -65,7 +66,7 @@ class SensorSeries:
     def value_in(self, event: Event) -> float | None:
         """Return this sensor's numeric value in an event, or None if the event has none."""
         key = self.key
-        if event.device != key.device or event.edge != key.edge or event.topic != key.topic:
+        if event.device != key.device or event.edge != key.edge or sparkplug.sensor_topic(event) != key.topic:
             return None
         return number(payload_fields(event).get(key.field))
 

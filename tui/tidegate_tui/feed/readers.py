@@ -169,7 +169,9 @@ async def tail(
     """
     while True:
         try:
-            async with Consumer(stream, core=core, start=start, limits=TAIL_LIMITS, login=login) as consumer:
+            async with Consumer(
+                stream, core=core, start=start, limits=TAIL_LIMITS, login=login, sparkplug=True
+            ) as consumer:
                 try:
                     async for events in consumer.batches():
                         yield events

@@ -16,6 +16,7 @@ from textual.worker import Worker
 from tidegate_tui import units
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog
+from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import WHOLE_PAYLOAD, measurements_first, number, payload_fields, value_text
 from tidegate_tui.events.filter import FilterError
 from tidegate_tui.events.sensors import SensorKey
@@ -366,7 +367,7 @@ class TailScreen(MonitorScreen):
         hint = "To plot several sensors over a time range, use Sensors (key 0)."
         place = await self.app.push_screen_wait(ChoiceDialog("Field to plot", options, hint))
         if place is not None:
-            self._plot(SensorSeries(SensorKey(event.edge, event.device, event.topic, paths[place])))
+            self._plot(SensorSeries(SensorKey(event.edge, event.device, sparkplug.sensor_topic(event), paths[place])))
 
     def _plot(self, series: SensorSeries | None) -> None:
         self.state.plot(series)

@@ -20,6 +20,7 @@ from textual.strip import Strip
 from textual.widgets import Input, Static
 
 from tidegate_tui import units
+from tidegate_tui.events import sparkplug
 from tidegate_tui.events.difference import difference, difference_lines
 from tidegate_tui.events.event_text import Column, columns_for, event_lines, header_line, row_line
 from tidegate_tui.events.filter import EXAMPLES, FILTER_CHARS_MAX, EventFilter, FilterError
@@ -270,7 +271,7 @@ class EventDetail(Vertical):
                 return event_lines(row.event)
 
     def _payload(self, row: Row) -> list[Line]:
-        text = payload_text(row.event.payload, max(20, self.size.width - 3))
+        text = payload_text(sparkplug.shown_payload(row.event), max(20, self.size.width - 3))
         self.kind = text.kind.value
         sign = self._symbols.healths[Health.WARNING]
         lines: list[Line] = [(Piece(f"{sign} {note}", TextRole.WARNING),) for note in text.notes]
