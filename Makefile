@@ -48,7 +48,7 @@ test-all: $(VENV)/installed
 # Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/reference/mqtt.md).
 # Also the recipes for Telegraf and Kafka Connect, which need Go, Maven and Debian's influxdb.
 site-programs: $(VENV)/installed
-	$(BIN)/pytest tests/interop/site_programs.py tests/interop/sink_recipes.py
+	$(BIN)/pytest tests/interop/site_programs.py tests/interop/sink_recipes.py tests/interop/modbus_recipe.py
 
 lint: $(VENV)/installed
 	$(BIN)/ruff check .

@@ -4,7 +4,6 @@ The first run builds Telegraf with Go and fetches Kafka Connect with Maven, both
 """
 
 import json
-import os
 import subprocess
 from pathlib import Path
 from urllib.error import URLError
@@ -13,7 +12,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from tests.interop.site_programs import TELEGRAF, installed
+from tests.interop.site_programs import installed, telegraf_with
 from tests.sinks.rig import page, produce_reading, running_core, tidegate
 from tests.support.apache_kafka import BRIEF
 from tests.support.markdown import programs_of
@@ -36,15 +35,8 @@ def core(tmp_path):
         yield core
 
 
-def build_telegraf(home):
-    plugins = "-tags=custom,inputs.kafka_consumer,outputs.influxdb,parsers.json,parsers.influx,serializers.influx"
-    quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"]
-    command = [require_peer("go"), "install", plugins, *quickly, f"github.com/influxdata/telegraf/cmd/{TELEGRAF}"]
-    subprocess.check_call(command, env=os.environ | {"GOBIN": str(home), "CGO_ENABLED": "0"})
-
-
 def test_telegraf_writes_readings_into_influxdb(core, tmp_path):
-    telegraf = installed(f"kafka-{TELEGRAF}", build_telegraf) / "telegraf"
+    telegraf = telegraf_with("kafka", "inputs.kafka_consumer", "outputs.influxdb", "parsers.json")
     port, backup_port = free_ports(2)
     (tmp_path / "influxdb.conf").write_text(
         f'reporting-disabled = true\nbind-address = "127.0.0.1:{backup_port}"\n[meta]\ndir = "{tmp_path}/meta"\n'

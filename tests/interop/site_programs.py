@@ -74,15 +74,21 @@ def node_modules():
     return installed(ZIGBEE2MQTT, lambda home: subprocess.check_call([*command, home])) / "node_modules"
 
 
-@pytest.fixture(scope="module")
-def telegraf():
+def telegraf_with(name, *plugins):
+    """Build a Telegraf that has only these plugins, which takes a fraction of the time."""
+
     def install(home):
-        plugins = "-tags=custom,inputs.mqtt_consumer,outputs.mqtt,parsers.influx,serializers.influx"
+        tags = ",".join(["-tags=custom", "parsers.influx", "serializers.influx", *plugins])
         quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"]
-        command = [require_peer("go"), "install", plugins, *quickly, f"github.com/influxdata/telegraf/cmd/{TELEGRAF}"]
+        command = [require_peer("go"), "install", tags, *quickly, f"github.com/influxdata/telegraf/cmd/{TELEGRAF}"]
         subprocess.check_call(command, env=os.environ | {"GOBIN": str(home), "CGO_ENABLED": "0"})
 
-    return installed(TELEGRAF, install) / "telegraf"
+    return installed(f"{name}-{TELEGRAF}", install) / "telegraf"
+
+
+@pytest.fixture(scope="module")
+def telegraf():
+    return telegraf_with("mqtt", "inputs.mqtt_consumer", "outputs.mqtt")
 
 
 @contextmanager
