@@ -2,6 +2,7 @@
 
 An identity is a client id, or a user name if `user_share` is below 1. All capacities derive from `EndpointLimits`.
 Queues and the intake change with every message, so they count their bytes in `EndpointStats` directly.
+`memory_plan` lists the most that each part can take (ADR 0036).
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from typing import Final, Protocol
 
 from tidegate_broker.access import Client
 from tidegate_broker.limits import EndpointLimits
-from tidegate_wire.mqtt.messages import ReceivedMessage
 
 ENTRY_BYTES: Final = 400
 """The memory of a retained message or a subscription, without its text."""
@@ -21,13 +21,30 @@ TREE_LEVEL_BYTES: Final = 300
 SESSION_BYTES: Final = 2_000
 """The memory of an empty session."""
 READ_BYTES: Final = 65_536
-"""The size of one read from a socket. A client that has logged in may always have this much buffered."""
+"""The size of one read from a socket."""
+FREE_BUFFER_BYTES: Final = 8_192
+"""A client that has logged in may always have this much buffered in each direction. More is charged to `Buffers`."""
+TOPIC_CACHE_BYTES: Final = 12_288
+"""For the permitted topics of a client with access rules. It holds about 100, and most devices have a few."""
+WINDOW_ENTRIES_MAX: Final = 1 << 20
+"""The entries of all retransmission windows. They are divided among the devices."""
+OFFLINE_WINDOWS_MAX: Final = 16_384
+"""The retransmission windows of offline devices. The one that left longest ago is forgotten first."""
 NOT_LOGGED_IN: Final = ""
 """The identity of all connections that have not logged in yet."""
 
 _RESERVE_DIVISOR: Final = 8
 _SMALL_DIVISOR: Final = 256
 _LOGIN_BYTES_MAX: Final = 8 * 1024 * 1024
+_USUAL_WILL_BYTES: Final = 4_096
+_CONNECTION_BYTES: Final = 12_288
+"""The objects of one connection."""
+_OPENSSL_BYTES: Final = 36_864
+"""OpenSSL's state for one connection, with a half-received record."""
+_WINDOW_BYTES: Final = 700
+_WINDOW_ENTRY_BYTES: Final = 20
+"""An entry takes 8 bytes and its part of an index up to 8, and a window may be a fifth longer than its share."""
+_QOS2_BYTES: Final = 150
 
 
 def with_reserve(capacity: int) -> int:
@@ -35,9 +52,38 @@ def with_reserve(capacity: int) -> int:
     return capacity + capacity // _RESERVE_DIVISOR
 
 
-def retained_memory_bytes(message: ReceivedMessage) -> int:
-    """The memory that a retained message takes."""
-    return ENTRY_BYTES + message.content_bytes + _extra_bytes(message.topic)
+def connected_queue_bytes_max(limits: EndpointLimits) -> int:
+    """How far connected sessions with short queues may fill all queues, so that offline ones can't starve them."""
+    total_max = limits.queued_bytes_total_max
+    return max(with_reserve(total_max), total_max + 8 * limits.outbound_bytes_max)
+
+
+def handshakes_max(limits: EndpointLimits, connections: int) -> int:
+    """The TLS handshakes that a listener may have under way. They use the memory of the connections that are absent."""
+    return max(limits.connections_max // 4, limits.connections_max + limits.spare_sockets_max - connections)
+
+
+def memory_plan(limits: EndpointLimits) -> dict[str, int]:
+    """The most bytes that each part of a broker with one TLS listener can take, reserves included."""
+    budget, sockets = Budget(limits), limits.connections_max + limits.spare_sockets_max
+    tls_bytes = _OPENSSL_BYTES + 2 * limits.tls_buffer_bytes * 4 // 3  # OpenSSL grows a buffer by a third
+    client_bytes = 2 * FREE_BUFFER_BYTES + TOPIC_CACHE_BYTES
+    return {
+        "retained messages and subscriptions": with_reserve(budget.topic_memory.capacity),
+        "queues": connected_queue_bytes_max(limits),
+        "sessions and wills": with_reserve(budget.session_memory.capacity),
+        "messages that wait for the disk": 2 * limits.held_bytes_max + limits.packet_bytes_max,
+        "large buffers": budget.buffers.capacity,
+        "connections": sockets * _CONNECTION_BYTES + limits.connections_max * client_bytes,
+        "TLS": (sockets + handshakes_max(limits, sockets)) * tls_bytes,
+        "retransmission windows": WINDOW_ENTRIES_MAX * _WINDOW_ENTRY_BYTES + OFFLINE_WINDOWS_MAX * _WINDOW_BYTES,
+        "QoS 2 exchanges": with_reserve(limits.qos2_total_max) * _QOS2_BYTES,
+    }
+
+
+def retained_index_bytes(topic: str) -> int:
+    """The memory that a retained message takes in addition to its `content_bytes`."""
+    return ENTRY_BYTES + _extra_bytes(topic)
 
 
 def filter_memory_bytes(topic_filter: str) -> int:
@@ -145,7 +191,9 @@ class Budget:
         )
         self.session_memory = Pool(
             "the memory for sessions and wills",
-            (SESSION_BYTES + 100) * limits.sessions_max + limits.will_bytes_max * limits.connections_max,
+            (SESSION_BYTES + 100) * limits.sessions_max
+            + _USUAL_WILL_BYTES * limits.connections_max
+            + limits.will_bytes_max,
             1.0,
         )
         self.buffers = Buffers(max(limits.buffered_bytes_max, 8 * limits.packet_bytes_max), _LOGIN_BYTES_MAX)

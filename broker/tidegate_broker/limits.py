@@ -15,8 +15,10 @@ class EndpointLimits:
     """Connections of one user name, which may have twice as many sessions. Devices often share an account."""
     user_share: float = 1.0
     """The part of all subscriptions and retained messages that one user name may hold."""
-    buffered_bytes_max: int = 33_554_432
-    """Bytes in the buffers of all connections, beyond one read for each. Above it, the largest holder is closed."""
+    buffered_bytes_max: int = 25_165_824
+    """Bytes in the buffers of all connections, beyond 8 KiB for each. Above it, the largest holder is closed."""
+    tls_buffer_bytes: int = 65_536
+    """The size of one TLS read or write. A connection keeps a buffer of this size for each direction."""
     spare_sockets_max: int = 128
     """Sockets above that, for clients that are told that the server is busy, or take over their own connection."""
     connect_timeout_ms: int = 10_000
@@ -101,6 +103,6 @@ class EndpointLimits:
         return cls(
             connections_max=connections_max,
             sessions_max=max(usual.sessions_max, 2 * connections_max),
-            buffered_bytes_max=max(usual.buffered_bytes_max, 32_768 * connections_max),
+            buffered_bytes_max=max(usual.buffered_bytes_max, 24_576 * connections_max),
             subscriptions_max=max(usual.subscriptions_max, 10 * connections_max),
         )

@@ -377,7 +377,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         description="The largest payload; an event has to fit the bridge's batch_bytes_max too",
     )
     sessions_max: int = Field(
-        default=20_000, ge=1, description="Sessions kept, connections_max at least; the one left longest ago goes first"
+        default=10_000, ge=1, description="Sessions kept, connections_max at least; the one left longest ago goes first"
     )
     session_expiry_s_max: int = Field(
         default=604_800,
@@ -407,7 +407,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         default=4 * _MIB, ge=1, description="Their bytes, with 300 more for each; one message always fits"
     )
     queue_total_bytes_max: int = Field(
-        default=64 * _MIB,
+        default=32 * _MIB,
         ge=1,
         validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
         description="The same, of all subscribers together",
@@ -422,7 +422,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
     retained_messages_max: int = Field(
         default=100_000, ge=0, description="Topics with a retained message; a further one is named in the log"
     )
-    retained_bytes_max: int = Field(default=32 * _MIB, ge=0, description="Topics and payloads of all retained messages")
+    retained_bytes_max: int = Field(default=24 * _MIB, ge=0, description="Topics and payloads of all retained messages")
     sys_interval_s: float = Field(
         default=10.0, ge=0, le=86_400, description="How often $SYS/broker/# is renewed; 0: never"
     )
@@ -443,6 +443,9 @@ class EdgeSettings(LogSettings, UplinkSettings):
         usual = EndpointLimits.for_connections(self.connections_max)
         return replace(
             usual,
+            held_bytes_max=max(8 * _MIB, 4 * self.message_bytes_max),
+            tls_buffer_bytes=8_192,
+            qos2_total_max=98_304,
             payload_bytes_max=self.message_bytes_max,
             packet_bytes_max=self.message_bytes_max + _PACKET_SPARE_BYTES,
             sessions_max=max(self.sessions_max, self.connections_max),

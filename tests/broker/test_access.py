@@ -9,7 +9,6 @@ from tests.broker.bench import V5, V311, Bench, Client
 from tidegate_broker import access as access_module
 from tidegate_broker import stats
 from tidegate_broker.access import Login
-from tidegate_wire.mqtt import topics as topics_module
 from tidegate_wire.mqtt.errors import ConnectReturnCode, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.packets import (
     Connack,
@@ -179,11 +178,9 @@ def test_rules_are_asked_once_for_each_topic_until_they_change(version: Protocol
         client.publish("a", qos=1)
         client.publish("b", qos=1, retain=True, packet_id=2)
     assert bench.rules.asked == 2
-    for number in range(3 * topics_module.PERMITTED_TOPICS_MAX):
+    for number in range(600):
         client.publish(f"t/{number}")
-    permitted = client.connection._publisher._permitted
-    assert permitted is not None
-    assert len(permitted.known) <= topics_module.PERMITTED_TOPICS_MAX
+    assert len(client.connection._publisher._topics.known) < 200
     bench.append_all()
     client.read()
     bench.rules.forbidden.add("a")

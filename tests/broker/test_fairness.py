@@ -12,10 +12,13 @@ from tests.broker.bench import V5, V311, Bench
 from tests.broker.durable import Site
 from tidegate_broker import EndpointLimits
 from tidegate_broker.access import Client
+from tidegate_broker.budget import memory_plan
+from tidegate_broker.connections import retransmissions
 from tidegate_broker.sessions import sorted_topics
 from tidegate_broker.storage.clock import Boot
-from tidegate_broker.storage.journal import FORBIDDEN
-from tidegate_wire.mqtt import encode
+from tidegate_broker.storage.journal import FORBIDDEN, Journal
+from tidegate_edge.settings import EdgeSettings
+from tidegate_wire.mqtt import ReceivedMessage, encode
 from tidegate_wire.mqtt.packets import Connect, Pingreq, Pingresp, Puback, Publish, Subscribe, Subscription, Will
 from tidegate_wire.mqtt.properties import Properties
 from tidegate_wire.mqtt.topics import filter_matches
@@ -86,6 +89,60 @@ def test_by_default_devices_of_one_account_are_separate_and_a_greedy_one_leaves_
     assert bench.stats.retained_now == 1_024 + 19
 
 
+@pytest.mark.parametrize("has_room", [True, False], ids=["slow disk", "full backlog"])
+def test_clients_that_flood_the_intake_wait_and_a_sensor_does_not(has_room):
+    site = Site(EndpointLimits(held_bytes_max=1_000_000))
+    site.disk.has_room = has_room
+
+    def flood(client_id):
+        camera = site.connect(client_id)
+        while camera.reading:
+            camera.publish("picture", bytes(20_000), 1)
+        return camera
+
+    flood("camera").drop()
+    held_bytes = site.stats.held_bytes
+    flood("camera")
+    assert site.stats.held_bytes == held_bytes < 600_000, "a new connection does not get a new share"
+    flood("second camera")
+    assert site.server.intake.is_full
+    sensor = site.connect("sensor")
+    sensor.publish("temperature", b"21", 1)
+    assert (sensor.reading, sensor.read()) == (True, [])
+    site.disk.has_room = True
+    site.commit()
+    assert (sensor.read(), site.stats.held_bytes) == ([Puback(packet_id=1)], 0)
+
+
+def test_the_default_limits_of_an_edge_add_up_to_less_than_512_mb(tmp_path):
+    limits = EdgeSettings(id="a", data_dir=tmp_path, uplink="mqtt://127.0.0.1:1").endpoint_limits
+    assert sum(memory_plan(limits).values()) < 370 * 2**20
+
+
+def test_retransmission_windows_shrink_when_more_devices_connect():
+    windows = []
+    with mock.patch.object(retransmissions, "WINDOW_ENTRIES_MAX", 8_000):
+        table = retransmissions.Retransmissions(Journal(is_durable=True))
+        for number in range(20):
+            windows.append(table.open(f"device-{number}"))
+            for packet_id in range(1, 1 + 8_000 // (number + 1)):
+                windows[-1].add(ReceivedMessage("", "t", b"", 1, packet_id=packet_id), 0.0)
+            if number % 2:
+                table.close(f"device-{number}", windows[-1])
+    assert 6_000 < sum(len(window.entries) for window in windows) < 10_000
+
+
+@pytest.mark.parametrize("count", [300, 20_000], ids=["searched", "indexed"])
+def test_a_duplicate_is_found_in_a_window_of_any_length(count):
+    window = retransmissions.Retransmissions(Journal(is_durable=True)).open("device")
+    for packet_id in range(1, count + 1):
+        window.add(ReceivedMessage("", "t", b"", 1, packet_id=packet_id), 0.0)
+    window.forget(10)
+    for packet_id, is_duplicate in ((10, False), (11, True), (256, True), (count, True), (count + 1, False)):
+        message = ReceivedMessage("", "t", b"", 1, dup=True, packet_id=packet_id)
+        assert window.sift(message) == [(message, is_duplicate)]
+
+
 def test_the_levels_of_wildcard_filters_count_against_the_memory_budget():
     bench = Bench(EndpointLimits(retained_bytes_max=0, retained_messages_max=0, subscriptions_max=1_000))
     assert granted(bench.connect("deep"), (f"{number}{'/+' * 31}" for number in range(500))) < 25
@@ -111,7 +168,7 @@ def test_bytes_that_sockets_do_not_take_are_bounded():
     bench = Bench(EndpointLimits(buffered_bytes_max=0))
     readers = [bench.connect(f"r{number}") for number in range(30)]
     must_pause = [reader.connection.report_unsent(900_000, bench.now_s) for reader in readers]
-    assert (must_pause[0], must_pause[-1], sum(not reader.closed for reader in readers)) == (False, True, 10)
+    assert (must_pause[0], must_pause[-1], sum(not reader.closed for reader in readers)) == (False, True, 9)
 
 
 def test_retained_messages_are_not_copied_for_a_session_and_all_arrive_across_a_restart():

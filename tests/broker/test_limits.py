@@ -87,13 +87,16 @@ def test_the_site_works_with_a_full_backlog_and_a_full_intake():
     lamp, meter = site.connect("lamp"), site.connect("meter")
     lamp.subscribe("+/lamp")
     switch = site.connect("switch", will=Will(topic="will/lamp", payload=b"gone"))
-    while meter.reading:
-        meter.publish("power", b"1", 1)
-    switch.publish("set/lamp", b"on")
+    meters = [meter, site.connect("second meter")]
+    for one in meters:
+        while one.reading:
+            one.publish("power", b"1", 1)
     site.disk.has_room = False
     site.wait(1)
+    while meter.reading:
+        meter.publish("power", b"1", 1)
     held_bytes = site.stats.held_bytes
-    for _ in range(999):
+    for _ in range(1_000):
         switch.publish("set/lamp", b"on")
     assert (len(lamp.payloads()), site.stats.held_bytes, meter.reading) == (1_000, held_bytes, False)
     switch.publish("local/lamp", b"local", 1, retain=True)
@@ -107,7 +110,7 @@ def test_the_site_works_with_a_full_backlog_and_a_full_intake():
     site.commit()
     assert sum(loss.messages for loss in site.disk.losses) == 1_000
     assert set(site.stored) == {b"1", b"event", b"gone"}
-    assert (len(meter.read()), site.stats.held_bytes) == (site.stored.count(b"1"), 0)
+    assert (sum(len(one.read()) for one in meters), site.stats.held_bytes) == (site.stored.count(b"1"), 0)
 
 
 @pytest.mark.parametrize("clean_start", [True, False])
@@ -177,8 +180,9 @@ def test_where_not_even_memory_has_room_local_commands_go_on_and_a_client_that_i
     lamp, switch = site.connect("lamp"), site.connect("switch")
     lamp.subscribe("+/lamp")
     camera = site.connect("camera", keep_alive_s=10, will=Will(topic="will/lamp", payload=b"gone"))
-    while camera.reading:
-        camera.publish("picture", bytes(20_000), 1)
+    for one in (site.connect("second"), site.connect("third"), camera):
+        while one.reading:
+            one.publish("picture", bytes(20_000), 1)
     assert site.server.intake.is_overfull
     switch.publish("local/lamp", b"on", 1)
     site.wait(14)

@@ -285,23 +285,23 @@ def test_a_qos_2_message_whose_append_failed_is_taken_when_it_is_sent_again() ->
 
 
 def test_at_the_limit_of_held_bytes_publishers_are_not_read_and_keep_alive_waits() -> None:
-    bench = Bench(EndpointLimits(held_bytes_max=1000))
+    bench = Bench(EndpointLimits(held_bytes_max=1500))
     a, b = bench.connect("a", keep_alive_s=10), bench.connect("b", keep_alive_s=10)
     idle = bench.connect("idle", keep_alive_s=3600)
-    a.send(*(Publish(topic="t", payload=bytes(100), qos=1, packet_id=number) for number in range(1, 4)))
+    for client in (a, b):
+        client.send(*(Publish(topic="t", payload=bytes(100), qos=1, packet_id=number) for number in (1, 2)))
     assert bench.stats.read_pauses == 0
-    a.publish("t", b"over", 1, packet_id=4)
-    b.publish("t", b"over", 1)
+    a.publish("t", b"over", 1, packet_id=3)
+    b.publish("t", b"over", 1, packet_id=3)
     assert [client.reading for client in (a, b, idle)] == [False, False, True]
     first = bench.take_group()
     bench.wait(1000)
     assert bench.gone == []
-    assert len(first.messages) == 3
+    assert len(first.messages) == 4
     bench.finish(first)
     assert [client.reading for client in (a, b, idle)] == [True, True, True]
     bench.append_all()
-    assert a.read() == [Puback(packet_id=number) for number in (1, 2, 3, 4)]
-    assert b.read() == [Puback(packet_id=1)]
+    assert a.read() == b.read() == [Puback(packet_id=number) for number in (1, 2, 3)]
     bench.wait(20)
     assert sorted(bench.gone) == [("a", "keep alive timeout"), ("b", "keep alive timeout")]
 
@@ -762,7 +762,7 @@ def test_asking_for_all_retained_messages_again_and_again_stops_when_nothing_is_
 
 
 def test_properties_count_against_the_limit_of_held_bytes() -> None:
-    bench = Bench(EndpointLimits(held_bytes_max=100_000))
+    bench = Bench(EndpointLimits(held_bytes_max=200_000))
     client = bench.connect("c", version=V5)
     properties = Properties(user_properties=(("", ""),) * 100)
     for number in range(1, 6):

@@ -1,15 +1,15 @@
 """Messages that travel by column come to the same as they do one by one."""
 
+from dataclasses import replace
+
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_broker.connections.retransmissions import Retransmissions
-from tidegate_broker.storage.journal import Journal
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log.event import EventEncoder, count_events
 from tidegate_edge.event_log.packing import pack_run, unpack_runs
-from tidegate_wire.mqtt.messages import Burst, messages_of
+from tidegate_wire.mqtt.messages import Burst, find_bursts, messages_of
 
 NOW_MS = 1_800_000_000_000
 
@@ -37,18 +37,13 @@ def test_they_become_the_same_records(arrivals, first):
         assert stored(arrivals, stream) == stored(messages_of(arrivals), stream)
 
 
-@given(bursts())
-def test_they_leave_the_same_window_of_repeats(burst):
-    together, singly = (Retransmissions(Journal(is_durable=True)).open("pump") for _ in range(2))
-    together.add(burst, 0.0, 100)
-    for message in burst:
-        singly.add(message, 0.0, 100)
-    assert together.entries == singly.entries
-
-
-@given(bursts())
-def test_those_of_some_topics_keep_their_order(burst):
-    assert list(burst.on_topics(str.isalpha) or ()) == [message for message in burst if message.topic.isalpha()]
+@given(st.lists(st.tuples(bursts(), st.integers(1, 20), st.sampled_from([{}, {"retain": True}, {"content_type": ""}]))))
+def test_long_runs_of_plain_messages_become_bursts_and_nothing_else_changes(runs):
+    messages = [replace(one, **extra) for burst, times, extra in runs for one in [*burst] * times]
+    arrivals = find_bursts(messages)
+    assert messages_of(arrivals) == messages
+    long = [len(burst) * times for burst, times, extra in runs if not extra and len(burst) * times >= 16]
+    assert sum(len(one) for one in arrivals if isinstance(one, Burst)) >= sum(long)
 
 
 @given(bursts(), st.integers(0, 12), st.integers(0, 12), st.integers(0, 1_000))

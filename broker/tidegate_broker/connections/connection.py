@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 
 from tidegate_broker.access import Client, Login
-from tidegate_broker.budget import NOT_LOGGED_IN, READ_BYTES
+from tidegate_broker.budget import FREE_BUFFER_BYTES, NOT_LOGGED_IN
 from tidegate_broker.connections.clients import Clients
 from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.negotiation import agree, check_will, choose_client_id, session_expiry_s
@@ -135,18 +135,15 @@ class ServerConnection:
     # What the socket tells
 
     def receive(self, data: bytes, now_s: float) -> None:
-        """Take bytes in from the socket."""
-        state = self._machine.state
+        """Handle bytes from the socket."""
         self._last_received_s = now_s
-        if state is not _CLOSED:
-            self._stats.bytes_received += len(data)
-            may_come = state is _CONNECTED and not self._is_paused and self.output.writable
-            if may_come and self._publisher.take_lone(data, now_s):
+        if self._machine.state is not _CONNECTED:
+            if self._machine.state is _CLOSED:
                 return
-            if state is not _CONNECTED:
-                self._login_bytes += len(data)
-            self._decoder.append(data)
-            self._advance(now_s)
+            self._login_bytes += len(data)
+        self._stats.bytes_received += len(data)
+        self._decoder.append(data)
+        self._advance(now_s)
 
     def connection_lost(self, now_s: float) -> None:
         """The socket is gone."""
@@ -158,7 +155,7 @@ class ServerConnection:
         """Account for the bytes that the socket has not taken. Returns whether writing should pause."""
         self._unsent_bytes = size_bytes
         self._account(now_s)
-        is_scarce = size_bytes > READ_BYTES and self._buffers.used > self._buffers.capacity // 2
+        is_scarce = size_bytes > FREE_BUFFER_BYTES and self._buffers.used > self._buffers.capacity // 2
         return is_scarce or size_bytes > self._limits.outbound_bytes_max
 
     def pause_writing(self, now_s: float) -> None:
@@ -264,6 +261,10 @@ class ServerConnection:
             self._session.will = None
         self.disconnect(ReasonCode.SERVER_SHUTTING_DOWN, "server shutting down", now_s)
 
+    def wait_for_intake(self) -> None:
+        """Stop reading until `resume`."""
+        self._waits_for_intake = True
+
     def resume(self, now_s: float) -> None:
         """There may be room in the intake again."""
         self._waits_for_intake = False
@@ -306,7 +307,28 @@ class ServerConnection:
         self._link.pause_reading()
 
     def _advance(self, now_s: float) -> None:
-        self._handle_buffered(now_s)
+        """Handle the buffered packets, until none is complete or the client must wait."""
+        machine, output, decoder = self._machine, self.output, self._decoder
+        try:
+            while machine.may_come:
+                if output.gathered_bytes > self._limits.outbound_bytes_max:
+                    output.flush()
+                if not output.writable or self._waits_for_intake:
+                    self._pause()
+                    break
+                if machine.state is _CONNECTED:
+                    if self._session.scans and self._feed_retained(now_s):
+                        break
+                    if self._publisher.take_messages(now_s):
+                        if not decoder.is_drained:
+                            continue
+                        if self._buffered_bytes or self._publisher.held_bytes:
+                            break
+                        return  # nothing is buffered, so there is nothing to account for
+                if decoder.is_drained or not self._handle_next(now_s):
+                    break
+        except MqttError as error:
+            self._fail(error, now_s)
         self._account(now_s)
 
     def _account(self, now_s: float) -> None:
@@ -315,7 +337,7 @@ class ServerConnection:
         if self._is_evicted:
             size = 0
         elif self._has_session:
-            size = max(0, size + self._publisher.held_bytes - READ_BYTES)
+            size = max(0, size + self._publisher.held_bytes - FREE_BUFFER_BYTES)
         elif self._machine.state is not _CLOSED:
             size = self._login_bytes
         if size or self._buffered_bytes:
@@ -341,30 +363,6 @@ class ServerConnection:
         self.output.set_socket_full(is_full=True)
         self._link.abort()
 
-    def _handle_buffered(self, now_s: float) -> None:
-        """Handle what the decoder has, until it has no whole packet or the client must wait."""
-        machine, output = self._machine, self.output
-        try:
-            while machine.may_come:
-                if output.gathered_bytes > self._limits.outbound_bytes_max:
-                    output.flush()
-                if not output.writable or self._waits_for_intake:
-                    self._pause()
-                    return
-                if machine.state is _CONNECTED and self._session.scans and self._feed_retained(now_s):
-                    return
-                if self._decoder.is_drained:
-                    return
-                if machine.state is State.CONNECTED and self._take_run(now_s):
-                    continue
-                packet = self._decoder.next_received()
-                if packet is None:
-                    return
-                machine.check(packet)
-                self._handle(packet, now_s)
-        except MqttError as error:
-            self._fail(error, now_s)
-
     def _feed_retained(self, now_s: float) -> bool:
         """Send retained messages before handling further packets. Returns whether the client must wait."""
         if self._broker.retained.feed(self._session, now_s):
@@ -374,29 +372,25 @@ class ServerConnection:
         self._pause()
         return True
 
-    def _take_run(self, now_s: float) -> bool:
-        """The fast ways, for a run of plain PUBLISH or of PUBACK packets; returns whether anything has changed."""
-        first_byte = self._decoder.first_byte
-        if first_byte >> 4 == 3:
-            qos = first_byte >> 1 & 3
-            refused_topic = self._publisher.refused_topic(qos)
-            if not (refused_topic or self._publisher.must_wait(qos)):
-                return not first_byte & 0x0D and self._publisher.take_plain(now_s)
-            self._stats.read_pauses += 1
-            self._ingress.intake.pause(self._publisher, refused_topic)
-            self._waits_for_intake = True
-            return True
-        if first_byte == 0x40 and (packet_ids := self._decoder.take_pubacks()):
-            self._session.acknowledge(packet_ids, now_s)
-            return True
-        if first_byte in _OF_SERVERS:
-            raise ProtocolViolationError(f"{PacketType(first_byte >> 4).name} may not come from a client")
-        return False
+    def _handle_next(self, now_s: float) -> bool:
+        """Handle the next packet that the publisher has left, or a run of PUBACKs. Returns False if there is none."""
+        if self._machine.state is _CONNECTED:
+            first_byte = self._decoder.first_byte
+            if first_byte == 0x40 and (packet_ids := self._decoder.take_pubacks()):
+                self._session.acknowledge(packet_ids, now_s)
+                return True
+            if first_byte in _OF_SERVERS:
+                raise ProtocolViolationError(f"{PacketType(first_byte >> 4).name} may not come from a client")
+        packet = self._decoder.next_received()
+        if packet is None:
+            return False
+        self._machine.check(packet)
+        assert not isinstance(packet, Publish), "the publisher takes every valid PUBLISH"
+        self._handle(packet, now_s)
+        return True
 
     def _handle(self, packet: Packet | Oversized, now_s: float) -> None:
         match packet:
-            case Publish():
-                self._publisher.on_publish(packet, now_s)
             case Oversized():
                 self._publisher.on_oversized(packet, now_s)
             case Pubrel():

@@ -8,6 +8,7 @@ from typing import Final
 from tidegate_broker.access import Access
 from tidegate_broker.connections.intake import Intake
 from tidegate_broker.connections.retransmissions import Retransmissions
+from tidegate_broker.connections.topic_verdicts import SHARED_CACHE_BYTES, TopicVerdicts
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.broker import Broker
 from tidegate_broker.storage.host import Host
@@ -17,6 +18,9 @@ from tidegate_wire.mqtt.topics import TopicNames, is_the_brokers
 
 _SHED_INTERVAL_S: Final = 600.0
 """How often shed messages are recorded while the host has no room. Loss records take room too."""
+_EVENT_OVERHEAD_BYTES_MAX: Final = 4_096
+_EVENT_GROWTH_MAX: Final = 8
+"""A character takes up to four bytes in an event, and the topic may occur twice."""
 _REMEMBERED_MAX: Final = 4_096
 """How many topics of refused messages are remembered."""
 
@@ -36,6 +40,10 @@ class Ingress:
             levels_max=context.limits.topic_levels_max,
             allow_control_characters=context.limits.allow_control_characters,
         )
+        self.open_topics = TopicVerdicts(host.is_event, None, SHARED_CACHE_BYTES)
+        """For the clients that have no access rules."""
+        self.small_bytes = 0
+        """A message with at most these `content_bytes` is certain not to be too large. See `read_size_limit`."""
         self._shed = Losses()
         self._shed_due_s = 0.0
         self._refused_topics: set[str] = set()
@@ -58,6 +66,11 @@ class Ingress:
         for loss in self._shed.take():
             self._journal.lose(loss)
 
+    def read_size_limit(self) -> None:
+        """Update `small_bytes`, because the host's limit follows its uplink."""
+        event_bytes = (self.host.event_bytes_max - _EVENT_OVERHEAD_BYTES_MAX) // _EVENT_GROWTH_MAX
+        self.small_bytes = min(self._limits.payload_bytes_max, event_bytes)
+
     def excess(self, message: ReceivedMessage) -> str | None:
         """Why a message is too large; None if it is not."""
         host = self.host
@@ -75,11 +88,6 @@ class Ingress:
         self._refused_topics.add(topic)
         return dup or is_known
 
-    @property
-    def must_shed(self) -> bool:
-        """Whether there is no room anywhere for a message whose client can't be made to wait."""
-        return self.intake.is_full and not self.host.has_room
-
     def shed(self, message: ReceivedMessage, now_s: float) -> None:
         """Count as lost a message that subscribers have had."""
         self._stats.messages_shed += 1
@@ -93,7 +101,7 @@ class Ingress:
         self.broker.publish(message, now_s)
         if not self.host.is_event(message.topic):
             return
-        if self.must_shed and self.intake.is_overfull:
+        if self.intake.is_overfull and not self.host.has_room:
             self.shed(message, now_s)
         else:
-            self.intake.add(self.intake.open_group(), message, message.content_bytes)
+            self.intake.add_will(message)

@@ -2,6 +2,9 @@
 
 This is group commit. The next group fills while the host stores one, so a slower disk gets larger groups and no timer
 is needed. Either all messages of a group are acknowledged, or none.
+
+One identity may fill half of the intake. When the intake is full, identities that hold very little are still read, up
+to twice its capacity. So a client that floods the broker waits for the disk, and the others do not wait for it.
 """
 
 from __future__ import annotations
@@ -9,37 +12,54 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence, Set
 from typing import Final, Protocol
+from weakref import WeakValueDictionary
 
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.stats import EndpointStats
 from tidegate_broker.storage.journal import Row
-from tidegate_wire.mqtt.messages import Arrival, ReceivedMessage, count_messages, messages_of
+from tidegate_wire.mqtt.messages import ReceivedMessage
 
-MESSAGE_OVERHEAD_BYTES: Final = 250
-"""What a held message takes in memory beside its packet's bytes (measured: 210 to 245)."""
+MESSAGE_OVERHEAD_BYTES: Final = 330
+"""The memory of a waiting message and its acknowledgement, without topic, payload and properties."""
 ANSWER_OVERHEAD_BYTES: Final = 50
-"""The same, of an acknowledgement that waits."""
+"""The memory of a waiting acknowledgement whose message is not stored."""
+_SMALL_DIVISOR: Final = 256
+
+
+class Share:
+    """What one identity holds in the intake. It outlives a connection for as long as its messages wait."""
+
+    __slots__ = ("__weakref__", "held_bytes")
+
+    def __init__(self) -> None:
+        self.held_bytes = 0
 
 
 class Acks:
     """The acknowledgements that one connection gets when a group is stored."""
 
-    __slots__ = ("packets", "position", "pubacks", "pubrecs")
+    __slots__ = ("held_bytes", "packets", "position", "pubacks", "pubrecs")
 
     def __init__(self) -> None:
         self.packets: list[bytes] = []
-        """PUBACK and PUBREC, in the order in which their messages came."""
+        """PUBACK and PUBREC packets, in the order in which their messages arrived."""
         self.pubacks = 0
         self.pubrecs: list[int] = []
-        """Packet ids of the QoS 2 messages."""
+        """The packet ids of the QoS 2 messages."""
         self.position = 0
-        """How far they reach in the client's window of repeats."""
+        """How far they reach in the client's retransmission window."""
+        self.held_bytes = 0
+        """The memory that the connection's messages and acknowledgements take in this group."""
 
 
 class Sender(Protocol):
     """What the intake needs of a publishing client. Senders are compared by identity."""
 
     client_id: str
+    share: Share
+
+    def receipt(self, acks: Acks) -> tuple[Row, Row] | None:
+        """Return the change to store with the messages, by which their retransmissions are recognized."""
 
     def acknowledge(self, acks: Acks) -> None:
         """Send the acknowledgements: their messages are stored."""
@@ -54,42 +74,20 @@ class Sender(Protocol):
 class Group:
     """The messages of one call of `append`."""
 
-    __slots__ = ("acks", "arrivals", "count", "held_bytes", "packet_bytes", "receipts")
+    __slots__ = ("acks", "content_bytes", "messages", "receipts", "will_bytes")
 
     def __init__(self) -> None:
-        self.arrivals: list[Arrival] = []
-        self.count = 0
-        """Of messages."""
+        self.messages: list[ReceivedMessage] = []
         self.acks: dict[Sender, Acks] = {}
-        """Every connection with a message in this group, also if it is owed nothing (QoS 0)."""
-        self.packet_bytes = 0
-        self.held_bytes = 0
+        """Every connection with a message in this group, even if it is owed nothing (QoS 0)."""
+        self.content_bytes = 0
+        self.will_bytes = 0
+        """The memory of its wills, which belong to no connection."""
         self.receipts: list[tuple[Row, Row]] = []
-        """What says on disk that these messages are stored."""
+        """The changes that record on disk that these messages are stored."""
 
     def __bool__(self) -> bool:
-        return bool(self.count or self.acks)
-
-    @property
-    def messages(self) -> list[ReceivedMessage]:
-        """One by one."""
-        return messages_of(self.arrivals)
-
-    def acks_for(self, publisher: Sender) -> Acks:
-        """What `publisher` is owed for this group."""
-        acks = self.acks.get(publisher)
-        if acks is None:
-            acks = self.acks[publisher] = Acks()
-        return acks
-
-    def drop_clients(self, client_ids: Set[str]) -> tuple[int, int]:
-        """Take out the messages of some clients; returns their number and how much less the group holds."""
-        dropped = sum(count_messages(arrival) for arrival in self.arrivals if arrival.client_id in client_ids)
-        held = self.held_bytes * dropped // max(1, self.count)
-        self.arrivals = [arrival for arrival in self.arrivals if arrival.client_id not in client_ids]
-        self.count -= dropped
-        self.held_bytes -= held
-        return dropped, held
+        return bool(self.messages or self.acks)
 
 
 class Intake:
@@ -98,6 +96,9 @@ class Intake:
     def __init__(self, limits: EndpointLimits, stats: EndpointStats) -> None:
         self._limits = limits
         self._stats = stats
+        self.share_bytes_max = limits.held_bytes_max // 2
+        self.small_bytes_max = limits.held_bytes_max // _SMALL_DIVISOR
+        self._shares: WeakValueDictionary[str, Share] = WeakValueDictionary()
         self._full: deque[Group] = deque()
         self._filling = Group()
         self._appending: list[Group] = []
@@ -108,12 +109,12 @@ class Intake:
 
     @property
     def is_full(self) -> bool:
-        """Whether publishers must pause."""
+        """Whether all publishers must pause, except those that hold very little."""
         return self._stats.held_bytes >= self._limits.held_bytes_max
 
     @property
     def is_overfull(self) -> bool:
-        """Whether even those must pause who have little in it, and are read on while the host has no room."""
+        """Whether the reserve for publishers that hold very little is used up too."""
         return self._stats.held_bytes >= 2 * self._limits.held_bytes_max
 
     @property
@@ -131,29 +132,51 @@ class Intake:
         """All that are not appended yet."""
         return [message for group in (*self._appending, *self._full, self._filling) for message in group.messages]
 
-    def open_group(self) -> Group:
-        """The group that fills, with room for one message at least."""
-        group = self._filling
-        limits = self._limits
-        if group.count >= limits.group_messages_max or group.packet_bytes >= limits.group_bytes_max:
-            self._full.append(group)
-            group = self._filling = Group()
-        return group
+    def share_of(self, identity: str) -> Share:
+        """Return the share that all connections of an identity are charged to."""
+        return self._shares.setdefault(identity, Share())
 
-    def add(self, group: Group, arrival: Arrival, packet_bytes: int) -> None:
-        """Add messages to the group that fills."""
-        count = count_messages(arrival)
-        held = packet_bytes + count * MESSAGE_OVERHEAD_BYTES
-        group.arrivals.append(arrival)
-        group.count += count
-        group.packet_bytes += packet_bytes
-        group.held_bytes += held
-        self._stats.held_bytes += held
+    def has_room_for(self, share: Share) -> bool:
+        """Whether an identity may add another message."""
+        if not self.is_full:
+            return share.held_bytes < self.share_bytes_max
+        return share.held_bytes <= self.small_bytes_max and not self.is_overfull
 
-    def hold(self, group: Group, answer_bytes: int) -> None:
-        """Account for acknowledgements that wait for `group`."""
-        group.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
-        self._stats.held_bytes += answer_bytes + ANSWER_OVERHEAD_BYTES
+    def add(self, sender: Sender, message: ReceivedMessage, content_bytes: int) -> Acks:
+        """Add a message to the open group, and return what its sender is owed for that group."""
+        group, limits = self._filling, self._limits
+        if len(group.messages) >= limits.group_messages_max or group.content_bytes >= limits.group_bytes_max:
+            group = self._open_next()
+        group.messages.append(message)
+        group.content_bytes += content_bytes
+        return self.hold(sender, content_bytes + MESSAGE_OVERHEAD_BYTES)
+
+    def hold(self, sender: Sender, size_bytes: int = ANSWER_OVERHEAD_BYTES) -> Acks:
+        """Charge memory to a sender until the open group is stored, and return what it is owed for that group."""
+        acks = self._filling.acks.get(sender)
+        if acks is None:
+            acks = self._filling.acks[sender] = Acks()
+        acks.held_bytes += size_bytes
+        sender.share.held_bytes += size_bytes
+        self._stats.held_bytes += size_bytes
+        return acks
+
+    def add_will(self, message: ReceivedMessage) -> None:
+        """Add a will to the open group."""
+        size_bytes = message.content_bytes
+        self._filling.messages.append(message)
+        self._filling.content_bytes += size_bytes
+        self._filling.will_bytes += size_bytes + MESSAGE_OVERHEAD_BYTES
+        self._stats.held_bytes += size_bytes + MESSAGE_OVERHEAD_BYTES
+
+    def add_receipt(self, receipt: tuple[Row, Row]) -> None:
+        """Store a change in the same transaction as the open group."""
+        self._filling.receipts.append(receipt)
+
+    def _open_next(self) -> Group:
+        self._full.append(self._filling)
+        self._filling = Group()
+        return self._filling
 
     def pause(self, publisher: Sender, refused_topic: str = "") -> None:
         """`publisher` stops until the host takes `refused_topic`, or else until an append has made room."""
@@ -165,7 +188,8 @@ class Intake:
     def resume_refused(self, refuses: Callable[[str], bool], now_s: float) -> None:
         """Resume the publishers whose topics the host takes again."""
         for publisher, topic in list(self._refused.items()):
-            if not refuses(topic) and self._refused.pop(publisher, None):
+            if publisher in self._refused and not refuses(topic):
+                del self._refused[publisher]
                 publisher.resume(now_s)
 
     def forget(self, publisher: Sender) -> None:
@@ -174,66 +198,68 @@ class Intake:
         self._refused.pop(publisher, None)
 
     def take(self) -> Group | None:
-        """The next group for `append`, or None where nothing waits."""
-        if self._full:
-            group = self._full.popleft()
-        elif self._filling:
-            group = self._filling
-            self._filling = Group()
-        else:
+        """Return the next group for `append`, complete with its receipts, or None if nothing waits."""
+        if not self._full and self._filling:
+            self._open_next()
+        if not self._full:
             return None
+        group = self._full.popleft()
+        group.receipts += filter(None, [sender.receipt(acks) for sender, acks in group.acks.items()])
         self._appending.append(group)
         return group
 
     def appended(self, group: Group) -> None:
-        """`group` is safe: acknowledge it."""
-        stats = self._stats
-        self._appending.remove(group)
-        stats.groups_appended += 1
-        stats.messages_appended += group.count
-        stats.held_bytes -= group.held_bytes
-        for publisher, acks in group.acks.items():
-            publisher.acknowledge(acks)
+        """Acknowledge a group that is stored."""
+        self._stats.groups_appended += 1
+        self._stats.messages_appended += len(group.messages)
+        self._release(group)
+        for sender, acks in group.acks.items():
+            sender.acknowledge(acks)
 
     def failed(self, group: Group, now_s: float) -> None:
-        """`group` is not safe: drop it, and what its clients sent after it, so that they send all in order again."""
-        stats = self._stats
-        self._appending.remove(group)
-        stats.append_failures += 1
-        stats.held_bytes -= group.held_bytes
-        stats.messages_unappended += group.count
-        client_ids = {publisher.client_id for publisher in group.acks}
+        """Drop a group that was not stored, and what its clients sent after it, so that they resend all in order."""
+        self._stats.append_failures += 1
+        self._stats.messages_unappended += len(group.messages)
+        self._release(group)
+        client_ids = {sender.client_id for sender in group.acks}
         abandoned = list(group.acks.items())
-        for later in self._appending:  # it may be about to answer a repeat of what was not stored
-            theirs = [publisher for publisher in later.acks if publisher.client_id in client_ids]
-            abandoned += [(publisher, Acks()) for publisher in theirs]
+        for later in self._appending:  # it may be about to acknowledge a duplicate of what was not stored
+            abandoned += [(sender, Acks()) for sender in later.acks if sender.client_id in client_ids]
         self._abandon(client_ids, (*self._full, self._filling), abandoned, now_s)
 
     def refused(self, group: Group, client_ids: Set[str], now_s: float) -> None:
-        """Take out of `group`, and of what waits, all that some clients sent, and close them."""
+        """Remove the messages of some clients from `group` and from all waiting groups, and close these clients."""
         self._abandon(client_ids, (group, *self._full, self._filling), [], now_s)
+
+    def _release(self, group: Group) -> None:
+        self._appending.remove(group)
+        held_bytes = group.will_bytes
+        for sender, acks in group.acks.items():
+            sender.share.held_bytes -= acks.held_bytes
+            held_bytes += acks.held_bytes
+        self._stats.held_bytes -= held_bytes
 
     def _abandon(
         self, client_ids: Set[str], groups: Sequence[Group], abandoned: list[tuple[Sender, Acks]], now_s: float
     ) -> None:
-        """Drop what some clients sent in some groups, and close them and whoever was `abandoned` before."""
-        stats = self._stats
+        """Drop what some clients sent in some groups. Then close them, and the senders in `abandoned`."""
         for group in groups:
-            dropped, held = group.drop_clients(client_ids)
-            if dropped:
-                group.receipts.clear()  # in doubt a message is stored twice
-            stats.messages_unappended += dropped
-            stats.held_bytes -= held
-            theirs = [publisher for publisher in group.acks if publisher.client_id in client_ids]
-            abandoned += [(publisher, group.acks.pop(publisher)) for publisher in theirs]
-        for publisher, acks in abandoned:
-            publisher.abandon(acks, now_s)
+            kept = [message for message in group.messages if message.client_id not in client_ids]
+            if len(kept) < len(group.messages):
+                group.receipts.clear()  # in doubt, a message is stored twice
+            self._stats.messages_unappended += len(group.messages) - len(kept)
+            group.messages = kept
+            for sender in [sender for sender in group.acks if sender.client_id in client_ids]:
+                acks = group.acks.pop(sender)
+                sender.share.held_bytes -= acks.held_bytes
+                self._stats.held_bytes -= acks.held_bytes
+                abandoned.append((sender, acks))
+        for sender, acks in abandoned:
+            sender.abandon(acks, now_s)
 
     def resume_paused(self, now_s: float, *, is_stalled: bool = False) -> None:
-        """Let paused publishers go on, the one that waits longest first, while there is room or none will come."""
-        for publisher in list(self._paused):
-            if self.is_full and not is_stalled:
-                return
-            if publisher in self._paused:
-                del self._paused[publisher]
-                publisher.resume(now_s)
+        """Resume the paused publishers that have room, longest waiting first. If the host is stalled, resume all."""
+        for sender in list(self._paused):
+            if sender in self._paused and (is_stalled or self.has_room_for(sender.share)):
+                del self._paused[sender]
+                sender.resume(now_s)

@@ -22,21 +22,17 @@ from __future__ import annotations
 import sys
 from array import array
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 from zlib import crc32
 
+from tidegate_broker.budget import OFFLINE_WINDOWS_MAX, WINDOW_ENTRIES_MAX
 from tidegate_broker.storage.journal import Journal, Row
-from tidegate_wire.columns import distinct, look_up
-from tidegate_wire.mqtt.messages import Arrival, Burst, ReceivedMessage
+from tidegate_wire.mqtt.messages import ReceivedMessage
 
 ENTRIES_PER_DEVICE_MAX: Final = 60_000
 """MQTT 3.1.1 has no Receive Maximum, and paho-mqtt sends all that it has queued when it comes back. Fewer than there
 are packet ids, so that a device that has gone round them does not meet its own past."""
-ENTRIES_MAX: Final = 1 << 20
-"""Shared out among the devices, 8 bytes each."""
-DEVICES_AWAY_MAX: Final = 32_768
-"""Devices without a connection that are remembered; the one that left longest ago is forgotten first."""
 HEARD_AFTER_S: Final = 60.0
 """TCP does not carry on for so long in one direction only."""
 WITNESSES: Final = 16
@@ -46,33 +42,24 @@ FIRST_ID_MAX: Final = 8
 """An id so low may be the first of a wake even if it follows the last one: SUBSCRIBE and QoS 0 use up ids too."""
 
 _ENTRY_BYTES: Final = 8
-_ID_WORD: Final = 2 if sys.byteorder == "little" else 1
-"""The place of the packet id among the four words of an entry in memory."""
+_ID_OFFSET: Final = 4 if sys.byteorder == "little" else 0
+_SEARCHED_MAX: Final = 16_384
+"""A window of up to this many entries is searched. A longer one gets an index of 128 KiB, and few can be so long."""
+_PACKET_IDS: Final = 1 << 16
+_TRIM_EVERY: Final = 16
 
 Verdict = tuple[ReceivedMessage, bool]
 """A message, and whether it is a repeat."""
 
 
-def _entry(packet_id: int, topic: str, payload: bytes) -> int:
-    return packet_id << 32 | crc32(payload, crc32(topic.encode()))
-
-
-def _entries(arrival: Arrival) -> array[int]:
-    """Of the messages that are acknowledged."""
-    if not isinstance(arrival, Burst):
-        return array("Q", [_entry(arrival.packet_id, arrival.topic, arrival.payload)] if arrival.qos else [])
-    burst = arrival.of_qos_1()
-    of_topics = {topic: crc32(topic.encode()) for topic in distinct(burst.topics)}
-    sums = array("Q", [*map(crc32, burst.payloads, look_up(of_topics, burst.topics))])
-    words = array("H", sums.tobytes())
-    words[_ID_WORD::4] = burst.packet_ids
-    return array("Q", words.tobytes())
+def _entry(message: ReceivedMessage) -> int:
+    return message.packet_id << 32 | crc32(message.payload, crc32(message.topic.encode()))
 
 
 class Window:
     """The window of one device. Pass to `add`, in order, every message that has no DUP or that `sift` finds new."""
 
-    def __init__(self, device: str, journal: Journal, row: Row) -> None:
+    def __init__(self, device: str, journal: Journal, row: Row, length_max: int) -> None:
         start, went_on, began, _, _, entries = row
         self.key = ("repeats", device)
         self.entries = array("Q", entries)
@@ -89,6 +76,9 @@ class Window:
         self._began: int = began
         """The position at which its packet ids may last have begun anew."""
         self._held_from = 0
+        self._receipted = self.end
+        """Entries before this position have been passed on to be stored."""
+        self._length_max = length_max
         self._begin()
 
     def _begin(self) -> None:
@@ -100,10 +90,10 @@ class Window:
         """Entries from here on were first sent on this connection."""
         self._expected: int | None = None
         """Behind the last repeat."""
-        self._mark = (0.0, 0)
-        """A time, and what was acknowledged then."""
-        self._positions: dict[int, int] = {}
-        """By packet id, of the entries before `_indexed`; made when it is needed."""
+        self._heard_at_s, self._heard = 0.0, 0
+        """If the device still publishes at this time, it has received the acknowledgements before this position."""
+        self._index: array[int] | None = None
+        """By packet id, the low 16 bits of its last position before `_indexed`."""
         self._indexed = 0
 
     @property
@@ -123,24 +113,35 @@ class Window:
         self.held = []
         self._begin()
 
-    def add(self, arrival: Arrival, now_s: float, length_max: int) -> Row | None:
-        """Remember new messages; returns the change to keep in the transaction that stores them."""
-        entries = _entries(arrival)
-        if not entries:
-            return None
+    def add(self, message: ReceivedMessage, now_s: float) -> None:
+        """Remember a new message of QoS 1 or 2."""
         if not self.reached:
-            self._opens_with_new(entries[0] >> 32, dup=not isinstance(arrival, Burst) and arrival.dup)
-        if now_s - self._mark[0] >= HEARD_AFTER_S:
-            self._trim(self._mark[1])
-            self._mark = (now_s, self.acknowledged)
-        self._went_on = max(self._went_on, self.acknowledged)
+            self._opens_with_new(message.packet_id, dup=message.dup)
         self.is_written = True
-        position = self.end
-        self.entries += entries
-        self.reached = self.end = position + len(entries)
-        if len(self.entries) > length_max + length_max // 16:  # so that many entries share the cost of moving the rest
+        if now_s >= self._heard_at_s:
+            self._trim(self._heard)
+            self._heard_at_s, self._heard = now_s + HEARD_AFTER_S, self.acknowledged
+        self._went_on = max(self._went_on, self.acknowledged)
+        self.entries.append(_entry(message))
+        self.reached = self.end = self.end + 1
+        if not self.end % _TRIM_EVERY:
+            self.limit(self._length_max)
+
+    def receipt(self, position: int) -> tuple[Row, Row] | None:
+        """Return the change that stores the new entries before `position`, for the transaction of their messages."""
+        start, first = self.end - len(self.entries), self._receipted
+        first = max(first, start)
+        if position <= first:
+            return None
+        self._receipted = position
+        entries = self.entries[first - start : position - start].tobytes()
+        return self.key, (start, self._went_on, self._began, False, first, entries)
+
+    def limit(self, length_max: int) -> None:
+        """Keep at most this many entries from now on."""
+        self._length_max = length_max
+        if len(self.entries) > length_max + length_max // 16:  # many entries share the cost of moving the rest
             self._trim(self.end - length_max)
-        return self.start, self._went_on, self._began, False, position, entries.tobytes()
 
     def sift(self, message: ReceivedMessage) -> list[Verdict]:
         """Judge a message of QoS 1 or 2; returns those that are judged by now, in their order."""
@@ -176,7 +177,7 @@ class Window:
 
     def released(self, packet_id: int) -> None:
         """PUBREL came: the device had the PUBREC, and all that was sent before it."""
-        position = self._index().pop(packet_id, None)
+        position = self._last_with(packet_id)
         if position is not None:
             self.forget(position + 1)
 
@@ -204,21 +205,30 @@ class Window:
             self.forget(self.end)
 
     def _find(self, message: ReceivedMessage) -> int | None:
-        position = self._index().get(message.packet_id, -1)
-        is_there = position >= self.start and self.entries[position - self.start] == _entries(message)[0]
-        return position if is_there else None
+        position = self._last_with(message.packet_id)
+        return position if position is not None and self.entries[position - self.start] == _entry(message) else None
 
-    def _index(self) -> dict[int, int]:
-        start = self.start
-        if len(self._positions) > 2 * len(self.entries):
-            self._positions, self._indexed = {}, 0
+    def _last_with(self, packet_id: int) -> int | None:
+        """Return the position of the newest entry with this packet id."""
+        entries, start = self.entries, self.start
+        if len(entries) <= _SEARCHED_MAX:
+            data, wanted = entries.tobytes(), array("I", [packet_id]).tobytes()
+            at = data.rfind(wanted)
+            while at >= 0 and at % _ENTRY_BYTES != _ID_OFFSET:
+                at = data.rfind(wanted, 0, at + len(wanted) - 1)
+            return None if at < 0 else start + at // _ENTRY_BYTES
+        if self._index is None:
+            self._index, self._indexed = array("H", bytes(2 * _PACKET_IDS)), 0
         for position in range(max(start, self._indexed), self.end):
-            self._positions[self.entries[position - start] >> 32] = position
+            self._index[entries[position - start] >> 32] = position % _PACKET_IDS
         self._indexed = self.end
-        return self._positions
+        at = (self._index[packet_id] - start) % _PACKET_IDS
+        return start + at if at < len(entries) and entries[at] >> 32 == packet_id else None
 
     def _trim(self, position: int) -> None:
         del self.entries[: max(0, position - self.start)]
+        if len(self.entries) <= _SEARCHED_MAX:
+            self._index = None
 
     def _write(self, *, is_doubted: bool = False) -> None:
         self._journal.put(self.key, (self.start, self._went_on, self._began, is_doubted, 0, b""))
@@ -230,35 +240,42 @@ class Retransmissions:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._away: OrderedDict[str, Window] = OrderedDict()
-        self._connected = 0
+        self._connected: dict[str, Window] = {}
+        self._length_max = ENTRIES_PER_DEVICE_MAX
         self._end_max = 0
         """Where a new window begins: behind whatever the disk may still have of one that was dropped."""
 
-    @property
-    def length_max(self) -> int:
-        """The entries that one device may have."""
-        return min(ENTRIES_PER_DEVICE_MAX, ENTRIES_MAX // max(1, self._connected + len(self._away)))
+    def _share_out(self) -> None:
+        """Divide `WINDOW_ENTRIES_MAX` among the devices again, if their number has changed by more than an eighth."""
+        fair = min(ENTRIES_PER_DEVICE_MAX, WINDOW_ENTRIES_MAX // max(1, len(self._connected) + len(self._away)))
+        if abs(fair - self._length_max) > self._length_max // 8:
+            self._length_max = fair
+            for window in (*self._connected.values(), *self._away.values()):
+                window.limit(fair)
 
     def restore(self, rows: Iterable[Row]) -> None:
         """Begin with what was kept."""
         for row in rows:
             device, is_doubted = row[0], row[4]
-            window = Window(device, self._journal, row[1:])
+            window = Window(device, self._journal, row[1:], self._length_max)
             window.is_written = True
             if is_doubted:
                 window.disconnected()
             self._put_away(device, window)
+        self._share_out()
 
     def open(self, device: str) -> Window:
         """The window of a device that has connected."""
-        window = self._away.pop(device, None) or Window(device, self._journal, (self._end_max, 0, 0, False, 0, b""))
+        empty = (self._end_max, 0, 0, False, 0, b"")
+        window = self._away.pop(device, None) or Window(device, self._journal, empty, self._length_max)
         window.connected()
-        self._connected += 1
+        self._connected[device] = window
+        self._share_out()
         return window
 
     def close(self, device: str, window: Window) -> None:
         """Its connection is gone."""
-        self._connected -= 1
+        del self._connected[device]
         window.disconnected()
         if window.is_written:
             self._put_away(device, window)
@@ -269,20 +286,20 @@ class Retransmissions:
             self._journal.delete(window.key)
             return
         self._away[device] = window
-        if len(self._away) > DEVICES_AWAY_MAX:
+        if len(self._away) > OFFLINE_WINDOWS_MAX:
             self._journal.delete(self._away.popitem(last=False)[1].key)
 
 
-def merge_rows(rows: Iterable[Row]) -> Row:
-    """The row of the table `repeats` that a device's row and the changes after it add up to."""
-    start = went_on = began = first = 0
-    is_doubted = False
+def merge_rows(rows: Sequence[Row]) -> Row:
+    """Combine a device's row in the table `repeats` with the changes that followed it."""
+    starts, went_on, began, is_doubted, positions, entries = zip(*rows, strict=True)
+    first = end = 0
     kept = bytearray()
-    for row in rows:
-        start, went_on, began = max(start, row[0]), max(went_on, row[1]), max(began, row[2])
-        is_doubted, position, entries = row[3:]
-        if entries and position != first + len(kept) // _ENTRY_BYTES:
-            first, kept = position, bytearray()
-        kept += entries
-    start = max(start, first)
-    return start, went_on, began, is_doubted, start, bytes(kept[(start - first) * _ENTRY_BYTES :])
+    for position, added in zip(positions, entries, strict=True):
+        if added:
+            if position != end:
+                first, kept = position, bytearray()
+            kept += added
+            end = position + len(added) // _ENTRY_BYTES
+    start = max(first, *starts)
+    return start, max(went_on), max(began), is_doubted[-1], start, bytes(kept[(start - first) * _ENTRY_BYTES :])

@@ -155,3 +155,4 @@ class Server:
             output.flush()
         outputs.clear()
         buffers.gathered, retained.work_left = 0, WORK_PER_TURN
+        self.ingress.read_size_limit()

@@ -17,7 +17,7 @@ from typing import Final
 import structlog
 
 from tidegate_broker.access import Access, Login
-from tidegate_broker.budget import READ_BYTES
+from tidegate_broker.budget import FREE_BUFFER_BYTES, READ_BYTES, handshakes_max
 from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
@@ -149,7 +149,8 @@ class MqttEndpoint:
             make = TlsAcceptor(
                 tls.server_context(),
                 make,
-                handshakes_max=self._limits.connections_max,
+                handshakes_max=lambda: handshakes_max(self._limits, len(self._protocols)),
+                buffer_bytes=self._limits.tls_buffer_bytes,
                 on_refused=self._tls_refused,
                 explain=explain_refusal,
             )
@@ -361,8 +362,8 @@ class MqttEndpoint:
         server = self._server
         error: BaseException | None = None
         try:
-            if group.arrivals or group.receipts:
-                await self._host.append(group.arrivals, group.receipts)
+            if group.messages or group.receipts:
+                await self._host.append(group.messages, group.receipts)
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
         if not isinstance(error, asyncio.CancelledError) and (pending := [task for task in earlier if not task.done()]):
@@ -378,7 +379,7 @@ class MqttEndpoint:
             server.refused(group, error.client_ids, now_s)
         else:
             trace = None if isinstance(error, TidegateError | asyncio.CancelledError) else error
-            log.error("mqtt_append_failed", messages=group.count, reason=str(error), exc_info=trace)
+            log.error("mqtt_append_failed", messages=len(group.messages), reason=str(error), exc_info=trace)
             server.failed(group, now_s)
         self._end_turn(at_once=True)  # what has waited does not wait for further reads
 
@@ -489,7 +490,7 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         if not self._endpoint._connected(self):
             transport.abort()
             return
-        transport.set_write_buffer_limits(high=min(READ_BYTES, limits.outbound_bytes_max))
+        transport.set_write_buffer_limits(high=min(FREE_BUFFER_BYTES, limits.outbound_bytes_max))
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature

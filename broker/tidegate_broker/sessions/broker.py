@@ -23,10 +23,10 @@ from tidegate_broker.sessions.wills import Wills
 from tidegate_broker.storage.journal import Kept, Row
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.messages import ReceivedMessage
-from tidegate_wire.mqtt.packets import ProtocolVersion, Subscribe
+from tidegate_wire.mqtt.packets import Subscribe
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, split_shared
 
-_topic_and_qos = attrgetter("topic", "qos")
+_run_key = attrgetter("topic", "qos", "retain", "message_expiry_interval_s")
 
 
 class Broker:
@@ -267,40 +267,23 @@ class Broker:
         if self._subscriptions:
             self._fan_out([message], now_s)
 
-    def publish_plain(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
-        """Give messages of one client, neither retained nor with properties, to every subscriber."""
-        if not self._stats.subscriptions_now:
+    def deliver(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
+        """Give consecutive messages of one client to every subscriber."""
+        if len(messages) == 1:
+            self._fan_out(messages, now_s)
             return
-        for _, alike in groupby(messages, _topic_and_qos):
+        for _, alike in groupby(messages, _run_key):
             self._fan_out(list(alike), now_s)
 
-    def publish_lone(self, message: ReceivedMessage, packet: bytes, version: ProtocolVersion, now_s: float) -> None:
-        """As `publish_plain`, with the PUBLISH that the one message came in: most often it can go on as it is."""
-        if not self._stats.subscriptions_now:
-            return
-        route = self._subscriptions.route(message.topic)
-        if route.groups:
-            self._fan_out([message], now_s)
-            return
-        run = None
+    def _fan_out(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
+        first, run = messages[0], None
+        route = self._subscriptions.route(first.topic)
         for target in route.targets:
             session = target.subscriber
-            grant = target.grant if session.client_id != message.client_id else target.own_grant
-            if grant is not None and (
-                grant.identifiers or grant.qos < message.qos or not session.pass_on(message, packet, version)
-            ):
-                run = run or Run([message], now_s)
+            grant = target.grant if session.client_id != first.client_id else target.own_grant
+            if grant is not None and not (len(messages) == 1 and session.pass_on(first, grant)):
+                run = run or Run(messages, now_s)
                 run.deliver(session, grant)
-
-    def _fan_out(self, messages: Sequence[ReceivedMessage], now_s: float) -> None:
-        client_id = messages[0].client_id
-        route = self._subscriptions.route(messages[0].topic)
-        if route.targets:
-            run = Run(messages, now_s)
-            for target in route.targets:
-                grant = target.grant if target.subscriber.client_id != client_id else target.own_grant
-                if grant is not None:
-                    run.deliver(target.subscriber, grant)
         for group, listeners in route.groups:
             for message in messages:
                 member, grant = group.next(listeners)

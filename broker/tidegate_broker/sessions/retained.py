@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
-from tidegate_broker.budget import Pool, retained_memory_bytes
+from tidegate_broker.budget import retained_index_bytes
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.delivery import Delivery
 from tidegate_broker.sessions.session import Scan, Session
@@ -24,10 +25,12 @@ _BYTES_PER_WORK: Final = 256
 _SEARCH_WORK: Final = 10
 
 
-class Retained(NamedTuple):
+@dataclass(slots=True)
+class Retained:
     """A retained message."""
 
     message: ReceivedMessage
+    content_bytes: int
     expires_at_s: float | None
     identity: str
     """Who is charged for it."""
@@ -57,23 +60,29 @@ class RetainedMessages:
         for row in rows:
             message, expires_at_s = self._journal.message(row, retain=True)
             self._topics.add(message.topic)
-            self._add(Retained(message, expires_at_s, message.client_id, 0))
+            self._put(Retained(message, message.content_bytes, expires_at_s, message.client_id, 0), None)
 
     def update(self, message: ReceivedMessage, identity: str, now_s: float) -> None:
         """Replace the retained message of a topic. An empty payload only removes it."""
-        replaced = self._take_out(message.topic)
-        if message.payload and self._fits(message, identity, replaced, now_s):
-            interval_s = message.message_expiry_interval_s
-            expires_at_s = None if interval_s is None else now_s + interval_s
-            if message.client_id:
-                row = self._journal.message_row(message, expires_at_s)
-                self._journal.put(("retained", message.topic), row[1:], is_new=True)
-            if replaced is None:
-                self._topics.add(message.topic)
-            self._serial += 1
-            self._add(Retained(message, expires_at_s, identity, self._serial))
-        elif replaced is not None:
-            self._topics.remove(message.topic)
+        topic, size = message.topic, message.content_bytes
+        old = self._entries.get(topic)
+        is_own = old is not None and old.identity == identity and old.message.client_id == message.client_id
+        if not (message.payload and self._fits(message, size, identity, old, now_s)):
+            if old is not None:
+                self._take_out(topic)
+                self._topics.remove(topic)
+            return
+        if old is None:
+            self._topics.add(topic)
+        elif not is_own:
+            self._take_out(topic)
+        interval_s = message.message_expiry_interval_s
+        expires_at_s = None if interval_s is None else now_s + interval_s
+        if message.client_id:
+            row = self._journal.message_row(message, expires_at_s)
+            self._journal.put(("retained", topic), row[1:], is_new=not is_own)
+        self._serial += 1
+        self._put(Retained(message, size, expires_at_s, identity, self._serial), old if is_own else None)
 
     def expire(self, now_s: float) -> None:
         """Remove the messages that have expired."""
@@ -119,47 +128,57 @@ class RetainedMessages:
             qos = min(grant.qos, message.qos)
             session.deliver_retained(Delivery(message, qos, True, grant.identifiers, entry.expires_at_s), now_s)
 
-    def _costs(self, message: ReceivedMessage) -> tuple[tuple[Pool, int], ...]:
-        budget = self._budget
-        return (
-            (budget.retained_messages, 1),
-            (budget.retained_bytes, message.content_bytes),
-            (budget.topic_memory, retained_memory_bytes(message)),
-        )
-
-    def _fits(self, message: ReceivedMessage, identity: str, replaced: Retained | None, now_s: float) -> bool:
-        """A message that is no larger than the one it replaces always fits."""
+    def _fits(self, message: ReceivedMessage, size: int, identity: str, old: Retained | None, now_s: float) -> bool:
+        """Whether the budget has room for a message. One that is no larger than the one it replaces always fits."""
+        budget, reason = self._budget, None
         if not message.client_id:
             return True
-        reason = None if self._limits.retain_available else "retain_available is off"
-        if replaced is None or message.content_bytes > replaced.message.content_bytes:
-            for pool, amount in self._costs(message)[replaced is not None :]:
-                reason = reason or pool.refusal(identity, amount)
+        if not self._limits.retain_available:
+            reason = "retain_available is off"
+        elif old is None:
+            reason = (
+                budget.retained_messages.refusal(identity, 1)
+                or budget.retained_bytes.refusal(identity, size)
+                or budget.topic_memory.refusal(identity, size + retained_index_bytes(message.topic))
+            )
+        elif (growth := size - old.content_bytes) > 0:
+            reason = budget.retained_bytes.refusal(identity, growth) or budget.topic_memory.refusal(identity, growth)
         if reason is not None:
             self._stats.retained_dropped += 1
             self._warnings.add("mqtt_not_retained", message.client_id, now_s, topic=message.topic, reason=reason)
         return reason is None
 
-    def _charge(self, entry: Retained, sign: int) -> None:
-        for pool, amount in self._costs(entry.message):
-            pool.charge(entry.identity, sign * amount)
-        self._stats.retained_now = self._budget.retained_messages.used
-        self._stats.retained_bytes = self._budget.retained_bytes.used
+    def _charge(self, entry: Retained, count: int, size: int) -> None:
+        """Charge the entry's identity for `count` more messages and `size` more bytes. Both may be negative."""
+        budget, identity = self._budget, entry.identity
+        budget.retained_bytes.charge(identity, size)
+        self._stats.retained_bytes += size
+        if count:
+            budget.retained_messages.charge(identity, count)
+            self._stats.retained_now += count
+            size += count * retained_index_bytes(entry.message.topic)
+        budget.topic_memory.charge(identity, size)
 
-    def _add(self, entry: Retained) -> None:
+    def _put(self, entry: Retained, own_old: Retained | None) -> None:
+        """Store an entry. If it replaces one of the same client, only the difference is charged."""
         topic = entry.message.topic
         self._entries[topic] = entry
         if entry.message.client_id:
-            self._charge(entry, 1)
+            if own_old is None:
+                self._charge(entry, 1, entry.content_bytes)
+            elif entry.content_bytes != own_old.content_bytes:
+                self._charge(entry, 0, entry.content_bytes - own_old.content_bytes)
         if entry.expires_at_s is not None:
             self._expiring[topic] = entry.expires_at_s
             self._next_expiry_s = min(self._next_expiry_s, entry.expires_at_s)
+        elif self._expiring:
+            self._expiring.pop(topic, None)
 
     def _take_out(self, topic: str) -> Retained | None:
         """Remove a message, but leave its topic in the sorted list."""
         removed = self._entries.pop(topic, None)
         self._expiring.pop(topic, None)
         if removed is not None and removed.message.client_id:
-            self._charge(removed, -1)
+            self._charge(removed, -1, -removed.content_bytes)
             self._journal.delete(("retained", topic))
         return removed

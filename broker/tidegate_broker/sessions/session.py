@@ -16,12 +16,12 @@ from itertools import compress
 from typing import Final, NamedTuple, Protocol
 
 from tidegate_broker.access import Access, Client
-from tidegate_broker.budget import with_reserve
+from tidegate_broker.budget import connected_queue_bytes_max
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.delivery import Delivery
 from tidegate_broker.sessions.subscriptions import Grant
 from tidegate_broker.storage.journal import Row
-from tidegate_wire.mqtt.encode import TopicAliases, encode
+from tidegate_wire.mqtt.encode import TopicAliases, encode, publish_head
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import PACKET_ID_MAX, ProtocolVersion, Pubrel, Will
@@ -298,7 +298,7 @@ class Session:
         output = self.output
         if output is None or not output.writable or self._to_resend:
             return False
-        if self._stats.queued_bytes >= self._connected_total_max:
+        if self._stats.queued_bytes >= connected_queue_bytes_max(self._limits):
             return False
         waiting = self._retained_queued
         return not waiting or (waiting < output.send_window and self._bytes < self._assured_bytes // 2)
@@ -335,14 +335,22 @@ class Session:
         self._stats.messages_delivered += len(packets)
         self._stats.payload_bytes_delivered += sum(payloads_bytes)
 
-    def pass_on(self, message: ReceivedMessage, packet: bytes, version: ProtocolVersion) -> bool:
-        """Send a plain PUBLISH as it came, but for its packet id; returns False if it has to be encoded or queued."""
-        output, stats = self.output, self._stats
-        if output is None or output.version is not version or not output.writable:
+    def pass_on(self, message: ReceivedMessage, grant: Grant) -> bool:
+        """Send a message at once, past the empty queue. Returns False if it needs the queue or has properties."""
+        output, stats, payload = self.output, self._stats, message.payload
+        if output is None or not output.writable or self._qos0_queued:
             return False
-        if len(packet) > output.packet_bytes_max or self._qos0_queued:
+        qos = message.qos if message.qos < grant.qos else grant.qos
+        if qos == 2 or message.message_expiry_interval_s is not None or (message.retain and grant.retain_as_published):
             return False
-        if message.qos:
+        if output.version is _V5:
+            if grant.identifiers or message.has_properties:
+                return False
+            payload = b"\0" + payload
+        head = publish_head(message.topic, 0x30 | qos << 1, len(payload))
+        if len(head) + 2 * qos + len(payload) > output.packet_bytes_max:
+            return False
+        if qos:
             number, inflight = self._next_number, self._inflight
             packet_id = number % PACKET_ID_MAX + 1
             if self._queue or self._to_resend or len(inflight) >= output.send_window or packet_id in inflight:
@@ -358,9 +366,12 @@ class Session:
             self._bytes += size
             stats.queued_bytes += size
             stats.queued_now += 1
-            id_end = len(packet) - len(message.payload) - (version is _V5)
-            packet = packet_id.to_bytes(2).join((packet[: id_end - 2], packet[id_end:]))
+            head += packet_id.to_bytes(2)
+        packet = head + payload
         output.send(packet if self._aliases is None else self._aliases.apply(packet))
+        self._buffers.gathered += len(packet)
+        if self._buffers.gathered > _GATHERED_BYTES_MAX:
+            output.flush()
         stats.messages_delivered += 1
         stats.payload_bytes_delivered += len(message.payload)
         return True
@@ -504,12 +515,6 @@ class Session:
                 self._stats.payload_bytes_delivered += len(delivery.message.payload)
         return parts
 
-    @property
-    def _connected_total_max(self) -> int:
-        """How far connected sessions with short queues may fill all queues, so that offline ones can't starve them."""
-        total_max = self._limits.queued_bytes_total_max
-        return max(with_reserve(total_max), total_max + 8 * self._limits.outbound_bytes_max)
-
     def _limit_met(self, count: int, size: int) -> str | None:
         """The limit that leaves no room for so many messages more, as an edge's settings call it."""
         limits, stats = self._limits, self._stats
@@ -518,7 +523,9 @@ class Session:
         if self._bytes + size > limits.queued_bytes_max and (self._bytes or count > 1):
             return "queue_bytes_max"
         is_modest = self.output is not None and self._bytes + size <= limits.outbound_bytes_max
-        if stats.queued_bytes + size > (self._connected_total_max if is_modest else limits.queued_bytes_total_max):
+        if stats.queued_bytes + size > (
+            connected_queue_bytes_max(self._limits) if is_modest else limits.queued_bytes_total_max
+        ):
             return "queue_total_bytes_max"
         return None
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import Protocol
 
 from tidegate_broker.storage.journal import Page, Row
-from tidegate_wire.mqtt.messages import Arrival, ReceivedMessage, messages_of
+from tidegate_wire.mqtt.messages import ReceivedMessage
 
 
 class PublishRefused(Exception):  # noqa: N818  # says what it is
@@ -61,7 +61,7 @@ class Host(Protocol):
         """A message's size on its further way: without properties, topic and payload above that of an empty one."""
 
     def is_event(self, topic: str, /) -> bool:
-        """Whether a topic's messages are to be appended; the others stay local."""
+        """Whether a topic's messages are appended. The others stay local. The answer for a topic never changes."""
 
     def take_own(self, message: ReceivedMessage, /) -> None:
         """It is acknowledged once the next page is kept, whatever room there is for events."""
@@ -69,7 +69,7 @@ class Host(Protocol):
     def gather_s(self) -> float:
         """How long a group or a page is to fill, to spare the disk."""
 
-    async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
+    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
         """As `Append`. Receipts are changes, as on a page, that are to be kept if and only if the messages are."""
 
     async def keep(self, page: Page) -> None:
@@ -108,10 +108,10 @@ class MemoryHost:
         """There is no disk to spare."""
         return 0.0
 
-    async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
+    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Host`."""
         assert not receipts
-        await self._append(messages_of(arrivals))
+        await self._append(messages)
 
     async def keep(self, page: Page) -> None:
         """See `Host`."""

@@ -38,7 +38,7 @@ from tidegate_edge.event_log.transaction import Transaction, committed_notes
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
-from tidegate_wire.mqtt.messages import Arrival
+from tidegate_wire.mqtt.messages import Arrival, find_bursts
 from tidegate_wire.mqtt.topics import filter_matches
 from tidegate_wire.uplink.commands import ANSWER_TOPICS
 from tidegate_wire.uplink.desired_config import APPLIED_TOPICS, Applied
@@ -191,9 +191,10 @@ class BrokerStore:
         """See `Host`."""
         return self._log.gather_s()
 
-    async def append(self, arrivals: Sequence[Arrival], receipts: Sequence[tuple[Row, Row]]) -> None:
+    async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Host`."""
         now_ms = time.time_ns() // 1_000_000
+        arrivals = find_bursts(messages)
         self.on_arrivals(arrivals)
         events = self._router.events(arrivals, now_ms)
         if self.screening.policies:
@@ -329,7 +330,8 @@ def decode_note(note: bytes) -> list[tuple[Row, Row | None]]:
     if note.startswith(_DEFLATED):
         note = zlib.decompressobj(wbits=-10, zdict=_DICTIONARY).decompress(note[1:])
     changes: list[tuple[Row, Row | None]] = _PlainUnpickler(io.BytesIO(note)).load()
-    if any((len(key), len(row or ())) not in _SHAPES[key[0]] for key, row in changes):
+    shapes = {(key[0], len(key), len(row or ())) for key, row in changes}
+    if any((key_length, row_length) not in _SHAPES[table] for table, key_length, row_length in shapes):
         raise ValueError("a change does not fit its table")
     return changes
 

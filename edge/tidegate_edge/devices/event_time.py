@@ -24,11 +24,11 @@ _NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20})?")
 
 def time_of_properties(properties: Sequence[tuple[str, str]]) -> int | None:
     """The time in the user property `time`, which holds milliseconds or ISO 8601. None if there is no usable one."""
-    text = next((value for name, value in properties if name == TIME_PROPERTY), None)
-    if text is None:
-        return None
-    time_ms = int(text) if text.isascii() and text.isdigit() and len(text) <= 13 else _iso_time_ms(text)
-    return time_ms if time_ms is not None and EVENT_TIME_MS_MIN <= time_ms < EVENT_TIME_MS_MAX else None
+    for name, text in properties:
+        if name == TIME_PROPERTY:
+            time_ms = int(text) if text.isascii() and text.isdigit() and len(text) <= 13 else _iso_time_ms(text)
+            return time_ms if time_ms is not None and EVENT_TIME_MS_MIN <= time_ms < EVENT_TIME_MS_MAX else None
+    return None
 
 
 def time_of_field(value: object, now_ms: int | None) -> int | None:

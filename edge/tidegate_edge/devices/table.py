@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Final
 
 from tidegate_broker.storage.journal import Row
-from tidegate_edge.event_log.event import Incoming
+from tidegate_edge.event_log.event import Event, Incoming
 from tidegate_wire.uplink.status_report import DeviceStatus
 
 DEVICES_MAX: Final = 10_000
@@ -45,7 +45,8 @@ class DeviceTable:
         """What a group says of its devices."""
         heard: dict[str, tuple[int, int]] = {}
         for one in events:
-            heard[one.device] = (heard.get(one.device, (0, 0))[0] + len(one.packet_ids), one.event_time_ms)
+            device, count = one.device, 1 if type(one) is Event else len(one.packet_ids)
+            heard[device] = (heard[device][0] + count if device in heard else count, one.event_time_ms)
         return heard
 
     def changes(self, heard: Heard, now_ms: int) -> list[tuple[Row, Row | None]]:

@@ -84,7 +84,7 @@ Incoming = Event | EventBurst
 
 def count_events(events: Iterable[Incoming]) -> int:
     """How many there are, one by one."""
-    return sum([len(one.packet_ids) for one in events])
+    return sum([1 if type(one) is Event else len(one.packet_ids) for one in events])
 
 
 class Damage(sqlite3.DatabaseError):
@@ -225,12 +225,21 @@ class EventEncoder:
     def encode(self, sequences: Iterable[int], events: Sequence[Incoming]) -> Rows:
         """The events under these sequences, which are consecutive within a burst."""
         rows = Rows(list(sequences), [], array("H"), [])
-        bodies = rows.bodies
+        bodies, templates = rows.bodies, self._templates
         for one in events:
             if isinstance(one, Event):
-                bodies.append(self._body(one, rows.sequences[len(bodies)]))
-                rows.event_times_ms.append(one.event_time_ms)
-                rows.packet_ids.append(one.packet_id)
+                device, topic, event_time_ms, received_ms, payload, packet_id, headers = one[1:8]
+                key, lead = templates.get((device, topic)) or self._template(device, topic)
+                tail, digits = _received(received_ms), b"%d" % rows.sequences[len(bodies)]
+                if headers:
+                    lead = encode_varint(4 + len(headers)) + lead[1:]
+                    for name, value in headers:
+                        raw_name, raw_value = name.encode(), value.encode()
+                        tail += encode_varint(len(raw_name)) + raw_name + encode_varint(len(raw_value)) + raw_value
+                length = encode_varint(len(payload))
+                bodies.append(b"".join((key, length, payload, lead, SMALL_VARINTS[len(digits)], digits, tail)))
+                rows.event_times_ms.append(event_time_ms)
+                rows.packet_ids.append(packet_id)
             else:
                 first, count = rows.sequences[len(bodies)], len(one.payloads)
                 bodies += self.bodies(one, first, list(map(len, one.payloads)))
@@ -259,15 +268,6 @@ class EventEncoder:
             joined = b"".join(parts)
             return cut_evenly(joined, 0, len(sizes), len(joined) // len(sizes))
         return list(map(b"".join, zip(look_up(fronts, sizes), burst.payloads, middles, rests, repeat(tail))))
-
-    def _body(self, event: Event, sequence: int) -> bytes:
-        key, lead = self._template(event.device, event.topic)
-        tail, digits = _received(event.receive_time_ms), b"%d" % sequence
-        if event.headers:
-            lead = encode_varint(4 + len(event.headers)) + lead[1:]
-            tail += b"".join([_texts(*header) for header in event.headers])
-        length = encode_varint(len(event.payload))
-        return b"".join((key, length, event.payload, lead, SMALL_VARINTS[len(digits)], digits, tail))
 
     def _template(self, device: str, topic: str) -> tuple[bytes, bytes]:
         """What stands before the payload, and between it and the sequence."""

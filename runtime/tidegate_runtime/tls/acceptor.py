@@ -44,18 +44,20 @@ class TlsAcceptor:
         context: ssl.SSLContext,
         make: Callable[[], asyncio.BufferedProtocol],
         *,
-        handshakes_max: int,
+        handshakes_max: int | Callable[[], int],
         on_refused: Callable[[str, str], None],
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         explain: Callable[[bytes, str], bytes] | None = None,
+        buffer_bytes: int = _BUFFER_BYTES,
     ) -> None:
         self._context = context
         self._make = make
-        self._handshakes_max = handshakes_max
+        self._handshakes_max = handshakes_max if callable(handshakes_max) else lambda: handshakes_max
+        self._buffer_bytes = buffer_bytes
         self._on_refused = on_refused
         self._explain = explain
         self._handshake_timeout_s = handshake_timeout_s
-        self._landing = memoryview(bytearray(_BUFFER_BYTES))
+        self._landing = memoryview(bytearray(buffer_bytes))
         self._half_done: dict[_TlsConnection, None] = {}
         """The connections whose handshake is in progress, oldest first."""
         self._judge = context if isinstance(context, ListenerContext) and not context.is_lenient else None
@@ -103,9 +105,9 @@ class TlsAcceptor:
 
     def _begin(self, connection: _TlsConnection) -> None:
         self._half_done[connection] = None
-        if len(self._half_done) > self._handshakes_max:
+        while len(self._half_done) > (limit := self._handshakes_max()):
             oldest = next(iter(self._half_done))
-            oldest._refuse(f"more than {self._handshakes_max} handshakes at once")
+            oldest._refuse(f"more than {limit} handshakes at once")
             oldest._end_handshake()
             oldest.abort()
 
@@ -254,13 +256,15 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     def _decrypt(self, buffer: memoryview) -> int:
         """Decrypt as much of the received data as fits into the buffer."""
         filled = 0
-        with contextlib.suppress(ssl.SSLWantReadError):
-            while filled < len(buffer):
+        try:
+            while filled < len(buffer) and (not filled or self._incoming.pending or self._tls.pending()):
                 count = cast("int", self._tls.read(len(buffer) - filled, buffer[filled:]))
                 if not count:
                     self._has_heard_goodbye = True
                     break
                 filled += count
+        except ssl.SSLWantReadError:
+            pass
         return filled
 
     # The transport of the protocol inside
@@ -300,11 +304,12 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview[Any]]) -> None:
         if self._has_said_goodbye or self._socket.is_closing():
             return
+        buffer_bytes = self._acceptor._buffer_bytes
         for data in list_of_data:
             rest = memoryview(data)
             while rest:
-                rest = rest[self._tls.write(rest) :]
-                if self._outgoing.pending >= _BUFFER_BYTES:
+                rest = rest[self._tls.write(rest[:buffer_bytes]) :]
+                if self._outgoing.pending >= buffer_bytes:
                     self._flush()
         self._flush()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import asdict
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from tidegate_wire.mqtt.errors import (
     ReasonCode,
     UnsupportedVersionError,
 )
-from tidegate_wire.mqtt.messages import Burst, ReceivedMessage
+from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import (
     Connack,
     Connect,
@@ -40,14 +41,10 @@ versions = st.sampled_from(ProtocolVersion)
 
 
 def as_publish(message: ReceivedMessage) -> Publish:
-    return Publish(
-        topic=message.topic,
-        payload=message.payload,
-        qos=message.qos,
-        retain=message.retain,
-        dup=message.dup,
-        packet_id=message.packet_id,
-    )
+    values = asdict(message)
+    del values["client_id"], values["is_will"]
+    own = {name: values.pop(name) for name in ("topic", "payload", "qos", "retain", "dup", "packet_id")}
+    return Publish(**own, properties=Properties(**values))
 
 
 def decode(data: bytes, version: ProtocolVersion | None = V5, packet_bytes_max: int = 1000) -> list[Packet]:
@@ -102,40 +99,38 @@ def test_a_flipped_byte_ends_in_packets_or_an_mqtt_error(data: st.DataObject) ->
         decode(bytes(stream), version)
 
 
+def assert_next_message_agrees_with_next_packet(pieces, version):
+    """`next_message` takes every valid PUBLISH, and leaves everything else in place."""
+    direct, general = Decoder(version=version), Decoder(version=version)
+    for piece in pieces:
+        direct.append(piece)
+        general.append(piece)
+        while True:
+            try:
+                packet = general.next_packet()
+            except MqttError as error:
+                assert direct.next_message("c") is None
+                with pytest.raises(type(error)):
+                    direct.next_packet()
+                return
+            if not isinstance(packet, Publish):
+                assert (direct.next_message("c"), direct.next_packet()) == (None, packet)
+                if packet is None:
+                    break
+            elif packet.properties.subscription_identifiers:
+                with pytest.raises(MqttError, match="subscription identifier"):
+                    direct.next_message("c")
+            else:
+                assert as_publish(direct.next_message("c")) == packet
+
+
 @given(st.data())
-def test_the_fast_way_takes_the_same_messages_as_the_slow_way(data: st.DataObject) -> None:
+def test_messages_are_decoded_like_packets(data: st.DataObject) -> None:
     version = data.draw(versions)
     sent = data.draw(st.lists(publishes(version) | packets(version), max_size=8))
     stream = b"".join(encode(packet, version) for packet in sent)
     cut = data.draw(st.integers(0, len(stream)))
-    decoder = Decoder(version=version)
-    messages = Burst("c", [], [], [])
-    received: list[Packet] = []
-    messages_max, bytes_max = data.draw(st.integers(1, 5)), data.draw(st.integers(1, 500))
-    for piece in (stream[:cut], stream[cut:]):
-        decoder.append(piece)
-        while True:
-            before = len(messages)
-            decoder.take_publishes(messages, messages_max=messages_max, bytes_max=bytes_max)
-            assert len(messages) - before <= messages_max
-            received.extend(map(as_publish, list(messages)[before:]))
-            packet = decoder.next_packet()
-            if packet is None and len(messages) == before:
-                break
-            if packet is not None:
-                received.append(packet)
-    assert received == sent
-
-
-def test_the_fast_way_leaves_what_is_wrong_to_the_slow_way() -> None:
-    for wrong in (b"\x32\x05\0\1a\0\0", b"\x32\x05\0\1#\0\1", b"\x30\x02\0\5", b"\x30\x03\0\0x", b"\x30\x80\0\0\1a"):
-        decoder = Decoder(version=V311)
-        decoder.append(b"\x30\x04\0\1ax" + wrong + bytes(10))
-        messages = Burst("c", [], [], [])
-        decoder.take_publishes(messages, messages_max=10, bytes_max=1000)
-        assert [message.payload for message in messages] == [b"x"]
-        with pytest.raises(MqttError):
-            decoder.next_packet()
+    assert_next_message_agrees_with_next_packet((stream[:cut], stream[cut:]), version)
 
 
 @pytest.mark.parametrize(
@@ -299,22 +294,18 @@ def test_what_no_packet_can_carry_is_not_encoded(packet: Any, version: ProtocolV
 
 
 @pytest.mark.parametrize("version", list(ProtocolVersion))
-def test_packets_that_are_alike_but_for_any_one_byte_are_taken_as_they_are_one_by_one(version: ProtocolVersion) -> None:
-    run = b"".join(encode(Publish(topic="ab", payload=b"xyz", qos=1, packet_id=n), version) for n in range(1, 13))
-    counts = set()
-    for data in (run[:at] + byte + run[at + 1 :] for at in range(len(run)) for byte in (b"\0", b"\3", b"\x3a")):
-        fast, slow = Decoder(version=version), Decoder(version=version)
-        fast.append(data)
-        slow.append(data)
-        messages = Burst("c", [], [], [])
-        fast.take_publishes(messages, messages_max=11, bytes_max=1_000)
-        for message in messages:
-            assert slow.next_packet() == Publish(
-                topic=message.topic, payload=message.payload, qos=1, packet_id=message.packet_id
-            )
-        assert fast.buffered_bytes == slow.buffered_bytes
-        counts.add(len(messages))
-    assert counts == set(range(12))
+@pytest.mark.parametrize("qos", [0, 1])
+@pytest.mark.parametrize("payload", [b"", b"x" * 200], ids=["empty", "long"])
+def test_messages_are_decoded_like_packets_whichever_byte_is_changed(version, qos, payload) -> None:
+    fields = {"content_type": "a", "user_properties": (("b", "c"),), "topic_alias": 1} if version is V5 else {}
+    packet = encode(
+        Publish(topic="t", payload=payload, qos=qos, packet_id=qos, properties=Properties(**fields)), version
+    )
+    for at in range(min(24, len(packet))):
+        for byte in (*range(12), 0x23, 0x26, *range(0x30, 0x40), 0x7F, 0x80, 0x81, 0xFF):
+            for following in (b"", packet):
+                changed = packet[:at] + bytes([byte]) + packet[at + 1 :]
+                assert_next_message_agrees_with_next_packet([changed + following], version)
 
 
 @pytest.mark.parametrize(

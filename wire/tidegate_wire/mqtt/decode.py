@@ -1,19 +1,16 @@
-"""Bytes to packets, incrementally; and the fast way for what an endpoint mostly receives.
+"""Decodes a stream of bytes into MQTT packets, incrementally.
 
-`Decoder.next_packet` decodes any packet. `Decoder.take_publishes` takes the run of plain PUBLISH packets at the head of
-the buffer straight into a `Burst`, and stops before whatever is not plain: DUP, retain, QoS 2, a property,
-a packet that is not whole, or one that is wrong. `next_packet` is always right about that one.
+`Decoder.next_packet` decodes any packet. A broker calls `Decoder.next_message` first, which decodes a PUBLISH straight
+into a `ReceivedMessage`. It leaves an incomplete, oversized or malformed PUBLISH for `next_received` to deal with.
 """
 
 from __future__ import annotations
 
 import re
 import struct
-from array import array
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
-from tidegate_wire.columns import cut_evenly, decode_words, has_zero
 from tidegate_wire.mqtt.errors import (
     MalformedPacketError,
     MqttError,
@@ -22,7 +19,7 @@ from tidegate_wire.mqtt.errors import (
     ProtocolViolationError,
     ReasonCode,
 )
-from tidegate_wire.mqtt.messages import Burst, ReceivedMessage
+from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packet_decoders import DECODERS, decode_connect, decode_packet_id, decode_protocol_level
 from tidegate_wire.mqtt.packets import (
     Oversized,
@@ -31,8 +28,8 @@ from tidegate_wire.mqtt.packets import (
     Publish,
 )
 from tidegate_wire.mqtt.primitives import VARINT_MAX, Reader
-from tidegate_wire.mqtt.properties import NO_PROPERTIES, PacketType, decode_properties
-from tidegate_wire.mqtt.topics import PermittedTopics, TopicNames, check_topic_name, is_the_brokers
+from tidegate_wire.mqtt.properties import NO_PROPERTIES, PacketType, decode_properties, decode_property_fields
+from tidegate_wire.mqtt.topics import TopicNames, check_topic_name
 
 _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType.UNSUBSCRIBE: 0x02}
 """What the lower four bits of the first byte must be, where it is not 0 (and not PUBLISH)."""
@@ -41,8 +38,14 @@ _V5: Final = ProtocolVersion.V5
 
 _PUBACKS: Final = re.compile(rb"(?:\x40\x02(?!\0\0)..)+", re.DOTALL)
 
-_ALIKE_MIN: Final = 8
-"""From so many packets on it pays to look whether they all have one topic and size, as a backlog of readings has."""
+_PUBLISH: Final = PacketType.PUBLISH
+_PUBLISH_FLAGS: Final = {
+    0x30 | dup << 3 | qos << 1 | retain: (qos, retain, dup)
+    for qos in range(3)
+    for retain in (False, True)
+    for dup in (False, qos > 0)
+}
+"""QoS, RETAIN and DUP for each valid first byte of a PUBLISH."""
 
 _HEAD_BYTES: Final = 1 << 17
 """What is looked at of a PUBLISH that is too large: the longest topic, and as much again for its properties."""
@@ -69,7 +72,7 @@ class Decoder:
         "_skipped",
         "_skips_oversized",
         "_topics",
-        "plain_topics",
+        "is_drained",
         "version",
     )
 
@@ -84,8 +87,8 @@ class Decoder:
         self.version = version
         self._packet_bytes_max = packet_bytes_max
         self._topics = topics if topics is not None else TopicNames()
-        self.plain_topics: TopicNames | PermittedTopics = self._topics
-        """What `take_publishes` takes: it stops before any other topic."""
+        self.is_drained = True
+        """True once decoding has used up the bytes, so that only more bytes can give another packet."""
         self._buffer = b""
         self._offset = 0
         self._partial = bytearray()
@@ -110,6 +113,7 @@ class Decoder:
 
     def append(self, data: bytes) -> None:
         """Take bytes in without decoding them."""
+        self.is_drained = False
         if self._missing and self._skipped is not None:
             self._buffer = data[self._missing :]
             self._missing = max(0, self._missing - len(data))
@@ -141,11 +145,6 @@ class Decoder:
     def buffered_bytes(self) -> int:
         """Bytes taken in that no packet was made of yet."""
         return len(self._buffer) - self._offset + len(self._partial)
-
-    @property
-    def is_drained(self) -> bool:
-        """Whether nothing can come of it without more bytes."""
-        return self._offset >= len(self._buffer) and self._skipped is None
 
     @property
     def first_byte(self) -> int:
@@ -181,6 +180,7 @@ class Decoder:
             return skipped
         buffer, start = self._buffer, self._offset
         if start >= len(buffer):
+            self.is_drained = True
             return None
         first_byte = buffer[start]
         self._check_first_byte(first_byte)
@@ -221,112 +221,62 @@ class Decoder:
         self._offset = run.end()
         return struct.unpack(f">{len(run[0]) // 2}H", run[0])[1::2]
 
-    def decode_lone(self, data: bytes, client_id: str) -> ReceivedMessage | None:
-        """The message, if nothing is buffered and `data` is just one plain PUBLISH on a topic that has come before, as
-        a device's reading is. Otherwise `data` is for `append`.
-        """
-        size = len(data)
-        if size < 5 or data[0] | 0x02 != 0x32 or self._missing or self._offset < len(self._buffer):
-            return None
-        if data[1] < 0x80:
-            body, length = 2, data[1]
-        elif 0 < data[2] < 0x80:
-            body, length = 3, data[1] + (data[2] - 1) * 0x80
-        else:
-            return None
-        at = body + 2 + data[body + 1]
-        topic = self.plain_topics.known.get(data[body + 2 : at])
-        if topic is None or data[body] or body + length != size or at > size or length > self._packet_bytes_max:
-            return None
-        qos = packet_id = 0
-        if data[0] == 0x32:
-            qos, at = 1, at + 2
-            if at > size or not (packet_id := data[at - 2] * 256 + data[at - 1]):
-                return None
-        if self.version is _V5:
-            if at == size or data[at]:
-                return None
-            at += 1
-        return ReceivedMessage(client_id, topic, data[at:], qos, False, False, packet_id)
+    def next_message(self, client_id: str) -> ReceivedMessage | None:
+        """Decode the next packet if it is a complete and valid PUBLISH within the limits, or else return None.
 
-    def take_publishes(  # noqa: C901, PLR0912, PLR0915 - the hot path: a call would cost as much as the rest
-        self,
-        burst: Burst,
-        *,
-        messages_max: int,
-        bytes_max: int,
-        packet_bytes_max: int = VARINT_MAX,
-    ) -> int:
-        """Append the plain QoS 0 and 1 messages at the head to `burst`; stops at either limit, which the last message
-        may pass, and before a packet above `packet_bytes_max`. Returns the bytes taken.
+        The message's topic is empty if the client sent only a topic alias.
+
+        Raises:
+            ProtocolViolationError: the PUBLISH has a subscription identifier, which only a broker may send.
         """
-        buffer = self._buffer
-        start = offset = self._offset
+        buffer, start = self._buffer, self._offset
         size = len(buffer)
-        stop = min(size - 4, start + bytes_max)  # the shortest PUBLISH has five bytes
-        length_max = min(packet_bytes_max, self._packet_bytes_max)
-        plain_topics = self.plain_topics
-        known = plain_topics.known
-        v5 = self.version is _V5
-        topics, payloads, packet_ids = burst.topics, burst.payloads, burst.packet_ids
-        while offset < stop and messages_max > 0:
-            first_byte = buffer[offset]
-            if first_byte != 0x32 and first_byte != 0x30:  # noqa: PLR1714 - faster than a set
-                break
-            length = buffer[offset + 1]
-            if length < 0x80:
-                body = offset + 2
-            else:
-                high = buffer[offset + 2]
-                if not 0 < high < 0x80:
-                    break
-                length += (high << 7) - 0x80
-                body = offset + 3
+        if start + 5 > size or self._skipped is not None or (flags := _PUBLISH_FLAGS.get(buffer[start])) is None:
+            return None
+        qos, retain, dup = flags
+        try:
+            body, length = start + 2, buffer[start + 1]
+            if length > 0x7F:
+                body, length = _remaining_length(buffer, start + 1) or (size, 1)
             end = body + length
-            if end > size or length > length_max:
-                break
-            topic_end = body + 2 + (buffer[body] * 256 + buffer[body + 1])
-            if first_byte == 0x30:
-                payload_start = topic_end
-                packet_id = 0
-            else:
-                payload_start = topic_end + 2
-                if payload_start > end:
-                    break
-                packet_id = buffer[topic_end] * 256 + buffer[topic_end + 1]
-                if not packet_id:
-                    break
-            if v5:  # an empty property section is one zero byte
-                payload_start += 1
-                if payload_start > end or buffer[payload_start - 1]:
-                    break
-            if payload_start > end:
-                break
-            raw_topic = buffer[body + 2 : topic_end]
-            topic = known.get(raw_topic)
+            if end > size or length > self._packet_bytes_max:
+                return None
+            at = body + 2 + buffer[body] * 256 + buffer[body + 1]
+            raw_topic, packet_id, fields = buffer[body + 2 : at], 0, None
+            if qos:
+                packet_id = buffer[at] * 256 + buffer[at + 1]
+                at += 2
+            if self.version is _V5:
+                fields, at = self._message_fields(at, end)
+            if at > end or (qos and not packet_id):
+                return None
+            topic = self._topics.known.get(raw_topic)
             if topic is None:
-                try:
-                    topic = plain_topics.decode(raw_topic)
-                except MqttError:
-                    break  # next_packet comes to it, in its turn
-                if is_the_brokers(topic):
-                    break
-            topics.append(topic)
-            payloads.append(buffer[payload_start:end])
-            packet_ids.append(packet_id)
-            messages_max -= 1
-            stride = end - offset
-            if offset == start and packet_id and (count := min(messages_max, (stop + 4 - end) // stride)) >= _ALIKE_MIN:
-                head, between = buffer[offset:topic_end], buffer[topic_end + 2 : payload_start]
-                ids, alike = _cut_alike(buffer[end : end + count * stride], head, between, stride)
-                topics += [topic] * len(ids)
-                payloads += alike
-                packet_ids += ids
-                messages_max -= len(ids)
-                end += len(ids) * stride
-            offset = end
-        self._offset = offset
-        return offset - start
+                topic = "" if not raw_topic and fields and "topic_alias" in fields else self._topics.decode(raw_topic)
+        except (MqttError, IndexError):
+            return None
+        if end < size:
+            self._offset = end
+        else:
+            self._buffer, self._offset, self.is_drained = b"", 0, True
+        if not fields:
+            return ReceivedMessage(client_id, topic, buffer[at:end], qos, retain, dup, packet_id)
+        if "subscription_identifiers" in fields:
+            raise ProtocolViolationError("a PUBLISH from a client may not have a subscription identifier")
+        return ReceivedMessage(client_id, topic, buffer[at:end], qos, retain, dup, packet_id, **fields)
+
+    def _message_fields(self, start: int, packet_end: int) -> tuple[dict[str, Any] | None, int]:
+        """Decode the properties of a PUBLISH. Also returns the offset of the payload."""
+        buffer = self._buffer
+        at, length = start + 1, buffer[start]
+        if length > 0x7F:
+            at, length = _remaining_length(buffer, start) or (packet_end, 1)
+        if not length or at + length > packet_end:
+            return None, at + length
+        fields = decode_property_fields(buffer[at : at + length], _PUBLISH, self._topics.text)
+        if "response_topic" in fields:
+            check_topic_name(fields["response_topic"])
+        return fields, at + length
 
     def _check_first_byte(self, first_byte: int) -> None:
         kind = first_byte >> 4
@@ -401,21 +351,6 @@ class Decoder:
             topic, reason_code = raw_topic[:_TOPIC_KEPT_BYTES].decode(errors="replace"), error.reason_code
         head = Publish(topic=topic, qos=qos, dup=bool(first_byte & 0x08), packet_id=packet_id, properties=properties)
         return Oversized(head, end - reader.offset, str(excess), reason_code)
-
-
-def _cut_alike(data: bytes, head: bytes, between: bytes, stride: int) -> tuple[array[int], tuple[bytes, ...]]:
-    """Packet ids and payloads, if `data` is all packets of `stride` bytes with these bytes around the id; else none."""
-    if data.startswith(head, len(data) - stride):
-        count, id_at = len(data) // stride, len(head)
-        payload_at = id_at + 2 + len(between)
-        words = bytearray(2 * count)
-        words[::2], words[1::2] = data[id_at::stride], data[id_at + 1 :: stride]
-        ids = decode_words(words)
-        heads = cut_evenly(data, id_at, count - 1, id_at, stride - id_at)
-        is_alike = data.startswith(head) and b"".join(heads) == head * (count - 1)
-        if is_alike and not has_zero(ids) and data[id_at + 2 :: stride].startswith(between * count):
-            return ids, cut_evenly(data, 0, count, stride - payload_at, payload_at)
-    return array("H"), ()
 
 
 def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import compress
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import compress, groupby
+from operator import attrgetter
 from typing import Final
-
-from tidegate_wire.columns import distinct, has_zero
 
 _USER_PROPERTY_OVERHEAD_BYTES: Final = 200
 """What a user property takes in memory beside its text (measured: 175; a tuple and two strings)."""
@@ -40,6 +39,8 @@ class ReceivedMessage:
     message_expiry_interval_s: int | None = None
     is_will: bool = False
     """The broker published it for a client whose connection was lost."""
+    topic_alias: int | None = field(default=None, compare=False)
+    """The alias that the client sent with the topic, or in its place."""
 
     @property
     def has_properties(self) -> bool:
@@ -54,19 +55,20 @@ class ReceivedMessage:
 
     @property
     def content_bytes(self) -> int:
-        """What it counts against limits of bytes: topic, payload and properties."""
-        size = len(self.topic) + len(self.payload) + len(self.correlation_data or b"")
-        size += len(self.content_type or "") + len(self.response_topic or "")
-        for name, value in self.user_properties:
-            size += len(name) + len(value) + _USER_PROPERTY_OVERHEAD_BYTES
+        """The size that counts against byte limits: topic, payload and properties."""
+        size = len(self.topic) + len(self.payload)
+        if self.content_type:
+            size += len(self.content_type)
+        if self.response_topic or self.correlation_data:
+            size += len(self.response_topic or "") + len(self.correlation_data or b"")
+        if self.user_properties:
+            for name, value in self.user_properties:
+                size += len(name) + len(value) + _USER_PROPERTY_OVERHEAD_BYTES
         return size
 
 
 class Burst:
-    """Plain messages that came from one client in one read: QoS 0 or 1, without DUP, retain or properties.
-
-    They stay in columns all the way to the disk, so that no step has to make an object for each.
-    """
+    """Consecutive messages of one client without flags or properties, by column, so that they are stored compactly."""
 
     __slots__ = ("client_id", "packet_ids", "payloads", "topics")
 
@@ -89,25 +91,31 @@ class Burst:
         topics, payloads = list(compress(self.topics, is_taken)), list(compress(self.payloads, is_taken))
         return Burst(self.client_id, topics, payloads, compress(self.packet_ids, is_taken))
 
-    def of_qos_1(self) -> Burst:
-        """Those that are acknowledged."""
-        return self.where(self.packet_ids) if has_zero(self.packet_ids) else self
-
-    def on_topics(self, is_wanted: Callable[[str], bool]) -> Burst | None:
-        """Those whose topic is wanted; None if there is none."""
-        verdicts = set(map(is_wanted, distinct(self.topics)))
-        if len(verdicts) > 1:
-            return self.where(list(map(is_wanted, self.topics)))
-        return self if True in verdicts else None
-
 
 Arrival = ReceivedMessage | Burst
-"""What a group is made of."""
+
+BURST_MESSAGES_MIN: Final = 16
+"""Fewer messages do not share enough to be stored as a burst."""
+
+_client_id: Final = attrgetter("client_id")
+_sender_and_extras: Final = attrgetter(
+    "client_id", "retain", "dup", "is_will", "user_properties", "content_type", "message_expiry_interval_s"
+)
 
 
-def count_messages(arrival: Arrival) -> int:
-    """How many it stands for."""
-    return len(arrival.payloads) if isinstance(arrival, Burst) else 1
+def find_bursts(messages: Sequence[ReceivedMessage]) -> Sequence[Arrival]:
+    """Return the messages in their order, with each long run of plain messages from one client as a `Burst`."""
+    if len(messages) - len(set(map(_client_id, messages))) < BURST_MESSAGES_MIN - 1:
+        return messages
+    arrivals: list[Arrival] = []
+    for key, alike in groupby(messages, _sender_and_extras):
+        run = list(alike)
+        if len(run) >= BURST_MESSAGES_MIN and key[1:] == (False, False, False, (), None, None):
+            topics, payloads = [one.topic for one in run], [one.payload for one in run]
+            arrivals.append(Burst(key[0], topics, payloads, [one.packet_id for one in run]))
+        else:
+            arrivals += run
+    return arrivals
 
 
 def messages_of(arrivals: Iterable[Arrival]) -> list[ReceivedMessage]:

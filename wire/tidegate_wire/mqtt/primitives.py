@@ -92,11 +92,14 @@ class Reader:
                 return value
         raise MalformedPacketError("a variable byte integer has more than four bytes")
 
+    def take(self, size_bytes: int) -> bytes:
+        """Read this many bytes."""
+        start = self._take(size_bytes)
+        return self._buffer[start : start + size_bytes]
+
     def binary(self) -> bytes:
-        """Bytes behind their two-byte length."""
-        size = self.u16()
-        start = self._take(size)
-        return self._buffer[start : start + size]
+        """Read bytes that follow their two-byte length."""
+        return self.take(self.u16())
 
     def string(self) -> str:
         """A UTF-8 string behind its two-byte length."""

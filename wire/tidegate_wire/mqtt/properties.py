@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Any, Final, NamedTuple
@@ -73,6 +74,7 @@ USER_PROPERTIES_MAX: Final = 100
 """User properties that a packet is taken with. One takes five bytes on the wire and 200 in memory; a message that
 carries more than a few dozen is an attack on that ratio.
 """
+_REPEATS_MAX: Final = {"user_properties": USER_PROPERTIES_MAX, "subscription_identifiers": 1_000}
 
 
 class _Kind(Enum):
@@ -134,77 +136,88 @@ _PROPERTIES: Final = (
     _Property(0x29, "subscription_identifier_available", _Kind.FLAG, _in(_T.CONNACK)),
     _Property(0x2A, "shared_subscription_available", _Kind.FLAG, _in(_T.CONNACK)),
 )
-_BY_IDENTIFIER: Final = {entry.identifier: entry for entry in _PROPERTIES}
+_ALLOWED: Final = {
+    packet: {entry.identifier: entry for entry in _PROPERTIES if packet in entry.packets}
+    for packet in (WILL, *PacketType)
+}
+_NUMBER_BYTES: Final = {_Kind.FLAG: 1, _Kind.U16: 2, _Kind.U32: 4}
+_STRING, _BINARY, _PAIR = _Kind.STRING, _Kind.BINARY, _Kind.PAIR
+_TRUNCATED: Final = "a property is longer than the property section"
 
 
 def decode_properties(reader: Reader, packet: int) -> Properties:
-    """Read a property section; `packet` is its PacketType, or WILL.
+    """Read a property section. `packet` is its PacketType, or WILL.
 
     Raises:
-        MalformedPacketError: an unknown property, one that `packet` may not carry, or a value that does not fit.
-        ProtocolViolationError: a property twice, or a value that the specification forbids.
+        MalformedPacketError: a property is unknown, is not allowed in `packet`, or is truncated.
+        ProtocolViolationError: a property occurs twice, or has a value that the specification forbids.
     """
-    size = reader.varint()
-    if size == 0:
+    section = reader.take(reader.varint())
+    if not section:
         return NO_PROPERTIES
-    outer_end = reader.end
-    end = reader.offset + size
-    if end > outer_end:
-        raise MalformedPacketError("the properties are longer than the packet")
-    reader.end = end
-    fields: dict[str, Any] = {}
-    while reader.offset < end:
-        identifier = reader.varint()
-        entry = _BY_IDENTIFIER.get(identifier)
-        if entry is None or packet not in entry.packets:
-            raise MalformedPacketError(f"property 0x{identifier:02x} does not belong here")
-        value = _decode_value(reader, entry)
-        if entry.may_repeat:
-            fields.setdefault(entry.name, []).append(value)
-        elif entry.name in fields:
-            raise ProtocolViolationError(f"{entry.name} stands twice")
-        else:
-            fields[entry.name] = value
-    reader.end = outer_end
-    if len(fields.get("user_properties", ())) > USER_PROPERTIES_MAX:
-        raise OverLimitError(f"more than {USER_PROPERTIES_MAX} user properties", ReasonCode.QUOTA_EXCEEDED)
-    for name in ("user_properties", "subscription_identifiers"):
-        if name in fields:
-            fields[name] = tuple(fields[name])
+    fields = decode_property_fields(section, packet, reader.text)
     if packet == PacketType.SUBSCRIBE and len(fields.get("subscription_identifiers", ())) > 1:
-        raise ProtocolViolationError("subscription_identifiers stands twice")
+        raise ProtocolViolationError("the property subscription_identifiers occurs twice")
     if "authentication_data" in fields and "authentication_method" not in fields:
         raise ProtocolViolationError("authentication_data without authentication_method")
     return Properties(**fields)
 
 
-def _decode_value(reader: Reader, entry: _Property) -> Any:
-    match entry.kind:
-        case _Kind.STRING:
-            return reader.string()
-        case _Kind.BINARY:
-            return reader.binary()
-        case _Kind.PAIR:
-            return reader.string(), reader.string()
-    value = _decode_number(reader, entry.kind)
+def decode_property_fields(section: bytes, packet: int, text: Callable[[bytes], str]) -> dict[str, Any]:
+    """Decode a property section without its length. The keys are the field names of `Properties`.
+
+    Raises:
+        MqttError: as for `decode_properties`.
+    """
+    allowed, end, at = _ALLOWED[packet], len(section), 0
+    fields: dict[str, Any] = {}
+    value: Any
+    try:
+        while at < end:
+            if (entry := allowed.get(section[at])) is None:
+                raise MalformedPacketError(f"property 0x{section[at]:02x} is not allowed in this packet")
+            _, name, kind, _, _, may_repeat = entry
+            if kind is _STRING or kind is _PAIR or kind is _BINARY:
+                start = at + 3
+                at = start + section[at + 1] * 256 + section[at + 2]
+                value = section[start:at] if kind is _BINARY else text(section[start:at])
+                if kind is _PAIR:
+                    start = at + 2
+                    at = start + section[at] * 256 + section[at + 1]
+                    value = value, text(section[start:at])
+            else:
+                value, at = _decode_number(section, at + 1, entry)
+            if name not in fields:
+                fields[name] = (value,) if may_repeat else value
+            elif not may_repeat:
+                raise ProtocolViolationError(f"the property {name} occurs twice")
+            elif len(fields[name]) < _REPEATS_MAX[name]:
+                fields[name] += (value,)
+            else:
+                excess = f"more than {_REPEATS_MAX[name]} {name.replace('_', ' ')}"
+                raise OverLimitError(excess, ReasonCode.QUOTA_EXCEEDED)
+    except IndexError:
+        raise MalformedPacketError(_TRUNCATED) from None
+    if at > end:
+        raise MalformedPacketError(_TRUNCATED)
+    return fields
+
+
+def _decode_number(section: bytes, start: int, entry: _Property) -> tuple[int, int]:
+    """Return the value of a numeric property, and the offset after it."""
+    if entry.kind is _Kind.VARINT:
+        reader = Reader(section, start, len(section))
+        value, end = reader.varint(), reader.offset
+    elif (end := start + _NUMBER_BYTES[entry.kind]) <= len(section):
+        value = int.from_bytes(section[start:end])
+    else:
+        raise MalformedPacketError(_TRUNCATED)
     if entry.kind is _Kind.FLAG and value > 1:
         raise ProtocolViolationError(f"{entry.name} is {value}, not 0 or 1")
     if value == 0 and not entry.may_be_zero:
         reason = ReasonCode.TOPIC_ALIAS_INVALID if entry.name == "topic_alias" else ReasonCode.PROTOCOL_ERROR
         raise ProtocolViolationError(f"{entry.name} may not be 0", reason)
-    return value
-
-
-def _decode_number(reader: Reader, kind: _Kind) -> int:
-    match kind:
-        case _Kind.U16:
-            return reader.u16()
-        case _Kind.U32:
-            return reader.u32()
-        case _Kind.VARINT:
-            return reader.varint()
-        case _:
-            return reader.u8()
+    return value, end
 
 
 def encode_properties(properties: Properties, packet: int) -> bytes:

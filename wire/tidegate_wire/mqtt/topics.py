@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError, ReasonCode
@@ -60,8 +60,6 @@ class TopicNames:
         check_topic_name(name)
         if name.count("/") >= self._levels_max:
             raise OverLimitError(f"a topic name of more than {self._levels_max} levels", ReasonCode.TOPIC_NAME_INVALID)
-        if is_the_brokers(name):
-            return name  # not for hot paths
         if len(self.known) >= _CACHED_NAMES_MAX:
             self.known.clear()
         self.known[raw] = name
@@ -210,41 +208,3 @@ class TopicTree(Generic[V]):
             if (child := node.children.get("#")) is not None and child.value is not None:
                 found.append(child.value)
         return found
-
-
-_PERMITTED_BYTES_MAX: Final = 12_288
-PERMITTED_TOPICS_MAX: Final = 256
-"""Topics that a connection remembers to be permitted, some 150 bytes each; devices have a few."""
-
-
-class PermittedTopics:
-    """The topics on which one client may publish, for a decoder to take its plain PUBLISH packets by."""
-
-    __slots__ = ("_known_bytes", "_may_publish", "_names", "known")
-
-    def __init__(self, names: TopicNames, may_publish: Callable[[str], bool]) -> None:
-        self._names = names
-        self._may_publish = may_publish
-        self._known_bytes = 0
-        self.known: dict[bytes, str] = {}
-        """As `TopicNames.known`; empty it when the rules have changed."""
-
-    def decode(self, raw: bytes) -> str:
-        """The topic name that `raw` is.
-
-        Raises:
-            MqttError: it is no topic name, or the client may not publish there.
-        """
-        name = self.known.get(raw)
-        if name is None:
-            name = self._names.decode(raw)
-            if not self._may_publish(name):
-                raise ProtocolViolationError(f"{name!r} is not for this client", ReasonCode.NOT_AUTHORIZED)
-            if is_the_brokers(name):
-                return name
-            if len(self.known) >= PERMITTED_TOPICS_MAX or self._known_bytes > _PERMITTED_BYTES_MAX:
-                self.known.clear()
-                self._known_bytes = 0
-            self._known_bytes += len(raw)
-            self.known[raw] = name
-        return name

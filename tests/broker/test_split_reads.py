@@ -1,14 +1,13 @@
-"""A PUBLISH that is read alone takes a shorter way, and nobody can tell."""
+"""How a PUBLISH is split into reads makes no difference to anyone."""
 
 import random
 from dataclasses import asdict
 
 import pytest
 
-from tests.broker.bench import V5, V311
+from tests.broker.bench import V5
 from tests.broker.durable import Site
 from tidegate_broker.limits import EndpointLimits
-from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Publish
 from tidegate_wire.mqtt.properties import Properties
@@ -44,22 +43,6 @@ def story(seed, cut):
 @pytest.mark.parametrize("seed", range(20))
 def test_whole_or_in_two_pieces_it_comes_to_the_same(seed):
     assert story(seed, lambda data: [data]) == story(seed, lambda data: [data[:3], data[3:]])
-
-
-@pytest.mark.parametrize("version", [V311, V5])
-@pytest.mark.parametrize("qos", [0, 1])
-@pytest.mark.parametrize("payload", [b"", b"x" * 200], ids=["empty", "long"])
-def test_whatever_byte_is_changed_only_a_plain_publish_is_taken(version, qos, payload):
-    decoder = Decoder(version=version)
-    packet = encode(Publish(topic="t", payload=payload, qos=qos, packet_id=qos), version)
-    decoder.feed(packet)
-    assert decoder.decode_lone(packet, "c")
-    for data in (packet[:at] + bytes([byte]) + packet[at + 1 :] for at in range(10) for byte in range(256)):
-        if one := decoder.decode_lone(data, "c"):
-            plain = Publish(topic=one.topic, payload=one.payload, qos=one.qos, packet_id=one.packet_id)
-            assert decoder.feed(data) == [plain]
-    decoder.feed(packet[:-1])
-    assert decoder.decode_lone(packet, "c") is None
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
