@@ -1,24 +1,31 @@
-"""How many QoS 1 messages a second are acknowledged: the edge, on disk each time, beside mosquitto and NATS."""
+"""How many QoS 1 messages a second the edge acknowledges, each one on disk, beside mosquitto and NATS. The first rows
+are a site's real load, in which each device waits for its PUBACK. In the later rows a client has 100 in flight.
+"""
 
 from __future__ import annotations
 
+import resource
 import shutil
 import socket
 import sqlite3
+import ssl
 import statistics
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+from tests.support.certificates import Authority, tls_options
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, accepts_connections, mosquitto_broker, wait_until
 
 from bench.generator import Load, generate
 from bench.report import Measurement
+from bench.site_load import SiteLoad, pubacks_per_second
 from tidegate_edge.event_log.committer import CHECKPOINT_BYTES
 from tidegate_edge.event_log.schema import PAGE_BYTES, configure
+from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Subscribe, Subscription
 
@@ -29,15 +36,16 @@ TURNS = 7
 TURN_S = 1.0
 WARM_UP_S = 0.2
 
-LIMIT = """Servers take turns of a second, and each row is the median of its turns. A client keeps 100 messages
-unacknowledged. They have 100 B and one topic; *varied* ones have 80 to 120 B and eight topics, and are parsed singly.
+SITE_LOADS = (
+    SiteLoad(devices=200),
+    SiteLoad(devices=1_000),
+    SiteLoad(devices=200, has_properties=True),
+    SiteLoad(devices=200, has_tls=True),
+    SiteLoad(devices=200, has_subscriber=True),
+    SiteLoad(devices=200, is_retained=True),  # last, or the subscriber would get these messages too
+)
+SITE_TURNS = 3
 
-A lone client waits for each commit, and nothing overlaps: the sync, two hops between threads and the interpreter's work
-add up. The row of SQLite alone has the same bytes and syncs and nothing else. Committing on the event loop would gain a
-quarter, and stop the site's broker whenever the card hangs. Larger pages, more groups in flight and another switch
-interval gain under a tenth each. So the edge's rate for one client is about the same on hosts where mosquitto's differs
-by half and more: the ratio of the two lies between 0.9 and 1.6.
-"""
 STORED_BYTES = 115
 """Of one such event in the log, with what tells its repeat."""
 
@@ -45,13 +53,44 @@ MOSQUITTO_LIMITS = "max_inflight_messages 0\nmax_queued_messages 0"
 
 
 def run(directory: Path) -> list[Measurement]:
-    rows = [_sqlite_alone(directory)]
+    rows = [*site_rows(directory / "site"), _sqlite_alone(directory)]
     for is_varied in (False, True):
         for clients in CLIENTS:
             folder = directory / "servers"
             folder.mkdir()
             rows += _in_turns(folder, clients, is_varied=is_varied)
             shutil.rmtree(folder)
+    return rows
+
+
+def site_rows(directory: Path) -> list[Measurement]:
+    """The edge and mosquitto take turns under each load, because a machine's speed drifts."""
+    directory.mkdir()
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    identity = Authority(directory / "ca").identity("bench")
+    tls, edge_tls, mosquitto_tls = ssl.create_default_context(cafile=identity.authorities), free_port(), free_port()
+    options = [*tls_options(identity), "--tls-listen", f"127.0.0.1:{edge_tls}"]
+    env = {"TLS_REQUIRE_CERTIFICATE": "false", "DISK_WRITE_BUDGET_GB_DAY": "0", "CONNECTIONS_MAX": "3000"}
+    config = f"user root\nset_tcp_nodelay true\nlog_dest none\nlistener {mosquitto_tls} 127.0.0.1\n"
+    config += f"certfile {identity.certificate}\nkeyfile {identity.key}"
+    rows = []
+    with (
+        _edge(directory, options, env) as edge,
+        mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config) as mosquitto,
+    ):
+        for load in SITE_LOADS:
+            ports = (edge_tls, mosquitto_tls) if load.has_tls else (Address.parse(edge).port, mosquitto)
+            turns = [
+                [pubacks_per_second(load, port, tls, seconds=TURN_S, warm_up_s=WARM_UP_S) for port in ports]
+                for _ in range(SITE_TURNS)
+            ]
+            ours, theirs = map(statistics.median, zip(*turns, strict=True))
+            note = f"on disk before each PUBACK; {ours / theirs:.2f} of mosquitto's rate"
+            rows += [
+                Measurement(subject=f"tidegate edge, {load}", value=ours, unit="PUBACK/s", note=note),
+                Measurement(subject=f"mosquitto, {load}", value=theirs, unit="PUBACK/s", note="in memory"),
+            ]
     return rows
 
 
@@ -92,10 +131,11 @@ def _sqlite_alone(directory: Path) -> Measurement:
 
 
 @contextmanager
-def _edge(directory: Path) -> Iterator[str]:
+def _edge(directory: Path, options: Sequence[str] = (), settings: Mapping[str, str] | None = None) -> Iterator[str]:
     arguments = ["edge", "--id", "bench", "--listen", "127.0.0.1:0", "--data-dir", str(directory / "edge")]
-    arguments += ["--uplink", f"mqtt://127.0.0.1:{free_port()}"]
-    with TidegatePart(arguments, directory, env={"TIDEGATE_EDGE_LOG_LEVEL": "error"}) as edge:
+    arguments += ["--uplink", f"mqtt://127.0.0.1:{free_port()}", *options]
+    env = {f"TIDEGATE_EDGE_{name}": value for name, value in {"LOG_LEVEL": "error", **(settings or {})}.items()}
+    with TidegatePart(arguments, directory, env=env) as edge:
         yield edge.wait_ready()["listen"]
 
 
