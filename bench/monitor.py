@@ -221,7 +221,7 @@ def _monitor_on_a_terminal(directory: Path, name: str) -> Iterator[_Terminal]:
         stderr=theirs,
         cwd=Path(__file__).parent.parent,
         env=environment | {"HOME": str(directory)},
-        start_new_session=True,
+        process_group=0,
     )
     os.close(theirs)
     try:
