@@ -104,7 +104,9 @@ def read_numbers(rows: Sequence[Row], column: int, *, source: str) -> list[float
             why = "has another decimal mark than the rows before" if is_number(text) else "is not a number"
             raise ConfigError(f"{source}:{row.line}: {text!r} {why}")
         if mark is None and "," in text:
-            raise ConfigError(f"{source}:{row.line}: is the comma of {text!r} a decimal one? Write a point, or none")
+            raise ConfigError(
+                f"{source}:{row.line}: the comma in {text!r} is ambiguous; use a decimal point, or no comma"
+            )
         numbers.append(number)
     return numbers
 

@@ -45,7 +45,7 @@ class Damage:
             return f"{place}: damage at offset {self.first_offset} was repaired, nothing is lost"
         last_offset = self.first_offset + self.lost_records - 1
         records = "1 record" if self.lost_records == 1 else f"{self.lost_records:,} records"
-        return f"{place}: damage took {records}, offsets {self.first_offset} to {last_offset}"
+        return f"{place}: damage destroyed {records}, offsets {self.first_offset} to {last_offset}"
 
 
 async def read_damage(admin: KafkaAdmin, nodes: Iterable[int]) -> list[Damage]:

@@ -252,7 +252,7 @@ class Gateway:
             edges = await self.edges()
         names = (edges,) if isinstance(edges, str) else tuple(dict.fromkeys(edges))
         if not names:
-            raise ConfigError("edges: there is none to send to")
+            raise ConfigError("edges: there is no edge to send to")
         if retain and device == ALL:
             device = None
         sent = Sent(self, secrets.token_hex(10) if id is None else id, names, device or "", may_be_old=id is not None)

@@ -228,7 +228,7 @@ def _translate(error: KafkaError, client: Client) -> TidegateError:
         return UnknownStreamError(f"the core at {core} has no such stream any more: {words}")
     if code in _NO_LONGER_OURS:
         return CommitRefusedError(
-            f"the group has moved on: {words}",
+            f"the commit was rejected because the group has rebalanced: {words}",
             hint="handle events idempotently: those that were not committed are delivered again",
         )
     if code in _DAMAGED:

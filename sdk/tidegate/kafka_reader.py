@@ -561,7 +561,7 @@ class KafkaReader:
         """Store the group's positions of those partitions that are still ours; return these once the core has them.
 
         Raises:
-            CommitRefusedError: the group has moved on without us.
+            CommitRefusedError: the group has rebalanced without this member.
             UnreachableError: the core did not answer in time.
         """
         ours = self._still_ours(positions)

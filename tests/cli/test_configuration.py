@@ -133,7 +133,7 @@ def test_a_wrong_value_is_one_line_with_its_flag_and_what_is_allowed(flags: dict
 def test_each_mistake_has_a_line_wherever_it_stands(tmp_path: Path) -> None:
     file = write(tmp_path, 'interval_s = "often"\nlisen = "127.0.0.1:1"\n')
     assert mistakes(file=file, environment={"TIDEGATE_GATE_MODE": "no"}, node_id="x") == [
-        f"{file}:2: lisen is no setting of gate; did you mean listen?",
+        f"{file}:2: lisen is not a setting of gate; did you mean listen?",
         "--node-id: 'x' is not an integer of at least 0 and of at most 1000",
         "TIDEGATE_GATE_MODE: 'no' is not one of slow, fast",
         f"{file}:1: interval_s: 'often' is not a number above 0",
@@ -155,7 +155,7 @@ def test_mistakes_inside_tables_name_the_place(tmp_path: Path) -> None:
 
 def test_a_key_like_no_other_is_answered_with_those_that_exist(tmp_path: Path) -> None:
     (line,) = mistakes(file=write(tmp_path, "node_id = 1\nqqq = 1"))
-    assert line.endswith(f"qqq is no setting of gate; known are {', '.join(GateSettings.model_fields)}")
+    assert line.endswith(f"qqq is not a setting of gate; the settings are {', '.join(GateSettings.model_fields)}")
 
 
 def test_a_key_written_like_its_flag_is_recognised(tmp_path: Path) -> None:
@@ -164,16 +164,16 @@ def test_a_key_written_like_its_flag_is_recognised(tmp_path: Path) -> None:
 
 def test_a_slip_in_a_variable_is_refused() -> None:
     assert mistakes(node_id="1", environment={"TIDEGATE_GATE_LISTN": "127.0.0.1:1"}) == [
-        "TIDEGATE_GATE_LISTN is no setting of gate; did you mean TIDEGATE_GATE_LISTEN?"
+        "TIDEGATE_GATE_LISTN is not a setting of gate; did you mean TIDEGATE_GATE_LISTEN?"
     ]
 
 
 def test_a_misspelt_setting_is_not_called_missing_as_well(tmp_path: Path) -> None:
     file = tmp_path / "gate.toml"
     file.write_text("nodeid = 1\n")
-    assert mistakes(file=file) == [f"{file}:1: nodeid is no setting of gate; did you mean node_id?"]
+    assert mistakes(file=file) == [f"{file}:1: nodeid is not a setting of gate; did you mean node_id?"]
     assert mistakes(environment={"TIDEGATE_GATE_NODEID": "1"}) == [
-        "TIDEGATE_GATE_NODEID is no setting of gate; did you mean TIDEGATE_GATE_NODE_ID?"
+        "TIDEGATE_GATE_NODEID is not a setting of gate; did you mean TIDEGATE_GATE_NODE_ID?"
     ]
 
 

@@ -235,7 +235,7 @@ def test_a_device_enrols_by_est_with_one_key_renews_and_goes_with_its_site(gatew
         (made,) = pkcs7.load_der_pkcs7_certificates(base64.b64decode(call(*renewal)[1]))
         assert (made.subject, made.public_key()) == (first.subject, key.public_key())
     assert heard(gateway.uplink, fan, CONNECT) == b""
-    assert b"opens east alone" in heard(gateway.join, fan, b'{"ask": "check"}\n')
+    assert b"is valid only at east" in heard(gateway.join, fan, b'{"ask": "check"}\n')
     for asked, status, words in (
         (("simplereenroll", request, token), 403, b"shows the certificate"),
         (("simplereenroll", request, None, gateway.admin), 403, b"shows the certificate"),

@@ -48,7 +48,7 @@ def test_a_flipped_bit_costs_one_batch_and_is_named_everywhere(tmp_path, end, hi
     flip(data / "__cluster_metadata-0", stream.encode())
     with TidegatePart(arguments, tmp_path, name="after") as part:
         metrics = part.wait_ready()["metrics"]
-        named = f"{stream}[0] on node 1: damage took 1 record, offsets {hit} to {hit}"
+        named = f"{stream}[0] on node 1: damage destroyed 1 record, offsets {hit} to {hit}"
         verified = tidegate("verify", "--core", core.address, "--ledger", str(ledger), "--stream", stream)
         assert "error: 1 lost, 0 duplicated, 0 out of order" in verified.stderr
         assert named in verified.stdout

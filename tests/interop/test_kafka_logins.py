@@ -160,7 +160,7 @@ async def test_a_wrong_secret_is_a_refusal_that_does_not_show_it(hosted, mechani
 
 async def test_other_mistakes_are_named(hosted):
     address, login = hosted.way("OAUTHBEARER")
-    with pytest.raises(LoginRefused, match="does not take the token"):
+    with pytest.raises(LoginRefused, match="rejects the token"):
         await cluster_at(address, replace(login, scope="another"))
     with pytest.raises(CoreUnreachable, match="it speaks TLS"):
         await cluster_at(address)

@@ -69,7 +69,7 @@ class Process(processes.Process):
             sys.stderr.write(f"--- output of {' '.join(self.command)}\n{self.output()[-8000:]}\n")
 
 
-class TidegatePart(processes.Part, Process):
+class TidegatePart(processes.ComponentProcess, Process):
     """`tidegate core|bridge|edge|sim ...` under test."""
 
     source: ClassVar[dict[str, str]] = {}

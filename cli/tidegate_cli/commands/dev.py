@@ -282,7 +282,7 @@ def demo(
     """Run the whole path with an outage, and prove it."""
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("demo", "all"):
-            # Here, because `tidegate --help` must load neither every part nor a Kafka client.
+            # Here, because `tidegate --help` must load neither every component nor a Kafka client.
             from tidegate_cli import demo as demonstration  # noqa: PLC0415
         options = demonstration.DemoOptions(seconds=seconds, devices=devices, outage_s=outage, json_output=as_json)
         exit_code = run_until_stopped(demonstration.run(options))

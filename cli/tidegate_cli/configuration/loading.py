@@ -283,7 +283,7 @@ def gather_settings(
             if key in shapes or key in former:
                 take(key, value, Provenance(Origin.FILE, config.place((key,))))
             else:
-                mistakes.append(f"{config.place((key,))} is no setting of {component}{_suggestion(key, shapes)}")
+                mistakes.append(f"{config.place((key,))} is not a setting of {component}{_suggestion(key, shapes)}")
     for name, variable, value in _from_environment(component, shapes, former, environment, mistakes):
         take(name, value, Provenance(Origin.ENVIRONMENT, variable))
     for name, value in flags.items():
@@ -350,7 +350,7 @@ def _from_environment(
         if field is None:
             near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
             if near:
-                mistakes.append(f"{variable} is no setting of {component}; did you mean {prefix}{near[0]}?")
+                mistakes.append(f"{variable} is not a setting of {component}; did you mean {prefix}{near[0]}?")
         elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
             mistakes.append(f"{variable}: {field} holds tables, so it can be set only in a --config file")
         else:
@@ -442,4 +442,4 @@ def _shown(value: Any) -> str:
 
 def _suggestion(key: str, known: Mapping[str, object]) -> str:
     near = difflib.get_close_matches(key.replace("-", "_").lower(), list(known), 1, _SUGGESTION_SIMILARITY)
-    return f"; did you mean {near[0]}?" if near else f"; known are {', '.join(known)}"
+    return f"; did you mean {near[0]}?" if near else f"; the settings are {', '.join(known)}"

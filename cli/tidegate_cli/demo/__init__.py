@@ -24,7 +24,7 @@ async def run(options: DemoOptions) -> int:
         0 if the promise held, 5 if not.
 
     Raises:
-        PartFailedError: a part did not come up, or ended; the message shows the end of its log.
+        ComponentFailedError: a part did not come up, or ended; the message shows the end of its log.
     """
     display = Display(to_stderr=options.json_output)
     start_s = time.monotonic()

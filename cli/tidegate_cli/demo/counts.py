@@ -19,7 +19,7 @@ from rich.table import Table
 from rich.text import Text
 
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
-from tidegate_cli.local.processes import PartFailedError
+from tidegate_cli.local.processes import ComponentFailedError
 from tidegate_wire.ledger import read_ledger
 
 EventName = tuple[str, int]
@@ -167,7 +167,7 @@ async def prove(core: str, stream: str, ledger: Path, *, missed_by_group: int) -
     """Run `tidegate verify` as a process of its own.
 
     Raises:
-        PartFailedError: it did not answer.
+        ComponentFailedError: it did not answer.
     """
     arguments = ["-m", "tidegate", "verify", "--core", core, "--stream", stream, "--ledger", str(ledger), "--json"]
     process = await asyncio.create_subprocess_exec(
@@ -180,10 +180,10 @@ async def prove(core: str, stream: str, ledger: Path, *, missed_by_group: int) -
         process.kill()
         await process.wait()
         if isinstance(error, TimeoutError):
-            raise PartFailedError(f"tidegate verify is not done after {VERIFY_TIMEOUT_S:.0f} s") from error
+            raise ComponentFailedError(f"tidegate verify is not done after {VERIFY_TIMEOUT_S:.0f} s") from error
         raise
     if process.returncode not in {0, INTEGRITY_EXIT_CODE}:
-        raise PartFailedError(f"tidegate verify failed:\n{stderr.decode(errors='replace')[-2000:]}")
+        raise ComponentFailedError(f"tidegate verify failed:\n{stderr.decode(errors='replace')[-2000:]}")
     counts = json.loads(stdout)
     return Proof(
         published=counts["published"],

@@ -20,7 +20,7 @@ from tidegate_cli.demo.counts import (
 )
 from tidegate_cli.local import topology
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_leader
-from tidegate_cli.local.processes import Part, PartFailedError, Process, Processes, free_ports
+from tidegate_cli.local.processes import ComponentFailedError, ComponentProcess, Process, Processes, free_ports
 from tidegate_cli.local.relay import Relay
 from tidegate_cli.local.topology import NODES, STREAM
 from tidegate_runtime.address import Address
@@ -84,9 +84,9 @@ class Scenario:
         self._display = display
         self._core = ""
         """Where the nodes of the core are, as clients are told."""
-        self._nodes: list[Part] = []
+        self._nodes: list[ComponentProcess] = []
         self._node_addresses: list[Address] = []
-        self._edges: list[Part] = []
+        self._edges: list[ComponentProcess] = []
         self._edge_addresses: list[Address] = []
         self._others: list[Process] = []
         self._ledger = directory / "ledger.jsonl"
@@ -102,7 +102,7 @@ class Scenario:
         """Run it from beginning to end.
 
         Raises:
-            PartFailedError: a part did not come up, or ended.
+            ComponentFailedError: a part did not come up, or ended.
         """
         try:
             return await self._run()
@@ -149,7 +149,7 @@ class Scenario:
     async def _start_parts(self) -> None:
         await self._start_core()
         self._core_view = CoreView(self._core)
-        to_core = Part(topology.bridge("127.0.0.1:0", self._core, "--bridge-id", "bridge"), self._directory)
+        to_core = ComponentProcess(topology.bridge("127.0.0.1:0", self._core, "--bridge-id", "bridge"), self._directory)
         self._uplink = await self._relay.start()
         self._edges = [self._edge(name, "127.0.0.1:0") for name in EDGES]
         self._others = [to_core]
@@ -170,10 +170,10 @@ class Scenario:
         for node in self._nodes:
             await node.ready()
 
-    def _node(self, number: int) -> Part:
+    def _node(self, number: int) -> ComponentProcess:
         name, voters = f"core-{number + 1}", topology.voters(dict(enumerate(self._node_addresses, start=1)))
         arguments = topology.core_node(number + 1, self._node_addresses[number], self._directory / name, *voters)
-        return Part(arguments, self._directory, name=name)
+        return ComponentProcess(arguments, self._directory, name=name)
 
     async def _kill_a_leader(self) -> None:
         """kill -9 of the node that leads most of the stream, and a start on the same disk some time later."""
@@ -181,7 +181,7 @@ class Scenario:
         partitions = await asyncio.to_thread(self._core_view.partitions, STREAM, timeout_s=PATIENT_TIMEOUT_S)
         leader = busiest_leader(partitions)
         if leader is None:
-            raise PartFailedError(f"the stream {STREAM} has no leader")
+            raise ComponentFailedError(f"the stream {STREAM} has no leader")
         number = leader - 1
         self._display.phase(
             f"core-{number + 1}, which leads the stream, is killed with kill -9: the other two take over"
@@ -193,10 +193,10 @@ class Scenario:
         await self._nodes[number].ready()
         self._display.phase(f"core-{number + 1} is back, and catches up")
 
-    def _edge(self, name: str, listen: str) -> Part:
+    def _edge(self, name: str, listen: str) -> ComponentProcess:
         assert self._uplink is not None
         arguments = topology.edge(name, listen, self._uplink, self._directory / name, *topology.EAGER_UPLINK)
-        return Part(arguments, self._directory, name=name)
+        return ComponentProcess(arguments, self._directory, name=name)
 
     def _start_fleet(self) -> Process:
         options = self._options
@@ -249,7 +249,7 @@ class Scenario:
         """Show the counts as they are now.
 
         Raises:
-            PartFailedError: a part that has to run ended.
+            ComponentFailedError: a part that has to run ended.
         """
         for part in (*self._nodes, *self._edges, *self._others):
             if part is not without and not part.running():

@@ -141,7 +141,7 @@ async def run(options: DevOptions) -> None:
         NotADevDirectoryError: the directory holds something else.
         ConfigError: the monitor is wanted, and there is no terminal.
         PortTakenError: a port that was asked for is taken.
-        PartFailedError: a part did not come up.
+        ComponentFailedError: a part did not come up.
     """
     if options.monitor:
         require_terminal()

@@ -11,7 +11,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity, identify
+from tidegate_cli.local.processes import ComponentFailedError, ComponentProcess, Process, ProcessIdentity, identify
 from tidegate_runtime.address import Address
 
 FIRST_S: Final = 0.5
@@ -114,14 +114,14 @@ class ProcessSupervisor:
         """Keep it running until cancelled.
 
         Raises:
-            PartFailedError: it did not come up the first time: then something is wrong that trying again won't mend.
+            ComponentFailedError: it did not start the first time, so a restart would not help.
         """
         first = True
         while True:
             started_s = time.monotonic()
             try:
                 await self._start()
-            except PartFailedError:
+            except ComponentFailedError:
                 if first:
                     raise
                 self.part.kill()
@@ -153,7 +153,7 @@ class ProcessSupervisor:
         self.part.start()
         self.identity = identify(self.part.pid)
         self._changed()
-        if isinstance(self.part, Part):
+        if isinstance(self.part, ComponentProcess):
             self.address = await self.part.ready()
             if self._on_ready is not None:
                 self._on_ready(self.address)

@@ -18,7 +18,7 @@ from tidegate_cli.dev.state import DevState, Ports
 from tidegate_cli.dev.welcome import endpoints
 from tidegate_cli.local import topology
 from tidegate_cli.local.core_view import CoreView
-from tidegate_cli.local.processes import Part, PartFailedError, Process, ProcessIdentity, free_ports
+from tidegate_cli.local.processes import ComponentFailedError, ComponentProcess, Process, ProcessIdentity, free_ports
 from tidegate_cli.local.relay import Relay
 from tidegate_cli.local.topology import STREAM
 from tidegate_runtime.address import Address
@@ -69,18 +69,20 @@ class Parts:
             for uplink in uplinks:
                 uplink.relay.target = address
 
-        def node(number: int) -> Part:
+        def node(number: int) -> ComponentProcess:
             name = f"core-{number}"
-            return Part(topology.core_node(number, nodes[number], data_dir.path / name, *config), logs, name=name)
+            return ComponentProcess(
+                topology.core_node(number, nodes[number], data_dir.path / name, *config), logs, name=name
+            )
 
-        def edge(name: str, port: int, uplink: Uplink) -> Part:
+        def edge(name: str, port: int, uplink: Uplink) -> ComponentProcess:
             arguments = topology.edge(name, f"127.0.0.1:{port}", f"127.0.0.1:{uplink.port}", data_dir.path / name)
-            return Part([*arguments, *topology.EAGER_UPLINK, *_ALL_PARTITIONS], logs, name=name)
+            return ComponentProcess([*arguments, *topology.EAGER_UPLINK, *_ALL_PARTITIONS], logs, name=name)
 
         bridge = topology.bridge("127.0.0.1:0", ports.core, "--bridge-id", "bridge")
         sites = zip((EDGE, SECOND_EDGE), (ports.mqtt, ports.second_mqtt), uplinks, strict=True)
         self.nodes = [keep(node(number), "Kafka") for number in nodes]
-        self.bridge = keep(Part(bridge, logs), "uplink", connect)
+        self.bridge = keep(ComponentProcess(bridge, logs), "uplink", connect)
         self.edges = [keep(edge(*site), "MQTT") for site in sites]
         self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
 
@@ -153,7 +155,7 @@ class Supervisor:
         """Everything runs inside, and is gone afterwards.
 
         Raises:
-            PartFailedError: a part did not come up.
+            ComponentFailedError: a part did not come up.
             OSError: the port of the uplink, or the disk.
         """
         self._save()
@@ -318,7 +320,7 @@ def _wait_for_stream(core: str) -> None:
     """Return when every partition of the stream has a leader: then all that people are told to type works.
 
     Raises:
-        PartFailedError: it takes too long.
+        ComponentFailedError: it takes too long.
     """
     view = CoreView(core)
     deadline_s = time.monotonic() + STREAM_TIMEOUT_S
@@ -328,7 +330,7 @@ def _wait_for_stream(core: str) -> None:
             if partitions and all(part.leader is not None for part in partitions):
                 return
             if time.monotonic() > deadline_s:
-                raise PartFailedError(f"the core has no leader for {STREAM} after {STREAM_TIMEOUT_S:.0f} s")
+                raise ComponentFailedError(f"the core has no leader for {STREAM} after {STREAM_TIMEOUT_S:.0f} s")
             time.sleep(_POLL_INTERVAL_S)
     finally:
         view.close()

@@ -50,7 +50,7 @@ _PIDFD_OPEN: Final = 434
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class PartFailedError(UnreachableError):
+class ComponentFailedError(UnreachableError):
     """A component did not start, or exited unexpectedly. The message shows the end of its log."""
 
 
@@ -122,7 +122,7 @@ class Process:
         """Wait for the process and return its exit code, or the negated number of the signal that killed it.
 
         Raises:
-            PartFailedError: it did not end in time, and was killed.
+            ComponentFailedError: it did not end in time, and was killed.
         """
         try:
             return self._popen.wait(timeout_s)
@@ -158,10 +158,10 @@ class Process:
         except TimeoutError:
             self.kill()
 
-    def failure(self, what: str) -> PartFailedError:
+    def failure(self, what: str) -> ComponentFailedError:
         """Build an error that says what went wrong and shows the end of the log."""
         shown = "".join(f"\n  {line}" for line in self.last_lines(LOG_LINES_SHOWN))
-        return PartFailedError(
+        return ComponentFailedError(
             f"{self.name} {what}{shown and ':'}{shown}",
             hint="these are the last lines of its log; it needs only a free port on 127.0.0.1 and some disk space",
         )
@@ -176,7 +176,7 @@ class Process:
             return []
 
 
-class Part(Process):
+class ComponentProcess(Process):
     """A `tidegate core|bridge|edge` process that reports its address in a ready file. Its log is in `directory`.
 
     `wrapper` is put before the command. It must end in an exec, so that signals reach the component.
@@ -205,7 +205,7 @@ class Part(Process):
         """Wait for the ready file and return its content, which includes `listen` as HOST:PORT.
 
         Raises:
-            PartFailedError: it ended, or is not ready in time.
+            ComponentFailedError: it ended, or is not ready in time.
         """
         deadline_s = time.monotonic() + timeout_s
         while not self.ready_path.exists():
@@ -238,13 +238,13 @@ class Processes:
     """All processes of a run. Leaving the context stops them in reverse order."""
 
     def __init__(self) -> None:
-        self._parts: list[Process] = []
+        self._processes: list[Process] = []
 
-    def start(self, part: Process) -> None:
+    def start(self, process: Process) -> None:
         """Start a process, and stop it when the context is left."""
-        if part not in self._parts:
-            self._parts.append(part)
-        part.start()
+        if process not in self._processes:
+            self._processes.append(process)
+        process.start()
 
     async def __aenter__(self) -> Self:
         return self
@@ -252,8 +252,8 @@ class Processes:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for part in reversed(self._parts):
-            await part.stop()
+        for process in reversed(self._processes):
+            await process.stop()
 
 
 TERMINATE_S: Final = 5.0

@@ -72,7 +72,7 @@ class Statement:
         try:
             return cls(**json.loads(_split(text)[0]))._checked()
         except (ValueError, TypeError, RecursionError) as error:
-            raise RefusedError("this is no token of `tidegate site add`", hint="copy the whole line") from error
+            raise RefusedError("this is not a token from `tidegate site add`", hint="copy the whole line") from error
 
     def _checked(self) -> Self:
         texts: list[object] = [self.kind, self.name, self.join, self.uplink, self.authority, self.nonce, *self.hosts]
@@ -96,7 +96,7 @@ class Statement:
                     body, signature = _split(text)
                     key.verify(signature, _PURPOSE + body, _ECDSA)
                     return cls.unverified(text)
-        raise RefusedError("this is not signed by an authority in tls_authorities", hint="copy the whole line")
+        raise RefusedError("this is not signed by a CA in tls_authorities", hint="copy the whole line")
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,7 +264,7 @@ def host_name(text: str) -> x509.GeneralName:
     with suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(text))
     if _DNS_NAME.fullmatch(text) is None:
-        raise ConfigError(f"{text!r} is no host: give a DNS name or an address, without a port")
+        raise ConfigError(f"{text!r} is not a host: give a DNS name or an address, without a port")
     return x509.DNSName(text)
 
 

@@ -47,9 +47,9 @@ class SiteRecord(NamedTuple):
             fields = json.loads(value)
             signed, key = fields["statement"], fields.get("key")
         except (ValueError, KeyError, TypeError, RecursionError) as error:
-            raise RefusedError("this is no record of the site list") from error
+            raise RefusedError("this is not a record of the site list") from error
         if not isinstance(signed, str) or not isinstance(key, str | None):
-            raise RefusedError("this is no record of the site list")
+            raise RefusedError("this is not a record of the site list")
         statement = Statement.unverified(signed) if authorities is None else Statement.verified(signed, authorities)
         return cls(statement, signed, key)
 

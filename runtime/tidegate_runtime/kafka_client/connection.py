@@ -321,7 +321,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 if not request.future.done():
                     request.future.set_result(request.decode(frame))
         except MessageError as error:
-            self.close(CoreUnreachable(f"the core at {self.address} does not answer as Kafka does: {error}"))
+            self.close(
+                CoreUnreachable(f"the core at {self.address} sent a response that is not valid Kafka protocol: {error}")
+            )
 
 
 async def diagnosed(error: CoreUnreachable, address: Address, login: Login) -> CoreUnreachable:

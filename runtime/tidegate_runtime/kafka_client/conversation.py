@@ -172,7 +172,7 @@ class Conversation(Generic[T]):
             answer = yield from self._say(f"n,,\x01{pairs}\x01".encode())
             if answer.auth_bytes:
                 said = bytes(answer.auth_bytes[:200]).decode(errors="replace")
-                raise LoginRefused(f"it does not take the token ({said}): check oauth_token_url and oauth_scope")
+                raise LoginRefused(f"it rejects the token ({said}): check oauth_token_url and oauth_scope")
         else:
             scram = ScramClient(Scram.named(login.mechanism), login.username, secret, nonce)
             try:

@@ -73,9 +73,9 @@ def _fetch(login: Login) -> tuple[str, float]:
         return token, float(life_s) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", life_s) else 0.0
     said = f"HTTP {status} {str(answer.get('error', ''))[:100]}".strip()
     if status == 429 or status >= 500:
-        raise CoreUnreachable(f"{login.token_url} gives no token just now: {said}")
+        raise CoreUnreachable(f"{login.token_url} can't issue a token at the moment: {said}")
     raise LoginRefused(
-        f"{login.token_url} gives {login.username} no token ({said}): check the URL, the client id, its secret and "
+        f"{login.token_url} refuses {login.username} a token ({said}): check the URL, the client id, its secret and "
         "oauth_scope"
     )
 

@@ -255,12 +255,12 @@ class ListenerContext(ssl.SSLContext):
         own = self._own
         edge_names = (own.name, self._edge) if self._edge is not None or own.role in (None, "edge") else ()
         if shown.device_of is not None and shown.device_of not in edge_names:
-            return f"its certificate is that of a device, and opens {shown.device_of} alone"
+            return f"its certificate is that of a device, and is valid only at {shown.device_of}"
         if self._edge is not None or own.role == "edge":
             if shown.role == "edge" and shown.name not in edge_names:
-                return "its certificate is that of an edge, and opens no other edge"
+                return "its certificate is that of an edge, and is not valid at another edge"
             if shown.role in ("node", "bridge"):
-                return f"its certificate is that of a {shown.role}, and opens no edge"
+                return f"its certificate is that of a {shown.role}, and is not valid at an edge"
         return None
 
     def _stamps_now(self) -> list[object]:

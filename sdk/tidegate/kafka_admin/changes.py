@@ -72,7 +72,7 @@ async def _check_empty(admin: KafkaAdmin, group: str) -> None:
     members = await try_again(describe)
     if members:
         raise RequestRefused(
-            f"group {group} has {members} member{'s' if members > 1 else ''}, whose offsets are its own",
+            f"group {group} has {members} member{'s' if members > 1 else ''}, so its offsets can't be reset",
             ErrorCode.non_empty_group,
             hint="stop the consumers of the group, then try again",
         )

@@ -277,9 +277,9 @@ async def retire(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:
         heir = next((one.node for one in nodes if one.answers and not one.votes), None)
         if heir is not None and len(voters) % 2:
             await add_voter(admin, heir)
-            yield f"node {heir} votes"
+            yield f"node {heir} is now a voter"
         await remove_voter(admin, node)
-        yield f"node {node} votes no more"
+        yield f"node {node} is no longer a voter"
     while await _patiently(admin.controller) == node:  # noqa: ASYNC110  # it hands over by itself
         await asyncio.sleep(POLL_S)
     await _ask_controller(admin, UnregisterBrokerRequest(broker_id=BrokerId(node)))

@@ -164,7 +164,7 @@ def test_mistakes_come_with_file_and_line_beside_what_is_right(tmp_path: Path) -
     result = tidegate("config", "explain", "edge", "--config", "edge.toml", "--json", cwd=tmp_path)
     assert result.returncode == 2
     lines = [
-        "edge.toml:5: lingerms is no setting of edge; did you mean linger_ms?",
+        "edge.toml:5: lingerms is not a setting of edge; did you mean linger_ms?",
         (
             "edge: data_dir is missing: Where the event log is kept; give --data-dir, TIDEGATE_EDGE_DATA_DIR,"
             " or data_dir in a --config file"

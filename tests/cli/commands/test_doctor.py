@@ -174,7 +174,7 @@ def test_a_mistake_in_the_file_is_told_with_its_line_and_the_rest_is_checked(tmp
     (tmp_path / "edge.toml").write_text('id = "a"\nlisen = "127.0.0.1:0"\n')
     result = tidegate("doctor", "edge", "--config", "edge.toml", cwd=tmp_path)
     assert result.returncode == 2
-    assert "failed   settings: edge.toml:2: lisen is no setting of edge; did you mean listen?" in result.stdout
+    assert "failed   settings: edge.toml:2: lisen is not a setting of edge; did you mean listen?" in result.stdout
     assert "-> tidegate config explain edge --config edge.toml" in result.stdout
     assert "versions: tidegate" in result.stdout
     assert "\x1b" not in result.stdout + result.stderr

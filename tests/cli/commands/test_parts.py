@@ -31,7 +31,7 @@ def test_a_wrong_key_in_the_file_is_one_line_with_the_nearest(tmp_path: Path) ->
     file.write_text(f'node_id = 1\ndata_dir = "{tmp_path}"\nlisen = "127.0.0.1:0"\n')
     result = tidegate("core", "--config", str(file))
     assert result.returncode == 2
-    assert result.stderr == f"error: {file}:3: lisen is no setting of core; did you mean listen?\n"
+    assert result.stderr == f"error: {file}:3: lisen is not a setting of core; did you mean listen?\n"
 
 
 def test_a_missing_setting_is_one_line(tmp_path: Path) -> None:

@@ -102,7 +102,7 @@ def test_it_shows_whose_a_certificate_is_by_whom_and_until_when(pki: Path) -> No
         (["issue", "plant-7", "--dir", "nowhere"], "there is no CA in nowhere"),
         (["issue", "plant 7", "--dir", "pki"], "'plant 7' can't be in a certificate"),
         (["issue", "authority", "--dir", "pki"], "'authority' can't be in a certificate"),
-        (["issue", "core-1", "--dir", "pki", "--host", "dü.example"], "'dü.example' is no host"),
+        (["issue", "core-1", "--dir", "pki", "--host", "dü.example"], "'dü.example' is not a host"),
         (["issue", "plant-7", "--dir", "pki", "--role", "site"], "'site' is not one of node, bridge, admin"),
         (["issue", "core-1", "--dir", "pki", "--role", "node"], "give --host"),
         (["show", "pki/authority.key"], "pki/authority.key holds no certificate in PEM"),

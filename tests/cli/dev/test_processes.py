@@ -16,8 +16,8 @@ import pytest
 from tests.support.processes import wait_until
 from tidegate_cli.dev.process_supervisor import LOG_BYTES_MAX, PartState, ProcessSupervisor, bound_log
 from tidegate_cli.local.processes import (
-    Part,
-    PartFailedError,
+    ComponentFailedError,
+    ComponentProcess,
     Process,
     end_all,
     identify,
@@ -158,9 +158,9 @@ async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_coun
 
 
 async def test_a_part_that_never_comes_up_is_an_error_with_the_end_of_its_log(tmp_path: Path) -> None:
-    part = Part(["edge", "--id", "a b"], tmp_path)
+    part = ComponentProcess(["edge", "--id", "a b"], tmp_path)
     keeper = ProcessSupervisor(part, what="MQTT", tell=lambda _: None, changed=lambda: None)
-    with pytest.raises(PartFailedError, match=r"(?s)edge ended before it was ready.*is not an edge id") as error:
+    with pytest.raises(ComponentFailedError, match=r"(?s)edge ended before it was ready.*is not an edge id") as error:
         await keeper.run()
     assert error.value.exit_code == 3
 
