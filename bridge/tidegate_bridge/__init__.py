@@ -1,1 +1,1 @@
-"""From the uplink to the core: checks batches and produces them, unchanged."""
+"""The bridge receives batches from edges, checks them, and produces them to the core."""

@@ -32,7 +32,7 @@ class CoreRefused(RefusedError):  # noqa: N818  # says what happened
 
 
 def refused(what: str, code: ErrorCode, message: str | None = "") -> CoreRefused:
-    """The core's answer for `what`, in its own words where it has any."""
+    """Build the error for a refused request about `what`, with the core's own message if it sent one."""
     return CoreRefused(f"{what}: {message or code.name}{_MISSING_ACLS.get(code, '')}", code)
 
 
@@ -50,9 +50,9 @@ Chance = Callable[[], float]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backoff:
-    """The wait before try n + 1 is anything from 0 to `first_ms * 2**(n - 1)`, at most `longest_ms`.
+    """Exponential backoff with full jitter, so that clients that fail together retry at different times.
 
-    So all who fail at once return apart.
+    The wait before attempt n + 1 is between 0 and `first_ms * 2**(n - 1)`, and at most `longest_ms`.
     """
 
     first_ms: int

@@ -1,6 +1,6 @@
-"""What a bridge shows of itself: metrics for Prometheus, and whether it can carry events (docs/reference/metrics.md).
+"""Provides a bridge's Prometheus metrics and its readiness check (docs/reference/metrics.md).
 
-Everything is read from where it is kept anyway, when somebody asks.
+Each scrape reads counters that the bridge keeps anyway.
 """
 
 from __future__ import annotations
@@ -19,39 +19,49 @@ from tidegate_wire.uplink.commands import Status
 from tidegate_wire.uplink.status_report import StatusReport
 
 EDGES_SHOWN_MAX: Final = 1_000
-"""Edges with time series of their own, 15 each: a Prometheus server takes millions, but the names come from outside.
-Those that joined first are shown, so that a series does not come and go."""
+"""The most edges that get their own time series, 15 each.
+
+The limit exists because edges choose their names. The edges that joined first are shown, so that a series does not come
+and go.
+"""
 
 PROBE_TIMEOUT_S: Final = 3.0
-"""How long the core may take to say that it is there: three elections."""
+"""How long the readiness check waits for the core. It is enough for three elections."""
 
-BATCHES: Final = counter("tidegate_bridge_batches_total", "Batches that edges sent, repeats included.")
-STORED_BATCHES: Final = counter("tidegate_bridge_stored_batches_total", "Batches that the core has, by its own answer.")
-STORED_EVENTS: Final = counter("tidegate_bridge_stored_events_total", "Events of those batches.")
-STORED_BYTES: Final = counter("tidegate_bridge_stored_bytes_total", "Bytes of those batches, as they were sent.")
+BATCHES: Final = counter("tidegate_bridge_batches_total", "Batches received from edges, including retransmissions.")
+STORED_BATCHES: Final = counter("tidegate_bridge_stored_batches_total", "Batches that the core has acknowledged.")
+STORED_EVENTS: Final = counter(
+    "tidegate_bridge_stored_events_total", "Events in the batches that the core has acknowledged."
+)
+STORED_BYTES: Final = counter(
+    "tidegate_bridge_stored_bytes_total", "Bytes of the batches that the core has acknowledged, as sent."
+)
 REFUSED: Final = counter(
     "tidegate_bridge_refused_batches_total",
-    "Batches answered with an error, by its name; many are sent again and stored then.",
+    "Batches answered with an error, by error name. Many are retried and then stored.",
     "reason",
 )
 UNREADABLE: Final = counter(
-    "tidegate_bridge_unreadable_messages_total", "Messages that are none of the uplink's, or in another edge's name."
+    "tidegate_bridge_unreadable_messages_total", "Uplink messages that were malformed or carried another edge's id."
 )
 PASSED_OVER: Final = counter(
-    "tidegate_bridge_passed_over_messages_total", "Hellos and presences beyond a limit; edges send them again."
+    "tidegate_bridge_passed_over_messages_total",
+    "Handshakes, status reports and polls dropped at a limit. Edges send them again.",
 )
 PRODUCE_SECONDS: Final = histogram(
-    "tidegate_bridge_produce_seconds", "From a Produce request to the core's answer, which comes after its commit."
+    "tidegate_bridge_produce_seconds", "Time from a Produce request to the core's response, which includes the commit."
 )
-IN_FLIGHT_BATCHES: Final = gauge("tidegate_bridge_in_flight_batches", "Batches taken and not answered yet.")
-IN_FLIGHT_BYTES: Final = gauge("tidegate_bridge_in_flight_bytes", "Bytes of those batches.")
+IN_FLIGHT_BATCHES: Final = gauge("tidegate_bridge_in_flight_batches", "Batches received and not yet answered.")
+IN_FLIGHT_BYTES: Final = gauge("tidegate_bridge_in_flight_bytes", "Bytes of the batches in flight.")
 TRANSPORT_UP: Final = gauge(
-    "tidegate_bridge_transport_up", "1 while it listens for edges, or is subscribed at the broker."
+    "tidegate_bridge_transport_up", "1 while the bridge listens for edges or is subscribed at the broker."
 )
-CORE_CONNECTIONS: Final = gauge("tidegate_bridge_core_connections", "Core nodes to which there is a connection.")
-EDGES_ONLINE: Final = gauge("tidegate_bridge_edges_online", "Edges that said they are online, to this bridge.")
+CORE_CONNECTIONS: Final = gauge("tidegate_bridge_core_connections", "Core nodes that the bridge is connected to.")
+EDGES_ONLINE: Final = gauge(
+    "tidegate_bridge_edges_online", "Edges that have reported to this bridge that they are online."
+)
 EDGE_ONLINE: Final = gauge(
-    "tidegate_bridge_edge_online", "1 if the edge's last presence said online, 0 if not.", "edge"
+    "tidegate_bridge_edge_online", "1 if the edge was online in its last status report, otherwise 0.", "edge"
 )
 EDGE_LAST_ONLINE: Final = gauge(
     "tidegate_bridge_edge_last_online_timestamp_seconds",
@@ -59,36 +69,37 @@ EDGE_LAST_ONLINE: Final = gauge(
     "edge",
 )
 EDGE_BACKLOG_EVENTS: Final = gauge(
-    "tidegate_bridge_edge_backlog_events", "Events in the edge's log, by its last own presence.", "edge"
+    "tidegate_bridge_edge_backlog_events", "Events in the edge's backlog, from its last status report.", "edge"
 )
 EDGE_BACKLOG_BYTES: Final = gauge(
-    "tidegate_bridge_edge_backlog_bytes", "Bytes of the edge's log in use, by its last own presence.", "edge"
+    "tidegate_bridge_edge_backlog_bytes", "Bytes in use in the edge's event log, from its last status report.", "edge"
 )
 EDGE_LOST: Final = counter(
     "tidegate_bridge_edge_lost_events_total",
-    "Events that the edge's loss records account for since its log was made, by its last own presence.",
+    "Events in the edge's loss records since its event log was created, from its last status report.",
     "edge",
 )
-EDGE_REMOVED: Final = gauge("tidegate_bridge_edge_removed", "1 for an edge that was taken away for good.", "edge")
+EDGE_REMOVED: Final = gauge("tidegate_bridge_edge_removed", "1 for an edge that was permanently removed.", "edge")
 EDGES_LEFT_OUT: Final = gauge(
-    "tidegate_bridge_edges_left_out", f"Edges beyond the {EDGES_SHOWN_MAX} that are shown one by one."
+    "tidegate_bridge_edges_left_out",
+    f"Edges without time series of their own, because only {EDGES_SHOWN_MAX} get them.",
 )
 
 EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]], ...]] = (
     (
-        gauge("tidegate_bridge_edge_backlog_bytes_max", "Where the edge's log is full.", "edge"),
+        gauge("tidegate_bridge_edge_backlog_bytes_max", "The size limit of the edge's event log.", "edge"),
         lambda edge: edge.backlog_bytes_max,
     ),
     (
         gauge(
             "tidegate_bridge_edge_backlog_oldest_timestamp_seconds",
-            "Time of the oldest event in the edge's log, if any.",
+            "Time of the oldest event in the edge's backlog. Absent if the backlog is empty.",
             "edge",
         ),
         lambda edge: _seconds(edge.oldest_event_time_ms),
     ),
     (
-        gauge("tidegate_bridge_edge_disk_free_bytes", "Free on the edge's disk.", "edge"),
+        gauge("tidegate_bridge_edge_disk_free_bytes", "Free space on the edge's disk.", "edge"),
         lambda edge: edge.disk_free_bytes,
     ),
     (
@@ -96,21 +107,33 @@ EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]],
         lambda edge: edge.disk_total_bytes,
     ),
     (
-        gauge("tidegate_bridge_edge_disk_written_bytes_per_day", "What the edge's log writes to its disk.", "edge"),
+        gauge(
+            "tidegate_bridge_edge_disk_written_bytes_per_day",
+            "Bytes that the edge's event log writes to disk per day.",
+            "edge",
+        ),
         lambda edge: edge.disk_written_bytes_day,
     ),
     (
         gauge(
-            "tidegate_bridge_edge_disk_write_budget_bytes_per_day", "What it may write, for the card to last.", "edge"
+            "tidegate_bridge_edge_disk_write_budget_bytes_per_day",
+            "The edge's daily write budget, which limits SD card wear.",
+            "edge",
         ),
         lambda edge: edge.disk_write_budget_bytes_day,
     ),
     (
-        gauge("tidegate_bridge_edge_link_bytes_per_day", "What the edge's uplink sends and receives.", "edge"),
+        gauge(
+            "tidegate_bridge_edge_link_bytes_per_day",
+            "Bytes that the edge's uplink sends and receives per day.",
+            "edge",
+        ),
         lambda edge: edge.link_sent_bytes_day and edge.link_sent_bytes_day + (edge.link_received_bytes_day or 0),
     ),
     (
-        gauge("tidegate_bridge_edge_certificate_expiry_timestamp_seconds", "When the edge's certificate ends.", "edge"),
+        gauge(
+            "tidegate_bridge_edge_certificate_expiry_timestamp_seconds", "When the edge's certificate expires.", "edge"
+        ),
         lambda edge: _seconds(edge.certificate_ends_ms),
     ),
     (
@@ -120,17 +143,22 @@ EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]],
         lambda edge: _seconds(edge.clock_offset_ms),
     ),
     (
-        gauge("tidegate_bridge_edge_has_twin", "1 while another edge has this id.", "edge"),
+        gauge("tidegate_bridge_edge_has_twin", "1 while a second edge uses the same id.", "edge"),
         lambda edge: bool(edge.twin_address),
     ),
 )
-"""For edges behind firewalls, which nobody can scrape: by their last own presence, absent where that does not say."""
+"""Values from each edge's last status report, for edges that can't be scraped because of a firewall.
+
+A value that the report lacks is absent.
+"""
 
 OPEN_COMMANDS: Final = gauge(
-    "tidegate_bridge_open_commands", "Commands that have not ended; the same at every bridge.", "stage"
+    "tidegate_bridge_open_commands", "Commands without a final outcome. Every bridge reports the same number.", "stage"
 )
 COMMAND_OUTCOMES: Final = counter(
-    "tidegate_bridge_command_outcomes_total", "Steps and ends of commands that this bridge wrote down.", "status"
+    "tidegate_bridge_command_outcomes_total",
+    "Command outcomes, intermediate and final, that this bridge has written.",
+    "status",
 )
 
 METRICS: Final = (
@@ -158,11 +186,11 @@ METRICS: Final = (
     EDGE_REMOVED,
     EDGES_LEFT_OUT,
 )
-"""All of them."""
+"""All metrics of a bridge."""
 
 
 class Transport(Protocol):
-    """Either way in."""
+    """How edges reach the bridge: directly, or through a broker."""
 
     @property
     def is_up(self) -> bool:
@@ -170,7 +198,7 @@ class Transport(Protocol):
 
 
 class BridgeMetrics:
-    """One bridge, as the endpoint sees it."""
+    """Supplies one bridge's metrics and readiness to the HTTP endpoint."""
 
     part: Final = "bridge"
 
@@ -202,10 +230,10 @@ class BridgeMetrics:
         ]
 
     async def readiness(self) -> Readiness:
-        """Whether edges are served and the core answers: it is asked now."""
+        """Check that edges can reach the bridge, and that the core answers a request now."""
         missing = []
         if not self._transport.is_up:
-            missing.append("no way in for edges: the broker is not connected, or does not take the subscription")
+            missing.append("edges can't reach the bridge: the broker is not connected, or refuses the subscription")
         unreachable = await self._core_failure()
         if unreachable:
             missing.append(f"the core does not answer: {unreachable}")
@@ -219,7 +247,7 @@ class BridgeMetrics:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 await self._service.ask_core()
         except TimeoutError:
-            return f"nothing came within {PROBE_TIMEOUT_S:g} s"
+            return f"timed out after {PROBE_TIMEOUT_S:g} s"
         except TidegateError as error:
             return str(error)
         return ""

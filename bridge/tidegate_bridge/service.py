@@ -1,4 +1,4 @@
-"""A running bridge: the uplink service with the transport that the settings name."""
+"""Runs a bridge: starts the uplink service with the transport that the settings select."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
 async def _sites(
     settings: BridgeSettings, service: UplinkService, forget: Callable[[str], None], gate: UplinkGate
 ) -> AsyncIterator[dict[str, str | None]]:
-    """Gives what the ready file says of it."""
+    """Serve site enrolment, and yield its entries for the ready file."""
     if settings.site_authority is None and settings.join_listen is None:
         yield {}
         return

@@ -1,4 +1,4 @@
-"""The settings of a bridge."""
+"""Defines and validates the settings of a bridge."""
 
 from __future__ import annotations
 
@@ -16,71 +16,81 @@ from tidegate_wire.uplink import commands
 
 
 class BridgeSettings(BaseModel):
-    """Where uplinks come in, where the core is, and how much is held at most. Exactly one of `listen` and `broker`."""
+    """How edges reach the bridge, how it reaches the core, and its limits. Set either `listen` or `broker`."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    listen: str | None = Field(default=None, description="HOST:PORT on which edges connect; port 0 takes a free one.")
+    listen: str | None = Field(default=None, description="HOST:PORT at which edges connect. Port 0 picks a free port.")
     broker: str | None = Field(
         default=None,
-        description="mqtt://HOST:PORT of an MQTT broker through which the edges' uplinks pass, instead of listen; "
-        "mqtts:// with TLS, USER:PASSWORD@HOST:PORT to log in.",
+        description="mqtt://HOST:PORT of an MQTT broker that carries the edges' uplinks. Set it instead of listen. Use "
+        "mqtts:// for TLS, and USER:PASSWORD@HOST:PORT to log in.",
     )
     core: tuple[str, ...] = Field(
         min_length=1, description="HOST:PORT of one or more core nodes, or of any Kafka cluster's brokers."
     )
     tls_certificate: Path | None = Field(
         default=None,
-        description="This bridge's certificate (PEM); with it, edges connect in TLS, and the core is spoken to in TLS.",
+        description="This bridge's certificate (PEM). If it is set, the bridge uses TLS with edges and with the core.",
     )
-    tls_key: Path | None = Field(default=None, description="The key of tls_certificate (PEM, no passphrase).")
+    tls_key: Path | None = Field(default=None, description="The private key of tls_certificate (PEM, no passphrase).")
     tls_authorities: Path | None = Field(
-        default=None, description="The authorities (PEM) whose certificates this bridge believes."
+        default=None, description="The certificate authorities (CAs) that this bridge trusts (PEM)."
     )
     client_properties: Path | None = Field(
         default=None,
         examples=["/etc/tidegate/client.properties"],
-        description="A Kafka client's properties file with the login to the core, and its addresses if core is unset.",
+        description=("A Kafka client properties file with the login to the core. If core is unset, the file also "
+        "provides ")
+        "the addresses.",
     )
     security_protocol: str | None = Field(
         default=None,
         examples=["SASL_SSL"],
-        description="Towards the core: PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; with sasl_username the last.",
+        description="How to connect to the core: PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL. With sasl_username, the "
+        "default is SASL_SSL.",
     )
     sasl_mechanism: str | None = Field(
         default=None,
         examples=["OAUTHBEARER"],
-        description="PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 (if unset) or OAUTHBEARER (with oauth_token_url).",
+        description="PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 (the default) or OAUTHBEARER (needs oauth_token_url).",
     )
     sasl_username: str | None = Field(
-        default=None, examples=["bridge-1"], description="Who logs in to the core; for OAUTHBEARER the client id."
+        default=None,
+        examples=["bridge-1"],
+        description="The user name for the core. With OAUTHBEARER, it is the client id.",
     )
     sasl_password_file: Path | None = Field(
         default=None,
         examples=["/etc/tidegate/bridge.password"],
-        description="Holds the password or client secret; unset: the variable TIDEGATE_SASL_PASSWORD does.",
+        description="A file with the password or client secret. If unset, TIDEGATE_SASL_PASSWORD is used.",
     )
     oauth_token_url: str | None = Field(
-        default=None, examples=["https://login.example/token"], description="Where tokens for OAUTHBEARER are given."
+        default=None,
+        examples=["https://login.example/token"],
+        description="The URL of the OAuth token endpoint, for OAUTHBEARER.",
     )
     oauth_scope: str | None = Field(
-        default=None, examples=["kafka"], description="The scope that tokens are asked for."
+        default=None, examples=["kafka"], description="The scope to request for OAuth tokens."
     )
     core_authorities: Path | None = Field(
         default=None,
         examples=["/etc/tidegate/tls/authority.crt"],
-        description="The authorities of the core's certificates; unset: with a login the system's, else "
-        "tls_authorities.",
+        description=("The CAs that sign the core's certificates. If unset, the bridge uses the system's CAs when it "
+        "logs in ")
+        "with SASL, and tls_authorities otherwise.",
     )
     site_authority: Path | None = Field(
         default=None,
         examples=["/etc/tidegate/tls/site-authority.pem"],
-        description="site-authority.pem of `tidegate site init`: sites that joined are let in, revoked ones are not.",
+        description=("The file site-authority.pem from `tidegate site init`. With it, the bridge accepts enrolled "
+        "sites and ")
+        "rejects revoked ones.",
     )
     join_listen: str | None = Field(
         default=None,
         examples=["0.0.0.0:8884"],
-        description="With site_authority: HOST:PORT at which sites join and renew their certificates.",
+        description="HOST:PORT at which sites enrol and renew their certificates. Needs site_authority.",
     )
     site_list_file: Path | None = Field(
         default=None,
@@ -92,38 +102,42 @@ class BridgeSettings(BaseModel):
         default=365,
         gt=0,
         le=3_650,
-        description="How long a site's certificate is valid; it is renewed after a third of that.",
+        description="How long a site's certificate is valid. It is renewed after a third of that time.",
     )
     edges_without_role: tuple[str, ...] = Field(
         default=(),
-        description="If this bridge's certificate has a role: new edges that may connect although theirs has none, as "
-        "patterns with * and ?. Edges that have reported to this cluster before need no entry.",
+        description=("New edges that may connect with a certificate that has no role, as patterns with * and ?. It "
+        "applies ")
+        "only if this bridge's certificate has a role. Edges that have reported to this cluster before need no "
+        "entry.",
     )
     streams: tuple[str, ...] = Field(
         default=("*",),
-        description="The streams that edges may write, as patterns with * and ?; tidegate.losses is always one.",
+        description="The streams that edges may write to, as patterns with * and ?. tidegate.losses is always allowed.",
     )
     command_channels: tuple[str, ...] = Field(
         default=(),
         max_length=32,
-        description="Channels of commands beside tidegate.commands: each is the stream tidegate.commands.NAME, with "
-        "ACLs of its own.",
+        description="Additional command channels. Each is a stream tidegate.commands.NAME, which can have its own "
+        "ACLs.",
     )
     stream_partitions: int = Field(
         default=4, ge=1, le=10_000, description="How many partitions a stream gets when a bridge creates it."
     )
     shared_subscription: bool = Field(
         default=True,
-        description="With broker: share the uplinks with other bridges where the broker can; false: take all of them.",
+        description="With broker: whether to share the load with other bridges through a shared subscription, if the "
+        "broker supports it. If false, this bridge receives every batch.",
     )
     connections_max: int = Field(
-        default=5_000, ge=1, le=100_000, description="With listen: edges connected at once; more are refused."
+        default=5_000, ge=1, le=100_000, description="With listen: the most edges that may be connected at once."
     )
     batch_bytes_max: int = Field(
         default=1_000_000,
         ge=1_024,
         le=64 * 1024 * 1024,
-        description="The largest record batch taken; the bridge warns where a stream's max.message.bytes is less.",
+        description="The largest record batch that the bridge accepts. It warns if a stream's max.message.bytes is "
+        "lower.",
     )
     records_bytes_max: int = Field(
         default=16 * 1024 * 1024,
@@ -137,7 +151,7 @@ class BridgeSettings(BaseModel):
         description="How many streams one edge may create while this bridge runs. Existing streams do not count.",
     )
     window_batches_max: int = Field(
-        default=32, ge=1, le=1_000, description="How many batches an edge is told to have in flight at most."
+        default=32, ge=1, le=1_000, description="The most batches that one edge may have in flight."
     )
     partition_batches_max: int | None = Field(
         default=None,
@@ -149,55 +163,62 @@ class BridgeSettings(BaseModel):
     in_flight_bytes_max: int = Field(
         default=64 * 1024 * 1024,
         ge=1_024,
-        description="Bytes of batches taken and not yet answered; beyond it nothing more is read.",
+        description="The most bytes of unacknowledged batches. At this limit the bridge stops reading (backpressure).",
     )
     in_flight_batches_max: int = Field(
-        default=4_096, ge=1, description="Batches taken and not yet answered; beyond it nothing more is read."
+        default=4_096,
+        ge=1,
+        description="The most unacknowledged batches. At this limit the bridge stops reading (backpressure).",
     )
     request_timeout_ms: int = Field(
-        default=10_000, ge=100, description="How long the core may take to answer; then the connection is made anew."
+        default=10_000,
+        ge=100,
+        description="How long the bridge waits for a response from the core before it reconnects.",
     )
     retry_ms: int = Field(
         default=30_000,
         ge=0,
-        description="How long a batch is tried while the core can't take it; then the edge is told to send it again.",
+        description=("How long the bridge retries a batch that the core can't store. After that, it asks the edge to "
+        "send ")
+        "the batch again.",
     )
     bridge_id: str | None = Field(
         default=None,
         pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,127}$",
-        description="The bridge's name in tidegate.bridges; unset: the host's name and what it listens on.",
+        description="The bridge's name in tidegate.bridges. The default is the host name and the address in listen or "
+        "broker.",
     )
-    ready_file: Path | None = Field(default=None, description="Written as JSON when the bridge serves.")
+    ready_file: Path | None = Field(default=None, description="A JSON file that the bridge writes once it is ready.")
     metrics_listen: str | None = Field(
         default=None,
-        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, in clear text; unset: not served.",
+        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, without TLS. Off if unset.",
     )
 
     @property
     def tls_identity(self) -> TlsIdentity | None:
-        """Who this bridge is in TLS; None: it speaks plain text."""
-        if isinstance(self.broker_tls, TlsTrust):  # tls_authorities alone are the broker's
+        """The bridge's certificate, key and CAs, or None if it has none."""
+        if isinstance(self.broker_tls, TlsTrust):  # tls_authorities alone only verifies the broker
             return None
         return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
 
     @property
     def broker_tls(self) -> ClientTls | None:
-        """How `broker` is spoken to; None: in plain text."""
+        """The TLS configuration for `broker`, or None for plain text."""
         if self.broker is None or not MqttUrl.parse(self.broker).is_tls:
             return None
         return client_tls(self.tls_certificate, self.tls_key, self.tls_authorities)
 
     def login(self) -> Login:
-        """How this bridge gets into the core.
+        """Return the credentials for the core.
 
         Raises:
-            ConfigError: the settings for it do not fit together, or a file can't be used.
+            ConfigError: the login settings contradict each other, or a file can't be used.
         """
         return Login.from_settings(vars(self), self.tls_identity)
 
     @property
     def name(self) -> str:
-        """What the bridge is called; the same after a restart."""
+        """The bridge's name, which stays the same across restarts."""
         return self.bridge_id or f"{socket.gethostname()}-{self.listen or MqttUrl.parse(self.broker or '').address}"
 
     @field_validator("listen", "metrics_listen", "join_listen")
@@ -237,7 +258,7 @@ class BridgeSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _authorities_of_the_core(cls, values: dict[str, Any]) -> dict[str, Any]:
-        """As for every command: with a login, tls_authorities needs no certificate where nothing else speaks TLS."""
+        """Apply tls_authorities to the core if the bridge logs in with SASL and uses TLS for nothing else."""
         given = {name for name, value in values.items() if value is not None}
         if (
             given & {"sasl_username", "client_properties", "security_protocol"}

@@ -1,7 +1,7 @@
-"""What an edge shows of itself: metrics for Prometheus, and whether it can take events (docs/reference/metrics.md).
+"""Provides an edge's Prometheus metrics and its readiness check (docs/reference/metrics.md).
 
-Everything is read from where it is kept anyway, when somebody asks. Nothing is told apart by device: there may be
-thousands, and their names are their owners'.
+Each scrape reads counters that the edge keeps anyway. No metric has a device label, because there may be thousands of
+devices, and they choose their own names.
 """
 
 from __future__ import annotations
@@ -20,42 +20,45 @@ from tidegate_runtime.observability.metric import Readiness, Reading, counter, g
 from tidegate_wire.uplink.commands import Status
 
 RECEIVED: Final = counter("tidegate_edge_received_messages_total", "PUBLISH packets that devices sent.")
-RECEIVED_BYTES: Final = counter("tidegate_edge_received_bytes_total", "Bytes of those packets.")
+RECEIVED_BYTES: Final = counter("tidegate_edge_received_bytes_total", "Bytes of the PUBLISH packets that devices sent.")
 ACKED: Final = counter("tidegate_edge_device_acks_total", "PUBACK and PUBREC packets sent to devices, after a commit.")
 REPEATS: Final = counter(
-    "tidegate_edge_repeats_total", "Messages that a device sent again although they were stored: acknowledged only."
+    "tidegate_edge_repeats_total",
+    "Retransmissions of messages that were already stored. They are acknowledged, and not stored again.",
 )
 CONNECTIONS: Final = gauge("tidegate_edge_connections", "MQTT clients that are connected.")
-CONNECTIONS_ACCEPTED: Final = counter("tidegate_edge_connections_accepted_total", "Connections of MQTT clients.")
+CONNECTIONS_ACCEPTED: Final = counter("tidegate_edge_connections_accepted_total", "MQTT connections accepted.")
 CONNECTIONS_REFUSED: Final = counter(
-    "tidegate_edge_connections_refused_total", "Connections over the limit, or answered with a CONNACK that refuses."
+    "tidegate_edge_connections_refused_total", "Connections refused at the limit or with a CONNACK error."
 )
 CONNECTIONS_CLOSED: Final = counter(
-    "tidegate_edge_connections_closed_total", "Connections that the edge ended, by what their client did.", "reason"
+    "tidegate_edge_connections_closed_total", "Connections that the edge closed, by reason.", "reason"
 )
 LOGINS_REFUSED: Final = counter(
-    "tidegate_edge_refused_logins_total", "Clients that were not let in: a wrong password, or no name that is known."
+    "tidegate_edge_refused_logins_total",
+    "Logins refused because of a wrong password, or a missing or unknown user name.",
 )
 MESSAGES_REFUSED: Final = counter(
     "tidegate_edge_refused_messages_total",
-    "Messages, wills too, that acl_file does not let their device publish.",
+    "Messages, including wills, that acl_file did not allow.",
 )
 HELD_BYTES: Final = gauge("tidegate_edge_held_bytes", "Bytes received from devices and not committed yet.")
 READ_PAUSES: Final = counter(
-    "tidegate_edge_read_pauses_total", "Times a connection was not read, since too many bytes waited for a commit."
+    "tidegate_edge_read_pauses_total",
+    "Times that the edge paused reading a connection because too many bytes awaited a commit (backpressure).",
 )
 DELIVERED: Final = counter("tidegate_edge_delivered_messages_total", "PUBLISH packets sent to local subscribers.")
 DELIVERY_DROPS: Final = counter(
     "tidegate_edge_undelivered_messages_total",
-    "Messages that a local subscriber did not get: it did not read, its queue was full, or they expired.",
+    "Messages dropped for a local subscriber: it did not read, its queue was full, they expired, or its session ended.",
     "reason",
 )
 OVERSIZED: Final = counter(
-    "tidegate_edge_oversized_messages_total", "Messages above a limit of size: refused, or written down as lost."
+    "tidegate_edge_oversized_messages_total", "Messages over a size limit. They were refused or recorded as lost."
 )
 SHED: Final = counter(
     "tidegate_edge_shed_messages_total",
-    "QoS 0 messages and wills that only local subscribers got: the backlog was full.",
+    "QoS 0 messages and wills that went only to local subscribers, because the backlog was full.",
 )
 FILTERED: Final = counter("tidegate_edge_filtered_events_total", "Events that report by exception left out.", "stream")
 RATE_LIMITED: Final = counter(
@@ -65,51 +68,59 @@ UNUSABLE_TIMES: Final = counter(
     "tidegate_edge_unusable_times_total", "Events whose time_field was missing or implausible.", "stream"
 )
 ID_CONFLICTS: Final = counter(
-    "tidegate_edge_client_id_conflicts_total", "Times that two clients with one client id threw each other out."
+    "tidegate_edge_client_id_conflicts_total", "Times that two clients with the same client id disconnected each other."
 )
 SESSIONS: Final = gauge("tidegate_edge_sessions", "MQTT sessions, connected or not.")
 SESSIONS_DROPPED: Final = counter(
-    "tidegate_edge_dropped_sessions_total", "Sessions dropped with their queues, for sessions_max."
+    "tidegate_edge_dropped_sessions_total", "Sessions dropped with their queues because sessions_max was reached."
 )
 QUEUED: Final = gauge(
     "tidegate_edge_queued_messages", "QoS 1 and 2 messages that local subscribers have not acknowledged."
 )
 RETAINED: Final = gauge("tidegate_edge_retained_messages", "Topics with a retained message.")
 NOT_RETAINED: Final = counter(
-    "tidegate_edge_not_retained_messages_total", "Messages that were taken, and not retained as they asked."
+    "tidegate_edge_not_retained_messages_total", "Messages with the retain flag that were accepted but not retained."
 )
-COMMANDS_WAITING: Final = gauge("tidegate_edge_waiting_commands", "Commands on the edge's disk that have not ended.")
-COMMAND_OUTCOMES: Final = counter("tidegate_edge_command_outcomes_total", "Steps and ends of commands.", "status")
+COMMANDS_WAITING: Final = gauge(
+    "tidegate_edge_waiting_commands", "Commands stored at the edge that have no final outcome yet."
+)
+COMMAND_OUTCOMES: Final = counter(
+    "tidegate_edge_command_outcomes_total", "Command outcomes, intermediate and final.", "status"
+)
 UPLINK_UP: Final = gauge("tidegate_edge_uplink_up", "1 while the uplink is connected and a bridge answers on it.")
 UPLINK_CONNECTS: Final = counter("tidegate_edge_uplink_connects_total", "Connections that the uplink made.")
 IN_FLIGHT_BATCHES: Final = gauge(
-    "tidegate_edge_uplink_in_flight_batches", "Batches that were cut and have no final answer yet."
+    "tidegate_edge_uplink_in_flight_batches", "Batches that were built and have no final acknowledgement yet."
 )
-IN_FLIGHT_BYTES: Final = gauge("tidegate_edge_uplink_in_flight_bytes", "Bytes of those batches.")
+IN_FLIGHT_BYTES: Final = gauge("tidegate_edge_uplink_in_flight_bytes", "Bytes of the batches in flight.")
 BACKLOG_DRAIN: Final = gauge(
     "tidegate_edge_backlog_drain_seconds",
     "Estimated time until the backlog has drained; +Inf if it does not shrink, absent before the first measurement.",
 )
 RTT: Final = gauge(
     "tidegate_edge_uplink_rtt_seconds",
-    "From a batch's PUBACK to the core's acknowledgement, smoothed; absent before.",
+    "Smoothed time from a batch's PUBACK to the core's acknowledgement. Absent before the first batch.",
 )
 NO_BRIDGE: Final = gauge(
-    "tidegate_edge_uplink_hears_no_bridge", "1 while the uplink is connected, and hellos or batches get no answer."
+    "tidegate_edge_uplink_hears_no_bridge",
+    "1 while the uplink is connected, but no bridge answers handshakes or batches.",
 )
 UPLINK_SENT: Final = counter(
     "tidegate_edge_uplink_sent_bytes_total", "Bytes that the uplink sent, TLS and TCP/IP included."
 )
 UPLINK_RECEIVED: Final = counter(
-    "tidegate_edge_uplink_received_bytes_total", "Bytes that the uplink received, likewise."
+    "tidegate_edge_uplink_received_bytes_total", "Bytes that the uplink received, TLS and TCP/IP included."
 )
-SENT_PER_DAY: Final = gauge("tidegate_edge_uplink_sent_bytes_per_day", "Bytes sent a day, by the last 24 hours.")
+SENT_PER_DAY: Final = gauge(
+    "tidegate_edge_uplink_sent_bytes_per_day", "Bytes sent per day, based on the last 24 hours."
+)
 RECEIVED_PER_DAY: Final = gauge(
-    "tidegate_edge_uplink_received_bytes_per_day", "Bytes received a day, by the last 24 hours."
+    "tidegate_edge_uplink_received_bytes_per_day", "Bytes received per day, based on the last 24 hours."
 )
-HAS_TWIN: Final = gauge("tidegate_edge_has_twin", "1 while another edge has this id.")
+HAS_TWIN: Final = gauge("tidegate_edge_has_twin", "1 while a second edge uses the same id.")
 CLOCK_OFFSET: Final = gauge(
-    "tidegate_edge_clock_offset_seconds", "How far this clock is ahead of the bridge's; absent before a welcome."
+    "tidegate_edge_clock_offset_seconds",
+    "How far the edge's clock is ahead of the bridge's. Absent before the first handshake.",
 )
 
 METRICS: Final = (
@@ -155,11 +166,11 @@ METRICS: Final = (
     HAS_TWIN,
     CLOCK_OFFSET,
 )
-"""All of them."""
+"""All metrics of an edge."""
 
 
 class EdgeMetrics:
-    """One edge, as the endpoint sees it. It can be asked from the start, when the log is not open yet."""
+    """Supplies one edge's metrics and readiness to the HTTP endpoint, even before the event log is open."""
 
     part: Final = "edge"
 
@@ -275,7 +286,7 @@ def _of_uplink(uplink: Uplink) -> list[Reading]:
 
 
 def uplink_details(uplink: Uplink) -> dict[str, object]:
-    """For `/readyz`."""
+    """Return the uplink's details for `/readyz`."""
     condition = uplink.condition
     sent, received = condition.bytes_per_day
     return {

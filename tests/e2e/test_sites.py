@@ -237,11 +237,11 @@ def test_a_device_enrols_by_est_with_one_key_renews_and_goes_with_its_site(gatew
     assert heard(gateway.uplink, fan, CONNECT) == b""
     assert b"is valid only at east" in heard(gateway.join, fan, b'{"ask": "check"}\n')
     for asked, status, words in (
-        (("simplereenroll", request, token), 403, b"shows the certificate"),
-        (("simplereenroll", request, None, gateway.admin), 403, b"shows the certificate"),
+        (("simplereenroll", request, token), 403, b"must present its current certificate"),
+        (("simplereenroll", request, None, gateway.admin), 403, b"must present its current certificate"),
         (("simpleenroll", request), 401, b"site add"),
-        (("simpleenroll", request[:-40], token), 400, b"no signed certificate request"),
-        (("simpleenroll", b"-----", token), 400, b"no signed certificate request"),
+        (("simpleenroll", request[:-40], token), 400, b"not a signed certificate request"),
+        (("simpleenroll", b"-----", token), 400, b"not a signed certificate request"),
         (("simpleenroll", request_of(new_key()), token), 403, b"another machine"),
         (("simpleenroll", request, gateway.office.token("east", hosts=[], hours=1)), 403, b"something else"),
         (("csrattrs",), 404, b"simpleenroll"),

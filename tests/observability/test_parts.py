@@ -150,7 +150,7 @@ def test_a_bridge_without_its_broker_says_that_there_is_no_way_in(observed: Obse
         status, fields = readiness(at)
         (missing,) = fields["missing"]
         assert status == 503
-        assert missing.startswith("no way in for edges")
+        assert missing.startswith("edges can't reach the bridge")
         assert value_of(scrape(at), "tidegate_bridge_transport_up") == 0
 
 

@@ -1,7 +1,7 @@
-"""A bridge's part of the way down: it follows the commands streams, rings edges, and answers their polls.
+"""Runs the bridge's side of the downlink: reads the command streams, notifies edges, and answers their polls.
 
-Any bridge can answer any poll: it first reads `tidegate.outcomes` to its end, and replies only when the core has what
-the reply rests on. The polls that wait are answered together. Whatever goes wrong here, events go on.
+Any bridge can answer any poll. It first reads `tidegate.outcomes` to the end, and replies only after the core has
+stored the outcomes that the reply depends on. Waiting polls are answered together. A failure here never stops events.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ OUTCOMES_TOPIC: Final = api.TopicSpec(partitions=1, configs={"retention.ms": str
 REQUEST_TIMEOUT_MS: Final = 8_000
 FETCH_WAIT_MS: Final = 3_000
 BATCH_BYTES: Final = 32 * 1024
-"""Read or written at once; events wait for the event loop meanwhile."""
+"""The most bytes to read or write at once, because events wait for the event loop meanwhile."""
 POLLS_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Of those that wait; beyond it a poll is passed over, and comes again."""
+"""The most bytes of waiting polls. Further polls are dropped, and their edges send them again."""
 
 TICK_S: Final = 0.5
 REFUSED_PAUSE_S: Final = 10.0
@@ -61,18 +61,18 @@ _log = structlog.get_logger()
 
 
 class _RewoundError(Exception):
-    """A stream no longer has what was read of it: the core was restored, or the stream made anew."""
+    """A stream no longer has records that were read from it, because it was restored or recreated."""
 
 
 class _Cursor:
-    """A place in a partition. On each new connection it looks whether the last record is still the same."""
+    """A read position in a partition. On each new connection it checks that the last record read is unchanged."""
 
     def __init__(self, client: KafkaClient, stream: str, partition: int) -> None:
         self.stream = stream
         self.position = Offset(0)
         self.is_at_end = False
         self.restored_ms = 0
-        """The latest that a leader has told."""
+        """The latest time of a restore from backup that a leader has reported."""
         self.appended_ms: int | None = None
         """The core's timestamp of the last read's records, if the core has appended them just now."""
         self.skips = SkipLog(stream)
@@ -133,7 +133,11 @@ class _Cursor:
 
 
 class Downlink:
-    """`send(edge, payload)` publishes to an edge. `connect()` makes a client: a Fetch that waits needs its own."""
+    """Delivers commands to edges, and writes their outcomes to the core.
+
+    `send(edge, payload)` publishes to an edge. `connect()` creates a Kafka client, because a waiting Fetch needs its
+    own.
+    """
 
     def __init__(
         self,
@@ -156,7 +160,7 @@ class Downlink:
         self._read_s = 0.0
         self._notifications = Notifications()
         self._deaf: set[str] = set()
-        """Edges that know no commands."""
+        """Edges whose version does not support commands."""
         self._troubles: dict[str, str] = {}
         self._wake = asyncio.Event()
 
@@ -165,7 +169,7 @@ class Downlink:
         return {} if self._ledger is None else self._ledger.count_open()
 
     def greeted(self, edge: str, *, knows_commands: bool) -> None:
-        """An edge was welcomed."""
+        """Note that an edge has completed a handshake."""
         if knows_commands:
             self._deaf.discard(edge)
             if edge in self._notifications:
@@ -197,7 +201,7 @@ class Downlink:
             try:
                 await self._run_with_new_ledger()
             except* _RewoundError as errors:
-                _log.warning("commands_read_anew", reason=f"{errors.exceptions[0]} is not what it was")
+                _log.warning("commands_read_anew", reason=f"{errors.exceptions[0]} was restored or recreated")
                 await asyncio.sleep(TICK_S)
             except* sqlite3.Error as errors:
                 _log.warning("commands_not_carried", reason=str(errors.exceptions[0]), hint="is there room in TMPDIR?")
@@ -240,11 +244,11 @@ class Downlink:
             await self._pause(stream, found)
 
     async def _pause(self, stream: str, error: TidegateError) -> None:
-        """That the core is away says whoever carries events."""
+        """Wait before a retry. An unreachable core is not logged here, because the uplink logs it."""
         is_refusal = isinstance(error, CoreRefused) and not error.code.retriable
         if is_refusal and self._troubles.get(stream) != str(error):
             self._troubles[stream] = str(error)
-            _log.warning("commands_not_carried", reason=str(error), hint="events are carried as before")
+            _log.warning("commands_not_carried", reason=str(error), hint="events are still forwarded")
         await asyncio.sleep(REFUSED_PAUSE_S if is_refusal else TICK_S)
 
     async def _failed(self, stream: str, error: TidegateError) -> None:
@@ -283,11 +287,11 @@ class Downlink:
                 ledger.forget_old(self._clock.now_ms())
 
     async def _round(self, ledger: CommandLedger, client: KafkaClient, cursor: _Cursor) -> None:
-        if cursor.is_at_end:  # a ring in vain costs little
+        if cursor.is_at_end:  # a needless notification costs little
             self._ring(ledger)
         now_ms = self._clock.now_ms()  # before the read: what was sent by this time is known after it
         if cursor.is_at_end and not self._polls and time.monotonic() < self._read_s + TICK_S:
-            return  # to be free for the poll that the ring brings
+            return  # stay free for the poll that follows the notification
         await _catch_up(ledger, cursor)
         self._read_s = time.monotonic()
         polls, self._polls, self._poll_bytes, self._polls_bytes = self._polls, {}, {}, 0

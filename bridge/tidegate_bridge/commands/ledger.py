@@ -1,7 +1,7 @@
-"""What the core's streams say of commands, and what follows from it for a poll. Time comes in as an argument.
+"""Tracks the state of commands from the core's streams, and decides how to answer a poll. Callers pass in the time.
 
-A view that is made anew at each start. It is in a temporary SQLite database, which leaves memory for a file when it
-grows: a month of a fleet's commands may wait for edges that are away.
+The ledger is rebuilt at each start. It is a temporary SQLite database, which spills to a file when it grows, because a
+month of a fleet's commands may wait for offline edges.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get,
 
 COMMANDS_KEPT_MS: Final = (EXPIRES_S_MAX + 86_400) * 1000
 OUTCOMES_KEPT_MS: Final = COMMANDS_KEPT_MS + 4 * 86_400_000
-"""Longer, or a command that has ended would look new."""
+"""Outcomes are kept longer than commands. Otherwise a finished command would look new."""
 
 SKEW_MS: Final = 2_000
-"""How far the clocks of bridges may differ: one must not call expired what another still sends."""
+"""The clock skew allowed between bridges, so that none expires a command that another still sends."""
 
 ENDED_AT_ONCE_MAX: Final = 2_000
 _REPLY_OVERHEAD_BYTES: Final = 200
 
 
 class Stage(IntEnum):
-    """Whose turn it is."""
+    """How far a command has progressed."""
 
     NEW = 0
     SENT = 1
@@ -79,11 +79,11 @@ UPDATE commands SET stage = (
 
 
 class CommandLedger:
-    """Told the records of the streams, in any order between streams, and as often as one likes: the first counts."""
+    """The state of all commands. Records may be added repeatedly and in any order between streams; the first counts."""
 
     def __init__(self) -> None:
         self.restored_ms = 0
-        """When the core was put back from a backup: of older commands the streams may not say all."""
+        """When the core was restored from a backup. The history of older commands may be incomplete."""
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.executescript(_SCHEMA)
 
@@ -92,7 +92,7 @@ class CommandLedger:
         self._db.close()
 
     def add_command(self, stream: str, record: Record) -> str:
-        """Returns its edge. One that can't be read is due to be refused."""
+        """Add a command and return its edge. An unreadable command is scheduled to be refused."""
         try:
             command = Command.from_record(stream, record.offset, record.timestamp_ms, record.key, record.value)
             ending = (command.expires_ms, "")
@@ -107,13 +107,13 @@ class CommandLedger:
         return command.edge
 
     def add_outcome(self, outcome: Outcome, time_ms: int) -> None:
-        """The core has it since then."""
+        """Add an outcome that the core stored at `time_ms`."""
         row = (outcome.edge, *outcome.key, outcome.status.value, outcome.final, outcome.claim, time_ms)
         self._db.execute("INSERT OR IGNORE INTO outcomes VALUES (?, ?, ?, ?, ?, ?, ?)", row)
         self._set_stage(outcome.edge, outcome.id)
 
     def forget_old(self, now_ms: int) -> None:
-        """As the streams do."""
+        """Delete the commands and outcomes that are past their streams' retention."""
         self._db.execute("DELETE FROM commands WHERE time_ms < ?", (now_ms - COMMANDS_KEPT_MS,))
         self._db.execute("DELETE FROM outcomes WHERE time_ms < ?", (now_ms - OUTCOMES_KEPT_MS,))
 
@@ -130,7 +130,7 @@ class CommandLedger:
         return time_ms
 
     def overdue(self, now_ms: int) -> list[Outcome]:
-        """The ends of commands that no edge was given, and none will be."""
+        """Return final outcomes for the commands that no edge has fetched and none ever will."""
         rows = self._db.execute(
             f"SELECT fields, refusal FROM commands WHERE stage = {Stage.NEW} AND expires_ms < ? LIMIT ?",
             (now_ms - SKEW_MS, ENDED_AT_ONCE_MAX),
@@ -141,13 +141,13 @@ class CommandLedger:
         if refusal:
             return command.outcome(Status.REFUSED, now_ms, reason=refusal)
         if command.time_ms < self.restored_ms:
-            reason = "the core was put back from a backup, in which no edge had fetched it"
+            reason = "the core was restored from a backup, in which no edge had fetched it"
             return command.outcome(Status.EXPIRED, now_ms, reason=reason, in_doubt=True)
         reason = "the edge did not fetch it from the core before it expired"
         return command.outcome(Status.EXPIRED, now_ms, reason=reason)
 
     def prepare(self, edge: str, poll: Poll, now_ms: int) -> tuple[list[Outcome], list[Command]]:
-        """What the core must have before the reply, and the commands to go with that."""
+        """Return the outcomes that the core must store before the reply, and the commands to send in the reply."""
         outcomes = [outcome for outcome in poll.outcomes if self._is_news(outcome)]
         told = {outcome.id for outcome in poll.outcomes}
         commands: list[Command] = []
@@ -171,7 +171,7 @@ class CommandLedger:
         return outcomes, commands
 
     def reply(self, edge: str, poll: Poll, commands: list[Command], now_ms: int) -> Reply:
-        """Once the ledger has been told what `prepare` gave, and all that stands before that in the stream."""
+        """Build the reply. The outcomes from `prepare`, and all earlier ones in the stream, must have been added."""
         claims = [outcome for outcome in poll.outcomes if outcome.status is Status.CLAIMED]
         granted = tuple(claim.key for claim in claims if self._is_granted(claim))
         asked = (*poll.asks, *(claim.key for claim in claims if claim.key not in granted))
@@ -213,7 +213,7 @@ class CommandLedger:
         return max(statuses, key=list(Status).index, default=None)
 
     def _is_news(self, outcome: Outcome) -> bool:
-        """After the end only an answer is."""
+        """Return whether the outcome is new. After a final outcome, only a device's answer is."""
         return not any(
             status == outcome.status or (final and outcome.status is not Status.ANSWERED)
             for status, final, _ in self._steps(outcome.edge, *outcome.key)
@@ -229,7 +229,7 @@ def _command(fields: bytes) -> Command:
 
 
 def _names_in(stream: str, record: Record) -> Command:
-    """As much of a record that is no command as lets its sender find the refusal."""
+    """Extract enough from a malformed command for its sender to find the refusal."""
     command = Command.from_record(stream, record.offset, record.timestamp_ms, b"unknown", b'{"device":""}')
     fields = {"edge": (record.key or b"").decode(errors="replace")}
     with suppress(UplinkMessageError):

@@ -1,4 +1,4 @@
-"""A small Kafka client: leader look-up, ready-made record batches out, and a compacted topic read to its end.
+"""A small Kafka client that finds leaders, produces ready-made record batches, and reads internal streams.
 
 It keeps to the public protocol, so that the core may be this project's or any Apache Kafka from 2.4 on.
 

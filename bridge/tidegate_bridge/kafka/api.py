@@ -1,6 +1,6 @@
-"""The requests a bridge makes, Produce aside, and what it wants to know of the answers.
+"""Builds the bridge's Kafka requests other than Produce, and reads their responses.
 
-One version of each message, the newest that Apache Kafka 2.4 and 4.x and this project's core have in common.
+Each message uses one version: the newest that Apache Kafka 2.4, Apache Kafka 4 and the built-in core all support.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Fetched:
     error_code: ErrorCode
     high_watermark: Offset
     records: bytes | memoryview
-    """Batches back to back; the last may be cut."""
+    """Consecutive batches. The last one may be truncated."""
 
 
 def missing_versions(offered: Mapping[int, VersionRange]) -> dict[int, int]:
@@ -223,7 +223,7 @@ def _milliseconds(value: int) -> i32Timedelta:
 
 @dataclass(slots=True)
 class ClusterView:
-    """Who leads what, as far as it is known; every answer may be outdated, and the core says so when it is used."""
+    """The cached cluster metadata. It may be outdated, in which case the core answers with an error."""
 
     cluster_id: str = ""
     controller: NodeId | None = None

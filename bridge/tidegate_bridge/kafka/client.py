@@ -1,4 +1,4 @@
-"""The core as a whole: a connection to each node that is needed, and who leads which partition."""
+"""Connects the bridge to the core's nodes, and tracks which node leads each partition."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ProducerConnection(KafkaConnection):
     def __init__(self, address: Address, options: ClientOptions) -> None:
         super().__init__(address, options)
         self.partitions: set[tuple[str, int]] = set()
-        """Written to since nothing was on its way."""
+        """The partitions written to since the connection was last idle."""
         self._throttle_told_at = -math.inf
 
     @classmethod
@@ -52,7 +52,7 @@ class ProducerConnection(KafkaConnection):
         if missing:
             connection.close()
             listed = ", ".join(f"API {key} version {version}" for key, version in missing.items())
-            raise CoreTooOld(f"the core at {address} does not speak {listed}", hint="Apache Kafka 2.4 is old enough")
+            raise CoreTooOld(f"the core at {address} does not speak {listed}", hint="use Apache Kafka 2.4 or later")
         return connection
 
     def produce(
@@ -95,7 +95,7 @@ FETCH_BYTES_MAX: Final = 1024 * 1024
 TOPIC_CREATION_TIMEOUT_MS: Final = 10_000
 """From CreateTopics until each partition has a leader; a healthy cluster takes well under a second."""
 OVERDUE_S: Final = 1.0
-"""After so long without an answer, others are asked whether a leader still leads: a frozen machine says nothing."""
+"""After this long without a response, the client asks other nodes who leads, because a frozen node reports nothing."""
 
 RECONNECT: Final = Backoff(first_ms=50, longest_ms=5_000)
 TOPIC_POLL: Final = Backoff(first_ms=20, longest_ms=500)
@@ -107,7 +107,7 @@ R = TypeVar("R")
 
 
 class KafkaClient:
-    """Talks to a core through any of its nodes, as `login` says; all methods belong to one event loop."""
+    """A Kafka client that bootstraps from any node of the core. All methods must run in one event loop."""
 
     def __init__(
         self,
@@ -273,10 +273,10 @@ class KafkaClient:
         return {topic.name: topic.topic_id.hex for topic in response.topics if topic.topic_id is not None}
 
     async def restored_ms(self, connection: ProducerConnection) -> int:
-        """When that node was put back from a backup (Unix time); 0 if it never was, or does not say.
+        """Return when that node was restored from a backup (Unix time), or 0 if it reports no restore.
 
         Raises:
-            CoreUnreachable: no answer.
+            CoreUnreachable: the node does not answer.
         """
         node = self._view.node_at(connection.address)
         return await node_setting(connection.call, node, _RESTORED) or 0
@@ -491,7 +491,7 @@ class KafkaClient:
                             await self._leave_if_replaced(connection)
 
     async def _leave_if_replaced(self, silent: ProducerConnection) -> None:
-        """Closing it lets the lanes send their batches again, to the new leaders."""
+        """Close a silent connection whose node no longer leads, so that its batches are sent to the new leaders."""
         other = self._candidates()[0]
         if other == silent.address:
             return

@@ -1,4 +1,4 @@
-"""Lanes on one side, connections to leaders on the other: sends what lanes give, brings them the answers."""
+"""Sends batches from the per-partition send queues to the partition leaders, and passes the responses back."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LaneKey = tuple[int, int, str, int]
 
 
 class _Way:
-    """A lane, and what it waits for."""
+    """A send queue, and the timer or connection that it waits for."""
 
     __slots__ = ("key", "lane", "search", "timer")
 
@@ -89,7 +89,7 @@ class Dispatcher:
         return int(self._loop.time() * 1000)
 
     def _pump(self, way: _Way) -> None:
-        """Send what the lane gives, until it gives nothing or there is no connection to send it on."""
+        """Send batches until the queue has none ready or there is no connection."""
         if self._closed or way.search is not None:
             return
         _, _, stream, partition = way.key
@@ -116,7 +116,7 @@ class Dispatcher:
         future.add_done_callback(answered)
 
     def _rest(self, way: _Way) -> None:
-        """Nothing can be sent now: come back when the lane's wait is over, or forget the lane."""
+        """Set a timer for the end of the queue's backoff, or drop the queue if it is empty."""
         if way.lane.is_empty:
             self._ways.pop(way.key, None)
             return

@@ -1,4 +1,4 @@
-"""The gateway's own streams: written many keys at a time, and read on from where a bridge was."""
+"""Reads and writes Tidegate's internal streams. Writes are batched, and reads resume from the last position."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tidegate_wire.records import Record, RecordBatchBuilder, Skipped, read_fetc
 from tidegate_wire.uplink.event import partition_for
 
 KEYS_MAX: Final = 10_000
-"""Keys with a value that is not written yet; beyond it a newcomer's is passed over until its next one."""
+"""The most keys with an unwritten value. Values for further keys are dropped."""
 
 BATCH_BYTES_MAX: Final = 512 * 1024
 """Half of what a Kafka topic takes in one batch by default."""
@@ -36,7 +36,7 @@ _log = structlog.get_logger()
 
 
 class CompactedWriter:
-    """Writes what `put` was given last for each key; `run` does the writing."""
+    """Writes the latest value of each key to a compacted stream. `put` queues a value, and `run` writes."""
 
     def __init__(self, client: KafkaClient, stream: str, *, chance: Chance, spec: TopicSpec = TOPIC) -> None:
         self._spec = spec

@@ -1,6 +1,6 @@
-"""What a cluster limits that a bridge would run into: asked before the first batch, told once, with what to do.
+"""Checks the cluster's limits before the first batch, and warns once about each that would affect the bridge.
 
-A cluster that keeps its settings to itself is taken as it comes.
+If a cluster does not reveal its settings, the bridge assumes that they fit.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_wire.errors import TidegateError
 
 PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 3_600_000
-"""Edges are cut off for a weekend, and longer."""
+"""An edge's outage may last a weekend or longer."""
 
 BATCH_BYTES_MIN: Final = 1024
-"""The least that an edge is told."""
+"""The lowest batch size limit that the bridge gives an edge."""
 
 TOPICS_TOLD_MAX: Final = 1000
 
@@ -36,7 +36,7 @@ _log = structlog.get_logger()
 
 
 class ClusterLimits:
-    """Of one bridge, whose setting is `batch_bytes_max`."""
+    """The cluster's limits, compared with one bridge's `batch_bytes_max`."""
 
     def __init__(self, batch_bytes_max: int) -> None:
         self._wanted_bytes = batch_bytes_max
@@ -47,7 +47,10 @@ class ClusterLimits:
 
     @property
     def batch_bytes_max(self) -> int:
-        """No topic takes more. Edges hold all their streams to it, so one strict topic must not lower it."""
+        """The largest batch that any topic accepts.
+
+        Edges apply it to all streams, so one strict topic must not lower it.
+        """
         return max(BATCH_BYTES_MIN, max(self._topics.values(), default=self._wanted_bytes))
 
     async def look_at_topics(self, call: Call, names: Iterable[str]) -> None:
@@ -83,8 +86,8 @@ class ClusterLimits:
         if expiration_ms is not None and expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
             _log.warning(
                 "core_limit",
-                limit=f"producers are forgotten after {expiration_ms / 3_600_000:.3g} hours: an edge that is cut "
-                "off for longer may store its last batches twice",
+                limit=f"producers are forgotten after {expiration_ms / 3_600_000:.3g} hours: an edge that is offline "
+                "for longer may store its last batches twice",
                 remedy=f"set {_EXPIRATION} to {2**31 - 1}, or have consumers skip a sequence that they have seen",
             )
 

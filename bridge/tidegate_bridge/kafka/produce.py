@@ -1,6 +1,7 @@
-"""Produce requests of one record batch, and their responses. Source: Kafka protocol guide, Produce version 8 (KIP-467).
+"""Encodes Produce requests of one record batch, and decodes their responses.
 
-Written by hand because this is where the bytes are: the batch is sent from the buffer it came in.
+Source: Kafka protocol guide, Produce version 8 (KIP-467). It is written by hand so that a batch is sent from the buffer
+that it arrived in, without a copy.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _RECORD_ERROR: Final = struct.Struct(">ih")  # index in the batch, length of the
 
 
 class ProduceResult(NamedTuple):
-    """What the core said of one batch."""
+    """The core's response for one batch."""
 
     error_code: ErrorCode
     base_offset: int

@@ -32,7 +32,10 @@ class Verdict(Enum):
     """This batch will never be taken."""
     RETRY = "retry"
     RETRY_IN_ORDER = "retry in order"
-    """A batch before it is missing, be it the producer's first; it may come through another bridge any moment."""
+    """An earlier batch, perhaps the producer's first, is missing.
+
+    It may arrive through another bridge at any moment.
+    """
 
 
 _REFUSED: Final = frozenset(
@@ -50,8 +53,11 @@ _REFUSED: Final = frozenset(
         ErrorCode.unknown_producer_id,
     }
 )
-"""What is wrong with the batch itself. Everything else may pass, a missing authorization or an unknown error too:
-events are not given up for what an operator can put right."""
+"""Errors in the batch itself.
+
+All others, even missing authorization, count as temporary, so that no event is dropped for a fault that an operator can
+repair.
+"""
 
 _BEFORE_IS_MISSING: Final = frozenset({ErrorCode.out_of_order_sequence_number, ErrorCode.not_enough_replicas})
 """A core says NOT_ENOUGH_REPLICAS first. Apache Kafka means something else by it, but then too it does no harm to try
@@ -101,12 +107,12 @@ RETRY_IN_ORDER: Final = Backoff(first_ms=4, longest_ms=200)
 """The other bridge has the missing batch right now: try again within milliseconds."""
 
 Settled = Callable[[int | None, AckError | None], None]
-"""Told once what became of a batch: its offset (None if the core does not say), or an error."""
+"""Called once with a batch's result: its offset (None if the core does not report it), or an error."""
 
 
 @dataclass(slots=True, eq=False)
 class QueuedBatch:
-    """A batch on its way through a lane."""
+    """A batch in a send queue."""
 
     batch: CheckedBatch
     added_ms: int
@@ -126,7 +132,7 @@ class QueuedBatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What the core, or the way to it, said of a batch."""
+    """The result of one attempt to produce a batch."""
 
     verdict: Verdict
     offset: int | None = None
@@ -243,7 +249,7 @@ def _comes_before(one: QueuedBatch, other: QueuedBatch) -> bool:
 
 
 def _with_the_first(error: AckError | None) -> AckError | None:
-    """A refusal concerns the batch that it names; the ones behind it are only handed back."""
+    """Return the error for the batches after a failed one. They are retriable even if that batch was refused."""
     if error is None or error.retriable:
         return error
     return AckError(code=error.code, reason=f"a batch before this one: {error.reason}", retriable=True)

@@ -1,7 +1,7 @@
-"""Sites join here, renew their certificates and are revoked (`tidegate_runtime.enrolment` has the protocol).
+"""Enrols sites, renews their certificates and revokes them. `tidegate_runtime.enrolment` defines the protocol.
 
-The bridge signs with the site authority, which only bridges believe: neither a stolen site nor this key opens the
-core. The site list is in the stream `tidegate.sites`, so any bridge may be asked.
+The bridge signs with the site CA, which only bridges trust. So neither a stolen site nor this CA's key gives access to
+the core. The site list is in the stream `tidegate.sites`, so any bridge can answer.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tidegate_runtime.tls.identity import ListenerContext
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 LATE_MAX: Final = timedelta(days=365)
-"""So long after its end a certificate is still renewed: a site may be off for a season, not be found in a drawer."""
+"""How long after expiry a certificate can be renewed. That covers a seasonal site, but not long-abandoned hardware."""
 
 CHECK_INTERVAL_S: Final = 86_400
 
@@ -66,7 +66,10 @@ class Sites:
         self._signer = Signer.read(authority, authority)
         self._identity, self._authorities = identity, identity.authorities
         self._devices = self._signer.named("Tidegate devices")
-        """Edges believe it and not the site authority, so that no site opens another."""
+        """The device CA.
+
+        Edges trust it instead of the site CA, so that one site's certificate can't access another site.
+        """
         self._context = ListenerContext.of(
             identity.certificate,
             identity.key,
@@ -123,7 +126,7 @@ class Sites:
         if statement.expires_s < time.time():
             ended = datetime.fromtimestamp(statement.expires_s, UTC)
             hint = _NEW_TOKEN if statement.nonce else "is the clock of this machine right?"
-            raise RefusedError(f"the token ended at {ended:%Y-%m-%d %H:%M} UTC", hint=hint)
+            raise RefusedError(f"the token expired at {ended:%Y-%m-%d %H:%M} UTC", hint=hint)
         await self._list.read()
         match asked, statement.kind:
             case ("join", "join") | ("enrol", "enrol"):
@@ -143,7 +146,7 @@ class Sites:
     def _page(self, offset: object) -> Answer:
         listed = self._list.listed
         if not isinstance(offset, int) or offset < 0:
-            raise RefusedError("offset is a number from 0 on")
+            raise RefusedError("offset must be a number of 0 or more")
         start = min(offset, len(listed.records))
         return {
             "records": list(islice(listed.records.values(), start, start + PAGE_RECORDS_MAX)),
@@ -155,7 +158,7 @@ class Sites:
 
     async def _sync(self, values: object) -> Answer:
         if not isinstance(values, list):
-            raise RefusedError("records is a list")
+            raise RefusedError("records must be a list")
         authorities = read_pem(self._authorities)
         records = list(filter(self._list.listed.lacks, (SiteRecord.decode(str(one), authorities) for one in values)))
         await self._list.write(records)
@@ -165,7 +168,7 @@ class Sites:
         return {"closed": self._gate.closed_because}
 
     async def _join(self, token: Statement, signed: str, key: PublicKey) -> Answer:
-        """The same key may use a token again: its answer may have been lost."""
+        """Enrol with a token. The same key may use a token again, because the response may have been lost."""
         if REVOKED.has(token.name, token.starts_s):
             raise RefusedError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
         self._gate.check_open()
@@ -174,7 +177,7 @@ class Sites:
             await self._list.read()
         first = self._list.listed.keys.get(token.nonce)
         if first is None:
-            raise UnreachableError("the core does not show yet what it was given")
+            raise UnreachableError("the core has not returned the record that was just written")
         if first != fingerprint(key):
             raise RefusedError(
                 f"another machine has joined as {token.name} with this token",
@@ -189,11 +192,12 @@ class Sites:
         return {"certificate": certificate, "devices": pem(self._devices.certificate).decode()}
 
     async def _reenrol(self, der: bytes | None, key: PublicKey) -> Answer:
-        """The new certificate begins when the old one did, so that one revocation voids both."""
+        """Renew a device's certificate. The start time is kept, so that one revocation covers both certificates."""
         if der is None or not self._devices.has_issued(x509.load_der_x509_certificate(der)):
             raise RefusedError(
-                "to renew, a device shows the certificate that it has enrolled for",
-                hint="curl --cert and --key; one of a list gets a new one by `tidegate site devices --renew`",
+                "to renew, a device must present its current certificate",
+                hint="use curl --cert and --key; for a device that was enrolled from a list, run `tidegate site "
+                "devices --renew`",
             )
         await self._list.read()
         shown = Certificate.decode(der)
@@ -260,7 +264,7 @@ class Sites:
         if objection := self._context.objection(shown):
             raise RefusedError(f"{shown.name} is refused: {objection}", hint=hint)
         if datetime.now(UTC) - shown.ends > LATE_MAX:
-            raise RefusedError(f"the certificate of {shown.name} ended more than a year ago", hint=hint)
+            raise RefusedError(f"the certificate of {shown.name} expired more than a year ago", hint=hint)
 
     def _news_for(self, shown: Certificate, seen: object) -> dict[str, object]:
         self._check_standing(shown)
@@ -269,7 +273,10 @@ class Sites:
         return {} if seen in (None, mark) else {"revoked": revoked, "seen": mark}
 
     def _renewal(self, shown: Certificate, certificate: x509.Certificate) -> dict[str, object]:
-        """It keeps the key, so that one file changes, and the beginning, by which it is revoked."""
+        """Renew a certificate.
+
+        It keeps its key, so that only one file changes, and its start time, which revocation uses.
+        """
         due = min(datetime.now(UTC) + self._lifetime * 2 / 3, self._signer.certificate.not_valid_after_utc)
         if shown.ends >= due or not self._signer.has_issued(certificate):
             return {}

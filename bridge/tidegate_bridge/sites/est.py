@@ -1,8 +1,7 @@
-"""Devices enrol over HTTP at `join_listen`: `cacerts`, `simpleenroll` and `simplereenroll` of EST (RFC 7030). No I/O.
+"""Implements device enrolment with EST (RFC 7030): `cacerts`, `simpleenroll` and `simplereenroll`. No I/O.
 
-A request becomes one of the questions of `tidegate_runtime.enrolment`, and its answer a response. The token is the
-password or a bearer token. Who sends its request in PEM gets PEM back instead of PKCS #7, which small devices can't
-read.
+Each HTTP request at `join_listen` is translated into a request of `tidegate_runtime.enrolment`. The token is sent as
+the password or as a bearer token. A client that sends PEM receives PEM, because small devices can't read PKCS #7.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ _FURTHER_HEADERS: Final = {
 
 
 class BadRequestError(RefusedError):
-    """It is no question."""
+    """The HTTP request is not a valid EST request."""
 
     def __init__(self, status: HTTPStatus, reason: str) -> None:
         super().__init__(reason)
@@ -36,7 +35,7 @@ class BadRequestError(RefusedError):
 
 
 class Request(NamedTuple):
-    """A whole one."""
+    """A complete HTTP request."""
 
     question: dict[str, str]
     wants_pem: bool
@@ -61,7 +60,7 @@ def read_request(received: bytes, *, bytes_max: int) -> Request | None:
         BadRequestError: it can't be answered.
     """
     if len(received) >= bytes_max:
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"a request has less than {bytes_max:,} bytes")
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, f"a request must be smaller than {bytes_max:,} bytes")
     http, body = h11.Connection(h11.SERVER), b""
     http.receive_data(received)
     try:
@@ -69,7 +68,7 @@ def read_request(received: bytes, *, bytes_max: int) -> Request | None:
         while isinstance(event := http.next_event(), h11.Data):
             body += event.data
     except h11.RemoteProtocolError as error:  # its text may quote the token
-        raise BadRequestError(HTTPStatus.BAD_REQUEST, "this is no request of HTTP/1.1") from error
+        raise BadRequestError(HTTPStatus.BAD_REQUEST, "the request is not valid HTTP/1.1") from error
     if not isinstance(head, h11.Request) or not isinstance(event, h11.EndOfMessage):
         return None
     route = head.method, head.target.removeprefix(EST_PATH.encode())
@@ -99,7 +98,7 @@ def _key(body: bytes) -> str:
         request = x509.load_der_x509_csr(base64.b64decode(body.split(b"-----")[2] if b"-----" in body else body))
         if request.is_signature_valid:
             return request.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
-    raise BadRequestError(HTTPStatus.BAD_REQUEST, "the body is no signed certificate request, in PEM or base64")
+    raise BadRequestError(HTTPStatus.BAD_REQUEST, "the body is not a signed certificate request in PEM or base64")
 
 
 def _response(status: HTTPStatus, body: bytes, kind: str = "text/plain; charset=utf-8") -> bytes:

@@ -1,4 +1,4 @@
-"""What a bridge knows of edges: what they last said, who looks at them, which have one id between them. No I/O."""
+"""Tracks each edge's last status report, which edges are monitored, and duplicate edge ids. No I/O."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from tidegate_wire.uplink.messages import TWIN_MS
 from tidegate_wire.uplink.status_report import StatusReport, Watch
 
 EDGES_MAX: Final = 10_000
-"""Edges that are remembered, as many as presences that wait to be written; the one that joined first goes first."""
+"""The most edges to remember, which is also the limit for unwritten reports. The earliest to join is dropped first."""
 
 INSTANCES_MAX: Final = 8
-"""Processes that are remembered of one id: a card may have been copied more than once."""
+"""The most processes to remember for one id. An SD card may have been cloned more than once."""
 
 ADDRESS_LENGTH_MAX: Final = 300
 
 RETURNS_OF_TWINS: Final = 3
-"""A dead process's last report, written late by its bridge, makes two."""
+"""Alternations that prove a duplicate id. A dead process's last report, written late by its bridge, causes only two."""
 
 V = TypeVar("V")
 
@@ -37,7 +37,7 @@ class EdgeState:
 
     @property
     def can_be_called(self) -> bool:
-        """Whether it keeps quiet until it is told that somebody looks."""
+        """Whether the edge reports on request when a monitor opens."""
         return self.last.online and self.last.watched is not None
 
     def last_online_s(self, now_s: float) -> float | None:
@@ -67,17 +67,17 @@ class _Reporters:
 
 
 class TwinCall(NamedTuple):
-    """An edge that is to report now."""
+    """A request that an edge report now, to confirm or announce a duplicate id."""
 
     edge: str
     address: str
     twin_address: str
-    """Empty while it is a suspicion."""
+    """The other edge's address. It is empty while the duplicate is only suspected."""
     is_news: bool
 
 
 class EdgeRoster:
-    """Told of presences, tombstones, watches and hellos."""
+    """The state of all edges, built from status reports, tombstones, watches and handshakes."""
 
     def __init__(self) -> None:
         self._reporters: dict[str, _Reporters] = {}
@@ -103,7 +103,7 @@ class EdgeRoster:
         return sum(edge.last.online for edge in self.edges.values())
 
     def note(self, presence: StatusReport, now_s: float) -> None:
-        """An edge, or its last will, said how it does."""
+        """Record a status report, which may be the edge's last will."""
         presence = replace(presence, streams=(), devices=())
         state = self._edges.get(presence.edge) or _put(self._edges, presence.edge, EdgeState(presence, presence))
         state.heard_s = now_s if presence.online else state.last_online_s(now_s)
@@ -114,12 +114,12 @@ class EdgeRoster:
             self.set_removed(presence.edge, is_removed=False)
 
     def is_away(self, edge: str) -> bool:
-        """Whether its last word was that it is offline."""
+        """Return whether the edge was offline in its last report."""
         state = self._edges.get(edge)
         return state is not None and not state.last.online
 
     def note_written(self, presence: StatusReport, time_s: float) -> None:
-        """A presence stands in `tidegate.edges`, from whichever bridge."""
+        """Record a status report that any bridge has written to `tidegate.edges`."""
         if not presence.online or presence.started_ms is None:
             return
         known = self._reporters.get(presence.edge) or _put(self._reporters, presence.edge, _Reporters())
@@ -133,10 +133,10 @@ class EdgeRoster:
         _put(known.addresses, process, address or "an unknown address", INSTANCES_MAX)
 
     def twins_to_call(self, now_s: float) -> Iterator[TwinCall]:
-        """Edges that are online here while another process has reported under their id.
+        """Yield the edges that are online here while another process has reported with the same id.
 
-        Twins at two bridges do not throw each other out, and may be quiet for hours. So each bridge asks its own for a
-        report: where both live, their reports take turns.
+        Two edges with one id at different bridges do not disconnect each other, and may not report for hours. So each
+        bridge asks its own edge for a report. If both edges are alive, their reports alternate.
         """
         for edge, known in self._reporters.items():
             state = None if known.is_asked else self._edges.get(edge)
@@ -160,7 +160,10 @@ class EdgeRoster:
             self._removed.pop(edge, None)
 
     def is_news(self, presence: StatusReport, *, is_retained: bool) -> bool:
-        """Whether to write it down. A broker keeps an edge's last word for ever, a core its tombstone for a day."""
+        """Return whether to write the report.
+
+        A broker retains a report for ever, but the core keeps a tombstone for a day.
+        """
         if presence.edge in self._removed:
             return presence.online and not is_retained
         if not is_retained:
@@ -169,14 +172,14 @@ class EdgeRoster:
         return presence.online if state is None else state.last != replace(presence, streams=(), devices=())
 
     def is_late_will(self, presence: StatusReport) -> bool:
-        """Whether it ends another connection than the one on which the edge keeps quiet by now."""
+        """Return whether this last will belongs to an earlier connection than the edge's current one."""
         state = self._edges.get(presence.edge)
         if presence.online or state is None:
             return False
         return state.can_be_called and state.last.session != presence.session
 
     def watch(self, watch: Watch, since_s: float) -> None:
-        """Somebody looks."""
+        """Record that a monitor is watching."""
         until_s = since_s + watch.for_ms / 1000
         if not watch.edges:
             self._all_watched_until_s = max(self._all_watched_until_s, until_s)
@@ -188,8 +191,9 @@ class EdgeRoster:
         return max(0, round(1000 * (max(self._all_watched_until_s, self._watched_until_s.get(edge, 0.0)) - now_s)))
 
     def hello(self, edge: str, instance: str, address: str, now_s: float) -> str:
-        """A process says hello; the address of another with that id, if any. A restart brings a new instance for good;
-        one that is back after another was there has a twin.
+        """Record a handshake, and return the address of another process with the same id, if there is one.
+
+        A restart replaces an instance permanently. So if an earlier instance returns, two edges share the id.
         """
         known = self._instances.get(edge) or _put(self._instances, edge, _Instances())
         if instance in known.addresses and instance != next(reversed(known.addresses)):

@@ -35,7 +35,7 @@ Submit = Callable[[CheckedBatch, Settled], None]
 
 
 class Admission:
-    """Passes good batches on to `submit`, settles the others."""
+    """Passes authorized batches to `submit`, and answers the others with an error."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class Admission:
             if not failure.retriable:
                 queue.popleft()[1](None, failure)
                 continue
-            # The core does not answer: the edge is to send all of them again, those behind the first too.
+            # The core does not answer, so the edge must send all of these batches again.
             given_up = list(queue)
             queue.clear()
             for _, settled in given_up:

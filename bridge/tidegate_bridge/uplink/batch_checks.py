@@ -30,7 +30,7 @@ Until 3.5 it had no such setting, and no such limit."""
 
 
 class StreamPolicy:
-    """Decides by name; the patterns are shell patterns (`plant-*`)."""
+    """Decides which streams edges may write to, by shell patterns such as `plant-*`."""
 
     def __init__(self, patterns: Iterable[str], *, partitions: int) -> None:
         self._patterns = tuple(patterns)
@@ -66,7 +66,7 @@ TIMESTAMP_MS_MAX: Final = (2**63 - 1) // 1_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckedBatch:
-    """A batch whose form is right, with its header read."""
+    """A well-formed batch with its parsed header."""
 
     edge: str
     stream: str

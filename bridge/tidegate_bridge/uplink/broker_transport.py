@@ -1,15 +1,17 @@
-"""Edges and bridges meet at a broker (mosquitto, EMQX, a cloud's): a subscriber in front of the uplink service.
+"""Receives uplinks through an MQTT broker, such as mosquitto, EMQX or a cloud service.
 
-A message is acknowledged to the broker when it was dealt with, so that the broker's own limit on unacknowledged
-messages holds it back while the core is slow. Bridges share the messages through a shared subscription where the broker
-can; some brokers grant `$share/...` and never deliver on it, so one is tried out first, on a topic of this bridge's
-own. Where it does not work, every bridge takes every batch, which the core's deduplication makes good.
+The bridge acknowledges a message to the broker only after handling it. So the broker's limit on unacknowledged messages
+provides backpressure while the core is slow.
 
-An idle edge would not notice that its bridge is gone: a bridge calls the roll when it comes, when it goes, and as its
-last will, and edges say hello again.
+Bridges divide the load with a shared subscription. Some brokers grant `$share/...` and never deliver on it, so each
+bridge first tests one on a private topic. If the test fails, every bridge receives every batch, and the core drops the
+duplicates.
 
-paho-mqtt runs its own thread; its callbacks only hand over to the event loop. Each connection has a new client, and
-everything is published with QoS 0, so that nothing is ever queued in paho.
+An idle edge would not notice that its bridge is gone. So a bridge publishes a liveness probe when it starts, when it
+stops, and as its last will. Edges answer with a new handshake.
+
+paho-mqtt runs its own thread, whose callbacks only pass work to the event loop. Each connection has a new client and
+publishes with QoS 0, so that paho never queues anything.
 """
 
 from __future__ import annotations
@@ -164,13 +166,16 @@ class BrokerTransport:
         return is_shared
 
     async def _subscribe_to_polls(self, connection: _Connection, prefix: str) -> None:
-        """A broker's rules may be older than commands. If it hangs up over it, the next connection goes without."""
+        """Subscribe to polls, which older broker ACLs may forbid.
+
+        If the broker disconnects, the next connection omits them.
+        """
         tries, self._tries_polls = self._tries_polls, False
         self._hears_polls = tries and await connection.subscribe(prefix + filter_for(UplinkKind.POLL))
         self._tries_polls = True
         if not self._hears_polls:
             reason = f"the broker refuses the subscription to {filter_for(UplinkKind.POLL)}"
-            _log.warning("commands_not_carried", reason=reason, hint="events are carried as before")
+            _log.warning("commands_not_carried", reason=reason, hint="events are still forwarded")
 
     async def _can_share(self, connection: _Connection) -> bool:
         """Send a message to ourselves through a shared subscription that nobody else has."""
@@ -247,7 +252,7 @@ class _Connection:
             self.publish(self._will_topic, b"{}")
 
     def ask_for_retained(self, topic_filter: str) -> None:
-        """Subscribe for just as long as it takes."""
+        """Fetch retained messages by subscribing briefly."""
         self._client.subscribe(topic_filter, 0)
         self._client.unsubscribe(topic_filter)
 

@@ -1,15 +1,14 @@
-"""Edges connect to the bridge itself: our own MQTT endpoint in front of the uplink service.
+"""Accepts direct connections from edges on an embedded MQTT broker, and passes their messages to the uplink service.
 
-PUBACK says here that the bridge has a batch in its hands, within its limits; that the core has it, only the `ack` says.
-An edge keeps its events until that, and when the bridge dies its connection dies with it, so it sends them again.
+A PUBACK only means that the bridge has received a batch. The uplink's `ack` message means that the core has stored it.
+An edge keeps its events until the `ack`. If the bridge dies, the connection breaks, and the edge sends them again.
 
-Only uplink topics are taken. A client that publishes anything else is a device that was pointed at the bridge by
-mistake: a PUBACK would promise it something that is not so, and MQTT 3.1.1 knows no refusal, so the connection is
-closed.
+Only uplink topics are accepted. A client that publishes anything else is a device that was pointed at the bridge by
+mistake. A PUBACK would be a false promise, and MQTT 3.1.1 can't refuse a message, so the bridge closes the connection.
 
-With TLS an edge speaks for itself alone, and hears nothing that is for another: its certificate names it, its client id
-follows from its name, and so do its topics. Under another client id an edge or an administrator may connect, as
-`tidegate doctor` does, but can neither publish nor receive.
+With TLS, an edge's certificate determines its name, its client id and its topics, so it can't publish or receive for
+another edge. An edge or an administrator may connect with another client id, as `tidegate doctor` does, but can then
+neither publish nor receive.
 """
 
 from __future__ import annotations
@@ -92,7 +91,7 @@ class EndpointTransport:
         return self._is_listening
 
     async def close(self) -> None:
-        """Say goodbye to every edge."""
+        """Disconnect every edge."""
         self._is_listening = False
         await self._endpoint.close()
 
@@ -115,7 +114,7 @@ class EndpointTransport:
 
 
 class _EdgesAlone:
-    """An endpoint's `Access`: each edge as itself, by the name in its certificate."""
+    """The access rules that limit each edge to the name in its certificate."""
 
     def __init__(self, gate: UplinkGate) -> None:
         self._gate = gate

@@ -1,7 +1,7 @@
-"""Answers hellos: looks up or creates streams, gives out a producer id where one is wanted, and says welcome.
+"""Answers an edge's handshake: finds or creates its streams, and issues a producer id if it needs one.
 
-One hello of an edge is worked on at a time; of those that come meanwhile only the newest counts, because an edge that
-says hello again has forgotten the one before.
+The edge sends a `Hello`, and the bridge answers with a `Welcome`. The bridge handles one `Hello` per edge at a time. Of
+those that arrive meanwhile, it keeps only the newest, because the edge has abandoned the earlier ones.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from tidegate_wire.uplink.messages import PARTITION_BATCHES_MAX, Feature, Hello,
 from tidegate_wire.uplink.resumption import Reach
 
 EDGES_AT_ONCE_MAX: Final = 2_000
-"""Edges whose hello is being answered; beyond it a hello is passed over, and the edge says it again."""
+"""The most handshakes in progress. Further ones are dropped, and their edges retry."""
 
 STREAMS_MAX: Final = 1_000
 """Streams of one edge: what a welcome of less than 100 kB can name."""
 
 ANSWER_MS: Final = 15_000
-"""How long a hello is tried while the core does not answer; by then the edge says hello again."""
+"""How long a handshake waits for the core. By then the edge has started a new one."""
 
 PRODUCER_IDS_BURST: Final = 300
 PRODUCER_IDS_PER_S: Final = 0.1
@@ -45,7 +45,7 @@ Answer = Callable[[Hello, Welcome], None]
 
 
 class Handshakes:
-    """Works on hellos, many edges at a time."""
+    """Handles the handshakes of many edges concurrently."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""What a bridge holds at most: batches and bytes in all, and a share of each for one edge."""
+"""Limits the batches and bytes that a bridge has in flight, in total and for each edge."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from typing import Final
 
 EDGE_SHARE: Final = 4
-"""One edge may hold a quarter of the bytes, so that it can't shut out the others; one batch always fits."""
+"""One edge may use a quarter of the bytes, so that it can't starve the others. One batch always fits."""
 
 WINDOWS_PER_EDGE: Final = 2
-"""An edge is told how many batches to have in flight. One that reconnects starts a second window before it can know
-what became of the first; more than both is not an edge of ours."""
+"""An edge that reconnects fills a second window before it learns the results of the first.
+
+A correct edge never needs more.
+"""
 
 
 @dataclass(slots=True)
@@ -21,7 +23,7 @@ class _Held:
 
 
 class InFlightWindow:
-    """Counts what was taken and not yet answered. `room` waits where all edges together have taken too much."""
+    """Counts the batches that were received and not yet answered. `room` waits while the total is at its limit."""
 
     def __init__(self, *, batches_max: int, bytes_max: int, edge_batches_max: int) -> None:
         self._batches_max = batches_max

@@ -1,8 +1,8 @@
-"""How far each producer of an edge has got: what an edge is told whose log is an older copy (ADR 0030). No I/O.
+"""Tracks how far each producer has written, so that an edge restored from a backup can resume (ADR 0030). No I/O.
 
-It stands in the producer's record of `tidegate.producers`, which is written again now and then. A record that lags
-says less than is true, so that an event may come twice; nor may it say more, so the core is asked whether it
-still has a producer's last batch before an edge drops anything.
+The progress is part of the producer's record in `tidegate.producers`, which is rewritten periodically. If the record
+lags, an event may be duplicated. If it were ahead, events would be lost. So the bridge checks that the core still has a
+producer's last batch before an edge drops anything.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ RECORDS_OF_EDGE_MAX: Final = 400
 """The newest producers of an edge that are remembered: two starts a day, for as long as the topic keeps them."""
 
 TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Of all records, some 250 bytes each; beyond it each new one takes the place of its edge's oldest."""
+"""The limit for all records, of about 250 bytes each. At the limit, a new record replaces its edge's oldest."""
 
 EDGE_BYTES_MAX: Final = 512 * 1024
 """One edge's share of the table. Beyond it, each new record of that edge replaces its oldest."""
 
 WRITE_AFTER_S_MIN: Final = 1.0
 WRITE_AFTER_S_MAX: Final = 3_600.0
-"""The time between two writes of a producer's record doubles from the one to the other."""
+"""The interval between writes of a producer's record doubles each time, up to this limit."""
 
 
 @dataclass(slots=True)
@@ -84,7 +84,7 @@ class _Writing:
 
 
 class Progress:
-    """Told of records and of stored batches; `write(key, value)` is given the records that are to be written."""
+    """Collects progress from records and stored batches, and passes updated records to `write(key, value)`."""
 
     def __init__(self, write: Callable[[str, bytes], object]) -> None:
         self._write = write
@@ -104,7 +104,7 @@ class Progress:
         if not record.streams:
             return
         known = self._record(record.edge, producer_id)
-        if known is not None and known.issued_ms > record.issued_ms:  # a core that was put back gives an id again
+        if known is not None and known.issued_ms > record.issued_ms:  # a restored core may reissue an id
             return
         if known is not None and known.issued_ms == record.issued_ms:
             for stream, reach in known.streams.items():

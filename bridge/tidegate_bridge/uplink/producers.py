@@ -1,8 +1,8 @@
-"""Whose a producer id is: a compacted topic in the core, and a table of it here.
+"""Records which edge owns each producer id, in a compacted topic and in a table in memory.
 
-A bridge writes `producer id -> edge` before it tells the edge its producer id, and reads on to the topic's end when it
-meets an id that it does not know; so any bridge knows every id that was ever given out, and keeps nothing of its own.
-The same records say how far each producer has got (`progress`).
+A bridge writes `producer id -> edge` before it gives the id to the edge. When it sees an unknown id, it reads the topic
+to the end. So every bridge knows every id, and needs no storage of its own. The same records hold each producer's
+progress (see `producer_progress`).
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class ProducerTable:
 
 
 class Producers:
-    """The table, and its topic."""
+    """Keeps the producer table in sync with `tidegate.producers`."""
 
     def __init__(self, client: KafkaClient) -> None:
         self._client = client
@@ -156,7 +156,10 @@ class Producers:
         return found
 
     async def _checked(self, stream: str, topic_id: str, producer_id: int, reach: Reach) -> Reach:
-        """The core may have been put back, or the stream made anew: then an edge's backup is what has the events."""
+        """Verify a producer's progress.
+
+        If the stream was restored or recreated, only the edge may still have the events.
+        """
         marks, is_new = dict(reach.marks), reach.topic_id not in ("", topic_id)
         for partition, (sequence, offset) in reach.marks.items():
             if is_new or offset is None or not await self._has_batch(stream, partition, Offset(offset), producer_id):
@@ -164,7 +167,10 @@ class Producers:
         return reach._replace(marks=marks)
 
     async def _has_batch(self, stream: str, partition: int, offset: Offset, producer_id: int) -> bool:
-        """Or had, until retention or compaction took it. Without the right to read, whether the log reaches so far."""
+        """Return whether the core has the batch, or had it before retention or compaction.
+
+        Without the right to read, only check that the log reaches that offset.
+        """
         if partition >= (self._client.partition_count(stream) or 0) or offset >= await self._end(stream, partition):
             return False
         with suppress(CoreRefused, BatchError):

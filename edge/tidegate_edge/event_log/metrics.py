@@ -1,4 +1,4 @@
-"""What an edge shows of its event log and its disk."""
+"""Provides the metrics of an edge's event log and disk."""
 
 from __future__ import annotations
 
@@ -13,13 +13,17 @@ from tidegate_edge.event_log.settings import LogSettings
 from tidegate_runtime.observability.metric import Reading, counter, gauge, histogram
 
 OLDEST_TIMEOUT_S: Final = 2.0
-"""How long the oldest event is looked for, on the reader's thread, which the uplink uses too; then it is left out."""
+"""The time limit for finding the oldest event, which shares the reader thread with the uplink.
+
+After it, the metric is left out.
+"""
 
 STORED: Final = counter(
-    "tidegate_edge_stored_events_total", "Events written to the event log since it was made.", "stream"
+    "tidegate_edge_stored_events_total", "Events written to the event log since it was created.", "stream"
 )
 FREED: Final = counter(
-    "tidegate_edge_freed_events_total", "Events that left the log since it was made, because the core has them."
+    "tidegate_edge_freed_events_total",
+    "Events deleted from the event log because the core acknowledged them, since the log was created.",
 )
 LOST: Final = counter(
     "tidegate_edge_lost_events_total",
@@ -27,11 +31,11 @@ LOST: Final = counter(
     "reason",
 )
 COMMIT_SECONDS: Final = histogram(
-    "tidegate_edge_commit_seconds", "A transaction of the event log, sync of the disk included."
+    "tidegate_edge_commit_seconds", "Duration of an event log transaction, including the disk sync."
 )
-COMMIT_EVENTS: Final = histogram("tidegate_edge_commit_events", "Events that were committed together.")
+COMMIT_EVENTS: Final = histogram("tidegate_edge_commit_events", "Events per commit.")
 BACKLOG_EVENTS: Final = gauge(
-    "tidegate_edge_backlog_events", "Events in the log: those that the core has not acknowledged.", "stream"
+    "tidegate_edge_backlog_events", "Events in the event log that the core has not acknowledged.", "stream"
 )
 BACKLOG_BYTES: Final = gauge("tidegate_edge_backlog_bytes", "Bytes of the event log that are in use.")
 BACKLOG_BYTES_MAX: Final = gauge("tidegate_edge_backlog_bytes_max", "The setting backlog_bytes_max.")
@@ -39,11 +43,12 @@ BACKLOG_OLDEST_AGE: Final = gauge(
     "tidegate_edge_backlog_oldest_age_seconds", "How long the oldest event has waited in the log; 0 if it is empty."
 )
 TAKES_EVENTS: Final = gauge(
-    "tidegate_edge_takes_events", "0 while devices get no acknowledgement, as the log or the disk is full or failed."
+    "tidegate_edge_takes_events",
+    "0 while devices get no acknowledgements because the event log or the disk is full or has failed.",
 )
 DISK_FREE: Final = gauge("tidegate_edge_disk_free_bytes", "Free space on the file system of the data directory.")
 DISK_SIZE: Final = gauge("tidegate_edge_disk_size_bytes", "Size of the file system of the data directory.")
-DISK_WRITTEN: Final = counter("tidegate_edge_disk_written_bytes_total", "Bytes that the edge had written to disk.")
+DISK_WRITTEN: Final = counter("tidegate_edge_disk_written_bytes_total", "Bytes that the edge has written to disk.")
 DISK_WRITE_RATE: Final = gauge(
     "tidegate_edge_disk_write_bytes_per_day", "Bytes written to disk in a day, at the rate of the last hour."
 )
@@ -51,7 +56,8 @@ DISK_WRITE_BUDGET: Final = gauge(
     "tidegate_edge_disk_write_budget_bytes_per_day", "The setting disk_write_budget_gb_day, in bytes; 0 for none."
 )
 COMMIT_INTERVAL: Final = gauge(
-    "tidegate_edge_commit_interval_seconds", "How long the last group gathered for the write budget; 0 within it."
+    "tidegate_edge_commit_interval_seconds",
+    "How long the last commit was delayed for the write budget. 0 while within the budget.",
 )
 
 METRICS: Final = (
@@ -74,8 +80,8 @@ METRICS: Final = (
 )
 
 _BLOCKED: Final = {
-    "backlog_full": "the event log takes nothing: it is at backlog_bytes_max or backlog_events_max",
-    "disk_full": "the event log takes nothing: the disk has less than disk_free_bytes_min left",
+    "backlog_full": "the event log accepts no events: it is at backlog_bytes_max or backlog_events_max",
+    "disk_full": "the event log accepts no events: the disk has less than disk_free_bytes_min left",
 }
 
 

@@ -1,4 +1,4 @@
-"""The settings of an edge that are about its event log."""
+"""Defines the edge's settings for its event log."""
 
 from __future__ import annotations
 
@@ -15,34 +15,42 @@ class LogSettings(BaseModel):
 
     model_config = ConfigDict(defer_build=True)
 
-    data_dir: Path = Field(description="Where the event log is kept")
+    data_dir: Path = Field(description="The directory that holds the event log")
     backlog_bytes_max: int = Field(
-        default=LogLimits().backlog_bytes_max, ge=1_048_576, description="Bytes on disk that the event log may use"
+        default=LogLimits().backlog_bytes_max,
+        ge=1_048_576,
+        description="The most bytes that the event log may use on disk",
     )
     backlog_events_max: int | None = Field(
-        default=None, ge=1, description="Events that the event log may hold; unset: only the bytes count"
+        default=None, ge=1, description="The most events that the event log may hold. No limit if unset"
     )
     when_full: WhenFull = Field(
         default="refuse",
-        description="At a limit: acknowledge no further events, or drop the oldest and write loss records",
+        description="What happens at a limit: refuse stops acknowledging events, and drop_oldest drops the oldest with "
+        "loss records",
     )
     disk_free_bytes_min: int = Field(
-        default=LogLimits().disk_free_bytes_min, ge=0, description="Free disk space below which no event is taken"
+        default=LogLimits().disk_free_bytes_min,
+        ge=0,
+        description="With less free disk space than this, the edge accepts no events",
     )
     commit_interval_ms: int = Field(
-        default=0, ge=0, le=60_000, description="How long a group of events fills; more spares an SD card"
+        default=0,
+        ge=0,
+        le=60_000,
+        description="How long events are collected for one commit. A longer time reduces SD card wear",
     )
     disk_write_budget_gb_day: float = Field(
         default=LogLimits().write_bytes_per_day / 1e9,
         ge=0,
         le=1_000_000,
-        description="Written to the disk in a day before events gather into fewer commits; 0: they never do",
+        description="Above this rate of disk writes, the edge delays commits to write less. 0 turns that off",
     )
     commit_interval_ms_max: int = Field(
         default=LogLimits().commit_interval_ms_max,
         ge=0,
         le=60_000,
-        description="How long events gather at most for the sake of disk_write_budget_gb_day",
+        description="The longest that a commit is delayed to stay within disk_write_budget_gb_day",
     )
 
     @property
