@@ -40,8 +40,8 @@ class BridgeSettings(BaseModel):
     client_properties: Path | None = Field(
         default=None,
         examples=["/etc/tidegate/client.properties"],
-        description=("A Kafka client properties file with the login to the core. If core is unset, the file also "
-        "provides ")
+        description="A Kafka client properties file with the login to the core. If core is unset, the file also "
+        "provides "
         "the addresses.",
     )
     security_protocol: str | None = Field(
@@ -76,15 +76,15 @@ class BridgeSettings(BaseModel):
     core_authorities: Path | None = Field(
         default=None,
         examples=["/etc/tidegate/tls/authority.crt"],
-        description=("The CAs that sign the core's certificates. If unset, the bridge uses the system's CAs when it "
-        "logs in ")
+        description="The CAs that sign the core's certificates. If unset, the bridge uses the system's CAs when it "
+        "logs in "
         "with SASL, and tls_authorities otherwise.",
     )
     site_authority: Path | None = Field(
         default=None,
         examples=["/etc/tidegate/tls/site-authority.pem"],
-        description=("The file site-authority.pem from `tidegate site init`. With it, the bridge accepts enrolled "
-        "sites and ")
+        description="The file site-authority.pem from `tidegate site init`. With it, the bridge accepts enrolled "
+        "sites and "
         "rejects revoked ones.",
     )
     join_listen: str | None = Field(
@@ -106,8 +106,8 @@ class BridgeSettings(BaseModel):
     )
     edges_without_role: tuple[str, ...] = Field(
         default=(),
-        description=("New edges that may connect with a certificate that has no role, as patterns with * and ?. It "
-        "applies ")
+        description="New edges that may connect with a certificate that has no role, as patterns with * and ?. It "
+        "applies "
         "only if this bridge's certificate has a role. Edges that have reported to this cluster before need no "
         "entry.",
     )
@@ -178,8 +178,8 @@ class BridgeSettings(BaseModel):
     retry_ms: int = Field(
         default=30_000,
         ge=0,
-        description=("How long the bridge retries a batch that the core can't store. After that, it asks the edge to "
-        "send ")
+        description="How long the bridge retries a batch that the core can't store. After that, it asks the edge to "
+        "send "
         "the batch again.",
     )
     bridge_id: str | None = Field(

@@ -87,7 +87,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
         assert words in heard(gateway.ready["bridge-2"]["join_listen"], TlsTrust(gateway.authority.certificate), line)
     for bad, words in (
         (foreign, "a different CA"),
-        (gateway.office.token("late", hosts=[], hours=0), "the token ended"),
+        (gateway.office.token("late", hosts=[], hours=0), "the token expired"),
         (token[:-9], "not signed|no token"),
         (token[:99], "no token"),
     ):
