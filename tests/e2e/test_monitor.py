@@ -40,6 +40,7 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
 
             terminal.press("0")
             terminal.wait_for_match(r"dev-edge-2 +boiler-1 .*temperature +\d+(\.\d)? Cel", "both sites have a boiler")
+            terminal.press("g")  # the cursor has stayed on whichever sensor arrived first
             terminal.press("p")
             terminal.wait_for_match(r"1 dev-edge boiler-1 temperature +last \d", "its history is read and plotted")
 
