@@ -1,4 +1,4 @@
-"""What can go wrong between a bridge and its core, and how long it then waits.
+"""Defines the errors between a bridge and the core, and the backoff between retries.
 
 TidegateError
 +-- CoreUnreachable (UnreachableError)   no connection, or no answer in time; try again later

@@ -1,1 +1,1 @@
-"""The agent near the devices: MQTT endpoint, event log on SQLite, uplink to the core."""
+"""The edge is a site's MQTT broker. It stores events in an SQLite log and forwards them to the core."""

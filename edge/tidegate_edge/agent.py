@@ -1,4 +1,4 @@
-"""The agent: MQTT endpoint, event log and uplink of one edge, wired together."""
+"""Connects the MQTT broker, the event log and the uplink of one edge."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Running:
-    """The parts of an agent that has started."""
+    """The components of a running agent."""
 
     log: EventLog
     endpoint: MqttEndpoint
@@ -44,15 +44,15 @@ class Running:
 
 
 class Agent:
-    """One edge. `start`, then `wait` until something fails or it is cancelled, then `close`.
+    """One running edge. Call `start`, then `wait` until it fails or is cancelled, then `close`.
 
-    `handlers` carry out the commands to the edge itself, by their topics.
+    `handlers` maps topics to the functions that execute commands addressed to the edge itself.
     """
 
     def __init__(self, settings: EdgeSettings, handlers: Mapping[str, Handler] | None = None) -> None:
         self.settings_version = 0
         self.settings_trouble = ""
-        """What its reports say of wanted settings."""
+        """The problem with the desired configuration, for status reports."""
         self.running: Running | None = None
         """None until `start` has returned."""
         self._settings = settings

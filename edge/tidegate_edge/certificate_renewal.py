@@ -1,4 +1,4 @@
-"""An edge that has joined keeps its certificate fresh, and learns which of its devices are revoked."""
+"""Renews an enrolled edge's certificate, and fetches the list of its revoked devices."""
 
 from __future__ import annotations
 

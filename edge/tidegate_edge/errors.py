@@ -1,4 +1,4 @@
-"""What can go wrong at an edge.
+"""Defines the errors that an edge raises.
 
 TidegateError
 +-- EventLogFailed        exit code 1: the disk failed while the log was in use; nothing more is acknowledged

@@ -1,4 +1,4 @@
-"""What an edge says of itself: puts its presence together from where the numbers are kept anyway."""
+"""Assembles the edge's status report from the counters that its components keep."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TROUBLE_LENGTH_MAX: Final = 500
 
 
 class EdgeStatus:
-    """One edge, since it started. `wanted()` gives the version of its wanted settings, and the trouble with them."""
+    """The status of one edge since its start. `wanted()` returns the desired configuration's version and problem."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Work on a field of many messages at once, without a step of the interpreter or an object for each."""
+"""Processes one field of many messages at once, without a Python step or object for each message."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def has_zero(words: array[int]) -> bool:
 
 
 def cut_evenly(data: bytes, start: int, count: int, size_bytes: int, gap_bytes: int = 0) -> tuple[bytes, ...]:
-    """So many pieces of one size, each behind a gap."""
+    """Split the data into pieces of equal size, each preceded by a gap."""
     return _layout(count, size_bytes, gap_bytes).unpack_from(data, start)
 
 

@@ -1,10 +1,10 @@
-"""The root of every error that a person may see. Each part's `errors.py` opens with its own tree below these.
+"""Defines the base classes of all errors that users see. Each component's `errors.py` extends them.
 
-TidegateError            what happened, why, and (hint) what to do next
+TidegateError            what failed, why, and (in the hint) what to do next
 +-- ConfigError          exit code 2: a setting is wrong
-+-- UnreachableError     exit code 3: something that is needed does not answer
-+-- RefusedError         exit code 4: it answered, and said no
-+-- IntegrityError       exit code 5: data is lost, doubled, out of order or damaged
++-- UnreachableError     exit code 3: a required service does not answer
++-- RefusedError         exit code 4: the service refused the request
++-- IntegrityError       exit code 5: data is lost, duplicated, out of order or damaged
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import ClassVar
 
 
 class TidegateError(Exception):
-    """What happened and why; `hint` says what the person can do about it."""
+    """An error for users. The message says what failed and why, and `hint` says what to do."""
 
     exit_code: ClassVar[int] = 1
 
@@ -23,24 +23,24 @@ class TidegateError(Exception):
 
 
 class ConfigError(TidegateError):
-    """A setting is wrong: the message names where it stands, its key, and what is allowed."""
+    """A setting is wrong. The message gives its location, its key and the allowed values."""
 
     exit_code = 2
 
 
 class UnreachableError(TidegateError):
-    """Something that is needed does not answer."""
+    """A required service does not answer."""
 
     exit_code = 3
 
 
 class RefusedError(TidegateError):
-    """The other side answered, and said no."""
+    """The other side refused the request."""
 
     exit_code = 4
 
 
 class IntegrityError(TidegateError):
-    """Data is lost, doubled, out of order or damaged."""
+    """Data is lost, duplicated, out of order or damaged."""
 
     exit_code = 5

@@ -1,4 +1,4 @@
-"""A type for each kind of number, so that an offset is never passed where an epoch belongs."""
+"""Defines a type for each kind of number, so that an offset is never passed where an epoch belongs."""
 
 from __future__ import annotations
 

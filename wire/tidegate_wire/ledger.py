@@ -1,4 +1,4 @@
-"""The ledger: what devices published and what was acknowledged to them, one JSON object a line.
+"""Reads and writes the ledger: what devices published and what was acknowledged, one JSON object a line.
 
 `tidegate sim` writes it while it publishes; `tidegate verify` compares it with what a consumer reads. A line is
 
@@ -27,7 +27,7 @@ class LedgerError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class LedgerEntry:
-    """One line: the event `(device, sequence)` was sent for the first time, or acknowledged to the device."""
+    """One line, which says that the event `(device, sequence)` was first sent, or was acknowledged."""
 
     device: str
     sequence: int
@@ -39,7 +39,7 @@ class LedgerEntry:
 
 
 def read_ledger(path: Path) -> Iterator[LedgerEntry]:
-    """Yield the entries of a ledger; a last line without its newline is one that a crash cut, and is left out.
+    """Yield the entries of a ledger. A last line without a newline was truncated by a crash, and is skipped.
 
     Raises:
         OSError: the file can't be read.

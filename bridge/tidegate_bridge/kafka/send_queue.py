@@ -1,9 +1,9 @@
-"""The order of one producer's batches for one partition, through pipelining, lost connections and retries. Sans-IO.
+"""Keeps one producer's batches for one partition in order, despite pipelining, reconnects and retries. No I/O.
 
 Up to five batches are with the core at once: as many as a Kafka log remembers of a producer, so that each can be
 recognised when it is sent again. When one comes back that may be tried again, nothing more is sent until every other
 one has come back too; then all of them go out again in the order of their sequences, after a wait. When the time for
-tries is over, everything in the lane is handed back to the edge, which starts again from its own disk.
+tries is over, everything in the queue is handed back to the edge, which starts again from its own disk.
 
     add ----> waiting (by sequence) --take--> in flight --settle--> stored | refused
                  ^                                           |

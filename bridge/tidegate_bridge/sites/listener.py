@@ -1,4 +1,4 @@
-"""The bridge's `join_listen`: each TLS connection carries one request, as a line of JSON or in HTTP (EST)."""
+"""Listens at `join_listen`. Each TLS connection carries one request, as a line of JSON or as HTTP (EST)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _log = structlog.get_logger()
 
 
 class JoinListener:
-    """Clients without a certificate share a few connections. Each certificate has two: one waits, one is for doctor."""
+    """Limits connections. Anonymous clients share a few, and each certificate gets two: a long poll and `doctor`."""
 
     def __init__(self, answer: Callable[[Mapping[str, Any], bytes | None], Awaitable[Answer]]) -> None:
         self.answer = answer
@@ -76,7 +76,7 @@ class JoinListener:
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """One question, and its answer."""
+    """A connection that carries one request and its response."""
 
     def __init__(self, listener: JoinListener) -> None:
         self._listener = listener

@@ -1,4 +1,4 @@
-"""What a bridge writes of its own work: each batch's times into `tidegate.batches`, sums into `tidegate.bridges`."""
+"""Writes batch traces (timings) to `tidegate.batches`, and the bridge's totals to `tidegate.bridges`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _log = structlog.get_logger()
 
 @dataclass(frozen=True, kw_only=True)
 class BatchTrace:
-    """One batch; the times are of the bridge's clock, but for `sent_ms` (Unix time)."""
+    """The timings of one batch, in Unix time. `sent_ms` is from the edge's clock, the others from the bridge's."""
 
     edge: str
     stream: str
@@ -66,7 +66,7 @@ class BatchTrace:
 
 
 class BatchTraces:
-    """Told of each batch that the core took; `run` writes."""
+    """Collects a trace for each stored batch. `run` writes the traces."""
 
     def __init__(self, client: KafkaClient, bridge: str) -> None:
         self._client = client
@@ -131,7 +131,7 @@ SOFTWARE: Final = f"tidegate-bridge {version('tidegate')}"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BridgeReport:
-    """One bridge; the counts begin with its start."""
+    """A bridge's status report. Its counts start when the bridge starts."""
 
     bridge: str
     online: bool

@@ -1,7 +1,7 @@
-"""Between edges and those who look at them: presences go into `tidegate.edges`, watches become calls.
+"""Writes edges' status reports to `tidegate.edges`, and asks edges for fresh ones while a monitor is open.
 
-A bridge also reads `tidegate.edges`: for tombstones, for a will that another bridge wrote too late, and, behind a
-broker, for the presences that other bridges were given.
+The bridge also reads `tidegate.edges`. There it finds tombstones, last wills that another bridge wrote too late, and
+the reports that a broker delivered to other bridges.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from tidegate_wire.uplink.topics import is_edge_id
 WATCHES_TOPIC: Final = TopicSpec(partitions=1, configs={"retention.ms": "3600000"})
 
 POLL_S: Final = 1.0
-"""A Fetch that waits would hold up the Produce requests behind it on its connection."""
+"""The streams are polled, because a waiting Fetch would delay later Produce requests on its connection."""
 
 _log = structlog.get_logger()
 
 
 class EdgeReports:
-    """`run` reads the streams, `writer.run` writes; `call(edge, call)` sends to an edge."""
+    """Handles status reports. `run` reads the streams, `writer.run` writes, and `call(edge, call)` sends to an edge."""
 
     def __init__(
         self, client: KafkaClient, call: Callable[[str, Call], None], *, is_behind_broker: bool, chance: Chance
@@ -84,7 +84,7 @@ class EdgeReports:
                 self._take_retained()
                 self._watch_unmetered()
                 await asyncio.sleep(WATCH_RENEWAL_MS / 1000)
-            except TidegateError as error:  # whoever produces says that the core is away
+            except TidegateError as error:  # the produce path already logs that the core is offline
                 _log.debug("watches_not_read", reason=str(error))
             else:
                 self._take_retained()

@@ -1,4 +1,4 @@
-"""The time by which commands expire: the bridge's clock, carried forward by the boot clock. No I/O."""
+"""Keeps the time by which commands expire: the bridge's clock, advanced by the boot clock. No I/O."""
 
 from __future__ import annotations
 

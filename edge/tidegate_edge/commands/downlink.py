@@ -1,4 +1,4 @@
-"""An edge's part of the way down: the shell between the `Mailbox` and the uplink, the disk and the devices."""
+"""Runs the edge's side of the downlink: connects the `Mailbox` to the uplink, the disk and the devices."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ log = structlog.get_logger()
 
 
 class _Site:
-    """See `Site`."""
+    """Implements `Site` with the edge's broker and command rules."""
 
     def __init__(self, rules: Sequence[CommandRule], handlers: Mapping[str, Handler]) -> None:
         self.sessions: Mapping[str, Session] = {}
@@ -153,7 +153,7 @@ def _allows(rule: CommandRule, command: Command) -> bool:
 
 
 class Downlink:
-    """`load`, then `run`. An edge without commands sends nothing, writes nothing and sets no timer for them."""
+    """Call `load`, then `run`. While there are no commands, it sends nothing, writes nothing and sets no timer."""
 
     def __init__(self, settings: EdgeSettings, event_log: EventLog, handlers: Mapping[str, Handler]) -> None:
         self._handlers = {"ping": _ping, **handlers}
@@ -226,7 +226,10 @@ class Downlink:
         await self._written()
 
     async def close(self) -> None:
-        """After `run`: write what is left. With a failed or full disk it is as after a power cut."""
+        """Write the remaining changes after `run`.
+
+        If the disk is full or has failed, the result is as after a power cut.
+        """
         with suppress(TidegateError, TimeoutError):
             await asyncio.wait_for(self.flush(), CLOSE_TIMEOUT_S)
         if self._write is not None:
@@ -421,7 +424,7 @@ def _read_clock(connection: sqlite3.Connection) -> tuple[str, int] | None:
 
 
 def _read_rows(connection: sqlite3.Connection) -> list[tuple[int, bytes]]:
-    """One that the card has garbled is empty."""
+    """Read the stored rows. A row that the SD card has corrupted is returned empty."""
     if not has_table(connection, "commands"):
         return []
     rows = connection.execute("SELECT number, crc, CAST(entry AS BLOB) FROM commands ORDER BY number")

@@ -1,11 +1,11 @@
-"""The commands that an edge has accepted: whose turn it is, how each ends, what the core has to be told. No I/O.
+"""Tracks the commands that an edge has accepted: their delivery order, and the outcomes to report. No I/O.
 
-Whoever runs it writes `take_changes` to disk before it carries out what `take_due` and `poll` gave. A device has one
-command on its way at a time, so a power cut leaves at most that one in doubt.
+The caller must write the result of `take_changes` to disk before it acts on the results of `take_due` and `poll`. A
+device has one command in flight at a time, so a power cut leaves at most one in doubt.
 
-No edge can tell its own disk from a backup of it. So after a start it asks the core how far its commands are, and a
-command with `once` is attempted only by the process whose claim the core got first. If the core is from a backup,
-that proves nothing of older commands, but for those that were sent while this process ran.
+An edge can't tell whether its disk was restored from a backup. So after a start it asks the core for the state of its
+commands. A command with `once` is attempted only by the process whose claim reached the core first. If the core itself
+was restored, that proves nothing about older commands, except those that were sent while this process ran.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ IN_DOUBT: Final = "it may have been delivered, and must not be delivered twice"
 
 
 class Site(Protocol):
-    """The devices and the rules."""
+    """What the mailbox needs to know about the site's devices and command rules."""
 
     def refusal(self, command: Command) -> str:
         """Why it may not be delivered; empty if it may."""
@@ -273,7 +273,7 @@ class Mailbox:
             self._step(entry, status, reason=reason)
 
     def not_handed(self, command: Command) -> None:
-        """The device went while the attempt was written down."""
+        """Handle a device that disconnected while the attempt was being recorded."""
         self.handed(command, None)
         if (entry := self._entry(*command.key)) is not None:
             entry.attempts -= 1

@@ -56,7 +56,7 @@ FILE_NAME: Final = "wanted-settings.json"
 FORMAT: Final = 1
 
 ATTEMPTS_MAX: Final = 3
-"""One end of the process in a trial is a power cut; so many may well be the settings' doing."""
+"""One exit during a trial may be a power cut. This many suggest that the new settings are the cause."""
 LOOK_INTERVAL_S: Final = 0.1
 REASON_LENGTH_MAX: Final = 500
 """The reason is part of every status report."""
@@ -110,7 +110,7 @@ def mistake_in(name: str, value: Any) -> str:
 
 
 def _danger_in(name: str, value: Any) -> str:
-    """Why a valid value could still cut the edge off, when nobody is at the site to correct it."""
+    """Return why a valid value could make the edge unreachable, with nobody at the site to correct it."""
     if "\\u0000" in as_text(value).replace("\\\\", ""):
         return "has a NUL character"
     annotation: Any = EdgeSettings.model_fields[name].annotation
@@ -154,7 +154,7 @@ def _in_words(errors: Iterable[ErrorDetails]) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stored:
-    """What outlives the process."""
+    """The configuration state that is kept on disk."""
 
     kept: Document = field(default_factory=Document)
     device_versions: Mapping[str, int] = field(default_factory=dict)
@@ -226,7 +226,7 @@ class Stored:
 
 
 class Trial:
-    """Judges an uplink under new settings; time comes in as seconds."""
+    """Decides whether the uplink works with the new settings. Callers pass in the time in seconds."""
 
     def __init__(self, document: Document, now_s: float) -> None:
         self._hold_s = document.hold_s
@@ -244,7 +244,7 @@ class Trial:
 
 
 class DesiredConfiguration:
-    """Says what each agent of one process runs with, and when it is to be replaced."""
+    """Decides which settings each agent of this process uses, and when the agent must be replaced."""
 
     def __init__(self, own: EdgeSettings) -> None:
         self.path = own.data_dir / FILE_NAME
@@ -275,7 +275,7 @@ class DesiredConfiguration:
         return None if self.on_trial is None else max(self.on_trial.trial_s, START_TIMEOUT_S_MIN)
 
     def introduce(self, agent: Agent) -> None:
-        """Before an agent starts: the log and its presence say what it runs with, and it can tell of its devices."""
+        """Prepare an agent before it starts, so that it logs and reports its configuration and that of its devices."""
         kept, self._has_started = self.stored.kept, False
         if kept.version and self.on_trial is None and not self.unusable:
             log.info("settings.wanted", version=kept.version, names=sorted(kept.settings), file=str(self.path))

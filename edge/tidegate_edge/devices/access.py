@@ -1,6 +1,6 @@
-"""Who may connect to an edge, and what they may publish and hear there: accounts, certificates and topic rules.
+"""Authenticates and authorizes an edge's devices with accounts, certificates and topic ACLs.
 
-Both files are mosquitto's, and are taken up anew when they change, without a restart.
+The password file and the ACL file have mosquitto's formats. They are reloaded when they change, without a restart.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 
 LOOK_INTERVAL_S: Final = 1.0
-"""How often the files are looked at: a device whose account is gone is cut off after two looks."""
+"""How often the files are checked. A device whose account was removed is disconnected after two checks."""
 FILE_BYTES_MAX: Final = 16_777_216
 """A hundred thousand accounts."""
 
@@ -210,7 +210,7 @@ class DeviceAccess:
 
 
 class _File(Generic[T]):
-    """A file whose content is used until there is a newer one without mistakes."""
+    """A watched file. Its content stays in use until a newer version is valid."""
 
     def __init__(self, setting: str, path: Path, parse: Callable[[str, str], T]) -> None:
         self._setting = setting

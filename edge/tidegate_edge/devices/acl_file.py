@@ -1,13 +1,12 @@
-"""mosquitto's access control file: which topics a client may publish on, and hear (man mosquitto.conf, acl_file).
+"""Parses mosquitto's ACL file, which says what a client may publish and receive (man mosquitto.conf, acl_file).
 
-    topic read status/#                  before the first user: for clients without a name
+topic read status/#                  before the first user: for clients without a name
     user boiler
-    topic write sensors/boiler/#         read, write, readwrite or deny; without a word readwrite
+    topic write sensors/boiler/#         read, write, readwrite (the default) or deny
     pattern readwrite devices/%u/#       for everybody; %u is the user name, %c the client id
 
-What no rule names is forbidden. A deny wins over what else matches; a user's own topics win over patterns.
-
-mosquitto 2.0 and 2.1 fill in %u and %c differently: see `Dialect`.
+Whatever no rule allows is forbidden. A deny overrides other matches, and a user's own topics override patterns.
+mosquitto 2.0 and 2.1 expand %u and %c differently: see `Dialect`.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ _PLACEHOLDER: Final = re.compile("%[cu]")
 
 
 class Right(Flag):
-    """What a rule is about."""
+    """The access that a rule grants or denies."""
 
     READ = 1
     """To be sent what is published there."""
@@ -52,7 +51,7 @@ _RIGHTS: Final = {
 
 
 class Rule(NamedTuple):
-    """One `topic` or `pattern`."""
+    """One `topic` or `pattern` line."""
 
     levels: tuple[str, ...]
     """Of its topic filter."""
@@ -62,7 +61,7 @@ class Rule(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AccessRules:
-    """A whole file."""
+    """All rules of one ACL file."""
 
     topics: dict[str | None, list[Rule]] = field(default_factory=dict)
     """By user name; None: clients without one."""
@@ -111,9 +110,9 @@ def _take_line(rules: AccessRules, username: str | None, line: str) -> str | Non
     keyword, _, rest = line.partition(" ")
     rest = rest.strip()
     if keyword not in ("user", "topic", "pattern"):
-        raise ConfigError(f"{keyword[:40]!r} is not user, topic or pattern, with a space behind it")
+        raise ConfigError(f"{keyword[:40]!r} is not user, topic or pattern, followed by a space")
     if not rest:
-        raise ConfigError(f"nothing stands behind {keyword}")
+        raise ConfigError(f"{keyword} needs a value after it")
     if keyword == "user":
         return rest
     place = rules.patterns if keyword == "pattern" else rules.topics.setdefault(username, [])

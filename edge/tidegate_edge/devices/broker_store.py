@@ -90,7 +90,7 @@ log = structlog.get_logger()
 
 
 class BrokerStore:
-    """See `Host`. `uplink_bytes_max()` is the largest record batch that the uplink takes, once that is known."""
+    """The broker's `Host`. `uplink_bytes_max()` returns the uplink's batch size limit, once that is known."""
 
     is_durable = True
     own_topics: tuple[str, ...] = (ANSWER_TOPICS, APPLIED_TOPICS)
@@ -104,7 +104,7 @@ class BrokerStore:
         downlink: Downlink,
     ) -> None:
         self.applied: dict[str, Applied] = {}
-        """What each device last said of its wanted settings."""
+        """The configuration that each device last reported."""
         self.on_arrivals: Callable[[Sequence[Arrival]], None] = lambda _arrivals: None
         """Called with each group of events before it is stored."""
         self._unkept: Changes = {}
@@ -354,7 +354,10 @@ class _KeepPage(Change[None]):
 
 
 class _Fold(Change[bool]):
-    """Gives whether it was done. It is left out on a full disk, where it would hold up the changes that make room."""
+    """Folds the notes into the tables and returns whether it did.
+
+    On a full disk it is skipped, because it would delay the changes that free space.
+    """
 
     def __init__(self, log: EventLog) -> None:
         self._log = log
@@ -402,7 +405,7 @@ def fold(connection: sqlite3.Connection, notes: Iterable[bytes]) -> None:
 
 
 def _readable(note: bytes) -> list[tuple[Row, Row | None]]:
-    """A note that the card has garbled must not keep the edge from starting: the events do not depend on it."""
+    """Read the notes. A corrupted note must not prevent the edge from starting, because no event depends on it."""
     try:
         return decode_note(note)
     except Exception as error:

@@ -1,4 +1,4 @@
-"""`$SYS/broker/...`: how the broker does, under the names that dashboards made for mosquitto read."""
+"""Provides the broker's statistics under `$SYS/broker/`, with the topic names that mosquitto's dashboards read."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _LOAD_MINUTES: Final = (1, 5, 15)
 
 
 class SysTopics:
-    """The figures by topic, below `$SYS/broker/`; the time is given in."""
+    """Computes the value of each topic below `$SYS/broker/`. Callers pass in the time."""
 
     def __init__(self, software: str, now_s: float) -> None:
         self._software = software

@@ -1,4 +1,4 @@
-"""What an edge remembers of each device: how many events it sent, and when the last one was."""
+"""Tracks how many events each device has sent, and when it sent the last one."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ DEVICES_MAX: Final = 10_000
 """Devices that are remembered, some 200 bytes each; the one that was heard longest ago is forgotten first."""
 
 KEPT_INTERVAL_MS: Final = 600_000
-"""How far behind the disk may be on when a device was last heard."""
+"""How far a device's last-seen time on disk may lag."""
 
 Heard = Mapping[str, tuple[int, int]]
 """By device: how many events a group has, and the time of the last."""
 
 
 class DeviceTable:
-    """Told of each group of events that was stored. The names outlive a restart,
-    so that a device that does not come back is shown as gone.
+    """Counts the stored events of each device.
+
+    The names survive a restart, so that a device that does not reconnect is shown as offline.
     """
 
     def __init__(self) -> None:

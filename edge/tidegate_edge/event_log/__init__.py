@@ -1,4 +1,4 @@
-"""The event log: events on the edge's own disk, from the acknowledgement to the device until the core has them."""
+"""The event log keeps events on the edge's disk until the core has acknowledged them."""
 
 from tidegate_edge.event_log.batches import CutBatch, EncodedBatch, Refusal
 from tidegate_edge.event_log.changes import Change, CutRows, LoseMessage, RefuseEvent, SettleCut, TakeProducer

@@ -1,4 +1,4 @@
-"""Copies an event log into one file, while its edge runs or not, and puts such a file back."""
+"""Backs up an event log into one file, even while the edge runs, and restores such a file."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WANTED_NAME: Final = "wanted-settings.json"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backup:
-    """What a backup holds."""
+    """A summary of a backup's contents."""
 
     edge: str
     events: int
@@ -63,9 +63,10 @@ def back_up(data_dir: Path, target: Path) -> Backup:
 
 
 def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool = False) -> Backup:
-    """Make a backup the log of `data_dir`. With `replace`, a log that is there moves to a folder `replaced-N`.
+    """Restore a backup as the event log of `data_dir`.
 
-    With `resend` its backlog goes to the core even if it was delivered since. Wanted settings that are there stay.
+    With `replace`, an existing log moves to a folder `replaced-N`. With `resend`, the backup's backlog is sent even if
+    it was delivered since. An existing desired configuration is kept.
 
     Raises:
         EventLogInUse: an edge runs on the directory.

@@ -1,11 +1,15 @@
-"""Cuts: which events went into which record batch. The disk tells that before the batch is first sent.
+"""Records which events went into which record batch. That must be on disk before the batch is first sent.
 
-A retry after any crash reads the events of a cut again and sends them under the same producer id, epoch and base
-sequence, so that the core can tell that it has them.
+After a crash, the edge reads the same events again and sends them with the same producer id, epoch and base sequence,
+so that the core can detect the duplicate.
 
-A cut is either written down or implied. While the uplink keeps up, the transaction that stores events also stores a
-plan: "all uncut events are the next cut, of this producer, from these base sequences". If the uplink then makes just
-that cut, nothing has to be written; a start takes it for made, which does no harm if it was not (ADR 0019).
+A *batch set* is the batches that were built from one range of a stream's rows, one for each partition. The stored
+format calls it a `cut`. Events that are in no batch yet are *unbatched*.
+
+A batch set is either recorded or implied. While the uplink keeps up, the transaction that stores events also stores a
+plan: "all unbatched events are the next batch set, for this producer, from these base sequences". If the uplink then
+builds exactly that set, nothing more is written. After a restart the edge assumes that the set was built, which is
+harmless if it was not (ADR 0019).
 """
 
 from __future__ import annotations
@@ -22,19 +26,25 @@ ZSTD_LEVEL: Final = 3
 """Part of what makes a batch the same when it is encoded again: batches in flight would change with it."""
 
 CUTS_RECOGNISED: Final = 5
-"""Kafka recognises a producer's last five batches. A start sends all from the oldest that is not settled on disk, so
-no cut is implied that would be the sixth."""
+"""Kafka recognises duplicates of a producer's last five batches.
+
+After a restart the edge resends everything from the oldest batch set that is not settled on disk, so a sixth set is
+never implied.
+"""
 
 IMPLIED_BYTES_MAX: Final = 64 * 1024
-"""Beside more events than this, a transaction for their cut does not show."""
+"""Above this many bytes of events, an extra transaction for their batch set costs little by comparison."""
 
 IMPLIED_APPENDS_MAX: Final = 8
-"""After so many groups without a cut the uplink is away or lingers, and a start is not to think that they were sent."""
+"""After this many commits without a batch set, the uplink is down or is delaying events.
+
+A restart must then not assume that they were sent.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EncodedBatch:
-    """A record batch cut from a range of rows, not yet written down."""
+    """A record batch that was built from a range of rows and is not recorded yet."""
 
     partition: int
     base_sequence: BatchSequence
@@ -45,12 +55,12 @@ class EncodedBatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CutBatch:
-    """A record batch that is cut: a row of the view `batches`."""
+    """A record batch that was built and recorded. It is a row of the view `batches`."""
 
     number: int
-    """Rises in the order of cutting."""
+    """Increases in the order in which batches were built."""
     cut: int
-    """The number of the first batch cut from the same rows; they are freed together."""
+    """Identifies the batch set, by the number of its first batch. A set's rows are freed together."""
     stream: str
     partition: int
     device_partitions: int
@@ -77,7 +87,7 @@ class CutBatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refusal:
-    """Why a batch will never be taken, and its bytes, for the operator."""
+    """A permanently refused batch and the reason, kept for the operator."""
 
     reason: str
     record_batch: bytes
@@ -88,7 +98,7 @@ BATCH_FIELDS: Final = tuple(field.name for field in fields(CutBatch) if field.na
 
 
 class CutPlan(NamedTuple):
-    """How a stream's next cut is made if it follows the last one."""
+    """How a stream's next batch set will be built, if it directly follows the last one."""
 
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
@@ -99,15 +109,15 @@ class CutPlan(NamedTuple):
     """By partition; 0 for those that the producer has not written to."""
     bytes_left: int = 0
     appends_left: int = 0
-    """The plan implies no cut once one of the two is below 0."""
+    """The plan no longer implies a batch set once either remainder is below 0."""
 
     @property
     def is_open(self) -> bool:
-        """Whether it may still imply a cut."""
+        """Whether the plan may still imply a batch set."""
         return self.bytes_left >= 0 and self.appends_left >= 0
 
     def after_append(self, size_bytes: int) -> CutPlan:
-        """The plan with one more group uncut."""
+        """Return the plan after one more group of events was appended."""
         return CutPlan(*self[:5], self.bytes_left - size_bytes, self.appends_left - 1)
 
     def deal(self, rows: Rows) -> dict[int, Rows]:

@@ -1,4 +1,4 @@
-"""What is asked of the log other than to append and to read: each is applied in the order of asking."""
+"""Defines the changes to the event log other than appends. They are applied in the order of their submission."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ REASON_LENGTH_MAX: Final = 500
 
 
 class Change(ABC, Generic[T_co]):
-    """A change of the log. `apply` may raise `CutConflict`, before it wrote anything; other errors are SQLite's."""
+    """A change to the log. `apply` may raise `CutConflict` before it writes anything. Other errors are SQLite's."""
 
     @abstractmethod
     def apply(self, transaction: Transaction) -> T_co:
@@ -43,10 +43,10 @@ class Change(ABC, Generic[T_co]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Flush(Change[None]):
-    """Have a transaction for what waits."""
+    """Forces a transaction for the pending changes."""
 
     is_last: bool = False
-    """No cut follows, so that none is to be implied."""
+    """No batch set will follow, so none may be implied."""
 
     def apply(self, transaction: Transaction) -> None:
         """The transaction itself does the rest."""
@@ -77,7 +77,7 @@ class TakeProducer(Change[None]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CutRows(Change[tuple[CutBatch, ...]]):
-    """Write batches down that were encoded from a stream's oldest uncut rows."""
+    """Records the batches that were built from a stream's oldest unbatched rows."""
 
     stream: str
     read_from: EventSequence
@@ -89,10 +89,10 @@ class CutRows(Change[tuple[CutBatch, ...]]):
     producer_epoch: ProducerEpoch
     batches: Sequence[EncodedBatch]
     target_bytes: int = 0
-    """How large the stream's next cut may be, before compression."""
+    """The target size of the stream's next batch set, before compression."""
 
     def can_wait(self, state: LogState, /) -> bool:
-        """If it is the cut that the disk implies."""
+        """Whether this batch set is the one that the stored plan implies."""
         stream = state.streams[self.stream]
         plan = stream.plan
         return (
@@ -105,10 +105,10 @@ class CutRows(Change[tuple[CutBatch, ...]]):
         )
 
     def apply(self, transaction: Transaction) -> tuple[CutBatch, ...]:
-        """The rows count as cut from here on.
+        """Mark the rows as batched.
 
         Raises:
-            CutConflict: the stream's oldest uncut rows are others by now.
+            CutConflict: the stream's oldest unbatched rows have changed since they were read.
         """
         state = transaction.stream(self.stream)
         if state.first_uncut != self.read_from:
@@ -152,12 +152,15 @@ class CutRows(Change[tuple[CutBatch, ...]]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SettleCut(Change[None]):
-    """Every batch of a cut has its final answer: its rows leave the log, but for those of returned batches."""
+    """Frees the rows of a batch set whose batches all have a final answer. Rows of returned batches stay."""
 
     cut: int
     returned: frozenset[int] = frozenset()
-    """Numbers of batches that the core certainly does not have; their rows are cut again. Only given while no other
-    cut of the stream lies above, so that uncut rows stay above all cut ones."""
+    """The numbers of the batches that the core certainly lacks.
+
+    Their rows are batched again. This is only set while the stream has no later batch set, so that unbatched rows
+    always follow the batched ones.
+    """
     refused: Mapping[int, Refusal] = field(default_factory=dict)
     """Batches, by number, that will never be taken: kept for the operator, and lost for the consumers."""
     stored_records: Mapping[int, int] = field(default_factory=dict)
@@ -206,7 +209,7 @@ class SettleCut(Change[None]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RefuseEvent(Change[None]):
-    """Take the oldest uncut event out: it is larger than any batch may be."""
+    """Removes the oldest unbatched event, which is too large for any batch."""
 
     stream: str
     read_from: EventSequence
@@ -215,10 +218,10 @@ class RefuseEvent(Change[None]):
     refusal: Refusal
 
     def apply(self, transaction: Transaction) -> None:
-        """Delete the row, keep its batch, write a loss record.
+        """Delete the row, keep its batch, and write a loss record.
 
         Raises:
-            CutConflict: the stream's oldest uncut rows are others by now.
+            CutConflict: the stream's oldest unbatched rows have changed since they were read.
         """
         state = transaction.stream(self.stream)
         if state.first_uncut != self.read_from:
@@ -249,7 +252,7 @@ class LoseMessage(Change[None]):
 
 
 def _drop_plans(transaction: Transaction) -> None:
-    """The next cuts will not follow the last ones."""
+    """Discard the plans, because the next batch sets will not follow the last ones."""
     transaction.state.implies_cuts = False
     for stream in list(transaction.state.streams.values()):
         if stream.plan is not None:

@@ -1,8 +1,8 @@
-"""Runs transactions on the writer's connection, one call at a time; all but `defer` and `draft` on its thread.
+"""Runs transactions on the writer's connection, one at a time. All but `defer` and `draft` run on its thread.
 
-After a failed transaction nothing of it is left, in the file or in memory. What the failure means is told apart here:
-a full disk or quota (`DiskFull`) and somebody else's lock (`Locked`) pass; anything else ends the log
-(`EventLogFailed`), because after a failed fsync the kernel may report success for pages that it has dropped.
+A failed transaction leaves nothing in the file or in memory. A full disk or quota (`DiskFull`) and another process's
+lock (`Locked`) are temporary. Any other failure stops the log (`EventLogFailed`), because after a failed fsync the
+kernel may report success for pages that it has dropped.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Locked(Exception):  # noqa: N818  # a state
 
 
 class Group(NamedTuple):
-    """What is committed together, or waits together for room."""
+    """Events that are committed together, or that wait together for free space."""
 
     events: Sequence[Incoming]
     note: bytes
@@ -89,7 +89,7 @@ Draft = tuple[Transaction, Committed]
 
 
 class Committer:
-    """The writer's side of the log; owns the connection's transactions and the state that they leave."""
+    """Owns the writer connection's transactions and the resulting state."""
 
     def __init__(
         self, connection: sqlite3.Connection, path: Path, edge: str, state: LogState, limits: LogLimits
@@ -112,7 +112,7 @@ class Committer:
         """Of the write-ahead log, when a reader last kept it from being copied: the next try counts from there."""
         self._is_checkpoint_due = self._has_vacuumed = self._is_shrunk = False
         with self._if_possible():
-            connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # a torn commit is left behind for good
+            connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # a torn commit is discarded permanently
             wal_bytes = CHECKPOINT_BYTES + _LOOK_BYTES
             if self._reserve.hold() and free_bytes(self._directory) > limits.disk_free_bytes_min + 4 * wal_bytes:
                 connection.execute("BEGIN IMMEDIATE")  # nobody else appends to it meanwhile

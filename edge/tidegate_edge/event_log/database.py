@@ -1,4 +1,4 @@
-"""One aiosqlite connection, and functions run whole on its thread."""
+"""Wraps one aiosqlite connection, and runs whole functions on its thread."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def read_only(path: Path) -> sqlite3.Connection:
 
 
 class Database:
-    """A connection whose work comes in functions: one hop to its thread and back for a whole transaction.
+    """A connection that runs a whole transaction with one switch to its thread and back.
 
-    Statement by statement, each hop could cost a switch interval of the interpreter lock while the event loop is busy.
+    With one switch per statement, each could wait a full switch interval for the GIL while the event loop is busy.
     """
 
     def __init__(self, connection: aiosqlite.Connection, bell: tuple[socket.socket, socket.socket]) -> None:

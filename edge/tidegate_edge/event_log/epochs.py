@@ -1,7 +1,8 @@
-"""A stream's epochs, and how a log that is an older copy catches up with the core (`uplink.resumption`, ADR 0030).
+"""Lets a restored event log catch up with the core, using each stream's epochs (`uplink.resumption`, ADR 0030).
 
-What the core has is taken out, then what is left is numbered anew behind it. Both go a few runs at a time, so that
-devices are served meanwhile and no more room is needed, and both can be cut off by a crash at any point.
+First the events that the core already has are removed. Then the rest are renumbered to follow the core's last sequence.
+Both steps handle a few runs at a time, so devices are served meanwhile and no extra space is needed. A crash may
+interrupt either step at any point.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def disown_epochs(connection: sqlite3.Connection) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DropDelivered(Change[tuple[int, int | None]]):
-    """One step of taking out what the core has, from a stream without cuts."""
+    """Removes some of the events that the core already has, from a stream with no batches in flight."""
 
     stream: str
     delivered: tuple[Delivered, ...]
@@ -78,9 +79,9 @@ class DropDelivered(Change[tuple[int, int | None]]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Renumber(Change[int]):
-    """One step of moving events whose sequences are taken behind those of the core, in a stream without cuts.
+    """Renumbers some events to follow the core's last sequence, in a stream with no batches in flight.
 
-    The newest move first, so that the order is right after each step. What is left to do stands in `meta`.
+    The newest events move first, so that the order is correct after each step. The remaining work is stored in `meta`.
     """
 
     stream: str
@@ -106,7 +107,7 @@ class Renumber(Change[int]):
             runs.put_back(transaction.connection, stream, moved, transaction.now_ms)
             stream.format1_last = min(stream.format1_last, last)
             stream.stored_last = max(stream.stored_last, rows.sequences[-1] + shift)
-        else:  # only now: until here a new start finds the log behind, and goes on with this
+        else:  # last, so that a restart before this point detects the old log and resumes renumbering
             stream.first_uncut = EventSequence(_oldest(transaction, stream, 0))
         if shift:
             _begin(transaction.state, stream, list(transaction.state.epochs[self.stream]), first)

@@ -1,8 +1,8 @@
-"""Logs of format 1, which had a row for each event.
+"""Reads and migrates event logs of format 1, which had one row for each event.
 
-The migration copies no event. It is one small transaction whatever the backlog, so that it is over at once, needs next
-to no room, and has happened or not after a crash. Each stream's table stays as `format1_N`, the oldest part of the
-stream, until it has drained; its rows make the same records as they did.
+The migration copies no events. It is one small transaction regardless of the backlog, so it is quick, atomic, and needs
+almost no space. Each stream's table stays as `format1_N` and holds the stream's oldest events until they have drained.
+Its rows produce the same records as before.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ def migrate(connection: sqlite3.Connection, edge: str) -> None:
 
 
 def load_stream(connection: sqlite3.Connection, queue: int, name: str, last: int) -> StreamState:
-    """The state of a stream whose newest row is `last`; its `first_uncut` may lie below the first uncut row."""
+    """Return the state of a stream whose newest row is `last`.
+
+    Its `first_uncut` may precede the first unbatched row.
+    """
     counted, events = connection.execute("SELECT next_sequence, events FROM streams WHERE name = ?", (name,)).fetchone()
     since = max(0, last + 1 - counted)  # the counts are as of the last time that rows left
     rows = connection.execute(f"SELECT {', '.join(BATCH_FIELDS)} FROM batches WHERE stream = ? ORDER BY 1", (name,))

@@ -1,6 +1,6 @@
-"""Opens the event log's file: checks, mends, migrates and loads it, or refuses it.
+"""Opens the event log's file: checks, repairs, migrates and loads it, or refuses it.
 
-Nothing that can't be read is ever deleted or written over.
+Unreadable data is never deleted or overwritten.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ _SUSPECT_NAME: Final = "event-log.check"
 _OWN_NAMES: Final = re.compile(r"event-log\..+|wanted-settings\.json.*|(damaged|replaced)-\d+")
 
 SMALL_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A log up to this is read through at every start (a second on an SD card); a larger one only after it has failed."""
+"""A log up to this size is fully checked at every start (a second on an SD card).
+
+A larger one is checked only after a failure.
+"""
 
 T = TypeVar("T")
 
@@ -48,7 +51,7 @@ log = structlog.get_logger()
 
 
 class DirectoryLock:
-    """Keeps a second edge away from a data directory; the kernel lets go of it when the process ends."""
+    """Keeps a second edge out of a data directory. The kernel releases the lock when the process exits."""
 
     def __init__(self, directory: Path) -> None:
         """Take the lock.
@@ -125,10 +128,10 @@ def open_log(
         elif stream.stored_bytes is None:
             stream.stored_bytes = runs.stored_bytes(connection, stream, 0)
     for stream in committer.state.streams.values():
-        if (plan := stream.plan) is not None:  # the last process may have made this cut, and sent it
+        if (plan := stream.plan) is not None:  # the previous process may have built and sent this batch set
             rows = runs.read(connection, edge, stream, stream.first_uncut, runs.UNLIMITED)
             if len(rows) != stream.uncut:
-                raise Damage(f"{stream.name} has {len(rows)} of its {stream.uncut} uncut events")
+                raise Damage(f"{stream.name} has {len(rows)} of its {stream.uncut} unbatched events")
             implied = CutRows(
                 stream=stream.name,
                 read_from=stream.first_uncut,
@@ -221,7 +224,7 @@ def _check(path: Path, edge: str) -> int:
             raise  # the disk or a lock, and not what the file says
         return salvage(path, edge, str(error))
     if hides_commits(path, page_bytes):
-        return salvage(path, edge, "commits lie behind a damaged frame of the write-ahead log", is_stale=True)
+        return salvage(path, edge, "the write-ahead log has commits after a damaged frame", is_stale=True)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Runs: events of consecutive sequences as they are stored. Numbers are big-endian, which SQL reads through `hex`.
+"""Packs consecutive events into runs for storage. Numbers are big-endian, so SQL can read them through `hex`.
 
 A run of records holds any events, ready for a batch:
 
@@ -54,7 +54,7 @@ _REMEMBERED: Final = 32
 
 
 class Run(NamedTuple):
-    """One, packed."""
+    """One packed run."""
 
     last_sequence: int
     events: int
@@ -136,7 +136,7 @@ def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes
         size_at = RUN_HEADER.size + (0 if count & _IS_BURST else _OFFSET.size * count)
         (size_bytes,) = _OFFSET.unpack_from(data, start + size_at)
     except (struct.error, TypeError) as error:
-        raise Damage(f"a run of {stream} is cut short") from error
+        raise Damage(f"a run of {stream} is truncated") from error
     run = data[start : start + size_bytes]
     if size_bytes < RUN_HEADER.size or crc != _checksum(stream, memoryview(run)[4:]):
         raise Damage(f"the checksum of a run of {stream} is wrong")

@@ -1,6 +1,6 @@
-"""Rows of an SQLite file read page by page (sqlite.org/fileformat2.html), where damage keeps SQLite from reaching them.
+"""Reads rows from a damaged SQLite file page by page (sqlite.org/fileformat2.html), where SQLite can't reach them.
 
-Nothing here is trusted: a cell that makes no sense is passed over, and the caller checks what it is given.
+Nothing in the file is trusted. Invalid cells are skipped, and the caller must check the rows that it receives.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _NONSENSE: Final = (LookupError, ValueError, struct.error)
 
 
 class Pages:
-    """A database as of the last commit in its write-ahead log. Its files stay open as long as `stack`."""
+    """The pages of a database as of the last commit in its write-ahead log. `stack` closes the files."""
 
     def __init__(self, path: Path, page_bytes: int, stack: ExitStack) -> None:
         self.page_bytes = page_bytes

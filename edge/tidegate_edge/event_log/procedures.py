@@ -1,7 +1,7 @@
-"""Several statements as one, which is a transaction by itself.
+"""Combines several SQL statements into one, which is a transaction by itself.
 
-sqlite3 gives the interpreter lock up several times in each statement, and a busy event loop is slow to give it back
-(ADR 0008). SQLite has no stored procedures, but a trigger on a view is one. Both are temporary: no file has them.
+sqlite3 releases the GIL several times per statement, and a busy event loop is slow to return it (ADR 0008). SQLite has
+no stored procedures, but a trigger on a view works like one. Both are temporary, so they are never written to the file.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ VALUES_MAX: Final = 250
 
 
 class Procedures:
-    """Of one connection. Their statements have no `?` but for marks, and no braces."""
+    """The procedures of one connection. Their statements may contain `?` only as a placeholder, and no braces."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection

@@ -1,7 +1,7 @@
-"""A stream's events on disk: reads, inserts and removes them, in few steps of few statements (ADR 0008).
+"""Reads, inserts and removes a stream's events on disk, with as few SQL steps as possible (ADR 0008).
 
-From the oldest to the newest they lie in `format1_N` (`format1`), in `runs_N`, and in the head, of which `StreamState`
-has a copy. Those below `first_kept` are gone, whether or not their run was deleted yet.
+From oldest to newest, events are in `format1_N` (see `format1`), in `runs_N`, and in the head, of which `StreamState`
+has a copy. Events before `first_kept` count as removed, even if their run has not been deleted yet.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Makes a new log of what is whole in a damaged one, with loss records for the rest. The damaged files are kept.
+"""Builds a new event log from the intact parts of a damaged one, with loss records for the rest.
 
-Runs and states name their stream and carry a checksum, so they are found on any page, whatever became of the pages
-that led to them. Rows of format 1 have neither, and are found as far as their table leads to them.
+The damaged files are kept. Runs and states contain their stream's name and a checksum, so they can be found on any
+page, even if the pages that pointed to them are lost. Rows of format 1 have neither, and are found only where their
+table is intact.
 """
 
 from __future__ import annotations
@@ -81,13 +82,13 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
         replace_database(path, partial, "damaged")
     finally:
         partial.unlink(missing_ok=True)
-    hint = f"the old files are in {path.parent}/damaged-N, and can be deleted; the card may be worn out"
+    hint = f"the old files are in {path.parent}/damaged-N, and can be deleted; the SD card may be worn out"
     log.error("event_log.salvaged", finding=finding, kept_events=kept, lost_events=lost, hint=hint)
     return lost
 
 
 class _Remains:
-    """What is whole in a damaged file."""
+    """The intact parts of a damaged file."""
 
     def __init__(self, pages: Pages, old: sqlite3.Connection, edge: str) -> None:
         self.streams: dict[str, StreamState] = {}
@@ -206,7 +207,8 @@ def _refill(new: sqlite3.Connection, stream: StreamState, found: Iterable[Rows],
     stream.is_cut_implied = False
     for span in cuts:
         if counts[span] != sum(batch.record_count for batch in stream.batches if batch.first_sequence == span[0]):
-            # It can't be sent as it was. What is left is cut anew, with all behind it: in doubt, twice.
+            # The batch can't be resent unchanged. Its remaining events and all later ones are batched again, which may
+            # cause duplicates.
             stream.batches = tuple(batch for batch in stream.batches if batch.first_sequence < span[0])
             stream.first_uncut = span[0]
             break

@@ -1,8 +1,9 @@
-"""The event log's tables, the views through which a person reads them, and how a connection is set up.
+"""Defines the event log's tables, the views for reading them by hand, and the connection setup.
 
-A commit writes each page that it touches. So all that a small one changes lies on one page, the table `head`: the state
-of the streams that were busy lately, their newest events, the host's newest notes. What outgrows the page moves on to
-`queues`, `runs_N` and `notes`; an event that the core acknowledges in time never does. See docs/reference/event-log.md.
+A commit writes every page that it touches. So everything that a small commit changes is on one page, the table `head`:
+the state of recently active streams, their newest events, and the broker's newest notes. What outgrows that page moves
+to `queues`, `runs_N` and `notes`. An event that the core acknowledges in time never moves. See
+docs/reference/event-log.md.
 """
 
 from __future__ import annotations
@@ -185,7 +186,7 @@ def _record_columns() -> str:
 
 
 def _event_columns() -> str:
-    """`EVENT_COLUMNS` behind the sequence, of a row of `records`."""
+    """Return the SQL for the `EVENT_COLUMNS` after the sequence, for a row of `records`."""
     pairs = f"SELECT json_array(name, CAST(field AS TEXT)) AS pair FROM f WHERE n > 11 AND n % 2 AND {_WHOLE}"
     return _by_kind(
         device=("json_extract(names, '$[1]')", f"CAST({_field(1)} AS TEXT)"),
@@ -214,8 +215,10 @@ def _number(blob: str, offset: str, size_bytes: int) -> str:
 
 
 def _fields(goes_on: str) -> str:
-    """SQL that walks `body`, a byte of a varint at a time. Field 1 is the key, 2 the value, 3 the count of headers,
-    which has no bytes behind it; then come their names and values.
+    """Return SQL that parses `body`, one varint byte at a time.
+
+    Field 1 is the key, field 2 the value, and field 3 the header count, which has no bytes after it. The headers' names
+    and values follow.
     """
     varint = f"(size + (({_number('rest', '0', 1)} & 127) << shift))"
     ends, more = "(rest < x'80')", "(rest >= x'80')"

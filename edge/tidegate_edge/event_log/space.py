@@ -1,4 +1,4 @@
-"""The disk under the log: free space and the reserve for when there is none, syncs, the page cache, bytes written."""
+"""Manages the disk under the event log: free space, the emergency reserve, syncs, the page cache and bytes written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One transaction of the event log: what it changes in the tables, and in what the log knows of them."""
+"""Implements one event log transaction: its changes to the tables and to the state in memory."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ class NeedsDatabase(Exception):  # noqa: N818  # says what it is
 
 
 class Transaction:
-    """Works on a copy of the log's state, which takes the original's place once COMMIT has succeeded.
+    """Works on a copy of the log's state, which replaces the original once COMMIT has succeeded.
 
-    Its statements wait until it reads, or until `write`. Most never read, and so can be drafted without a connection.
+    Statements are deferred until the transaction reads, or until `write`. Most transactions never read, so they can be
+    drafted without a connection.
     """
 
     def __init__(
@@ -311,10 +312,10 @@ class Transaction:
 
 
 def read_notes(connection: sqlite3.Connection) -> bytes:
-    """The notes that have left the head, each behind its length.
+    """Return the notes that have left the head, each preceded by its length.
 
     Raises:
-        Damage: they are not as they were written.
+        Damage: the notes are corrupted.
     """
     index, data = connection.execute(
         "SELECT json_group_array(json_array(CAST(crc AS INTEGER), length(data))), CAST(group_concat(data, '') AS BLOB)"

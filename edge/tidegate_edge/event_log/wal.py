@@ -1,7 +1,8 @@
-"""What SQLite does not tell about its write-ahead log, read from the file (sqlite.org/fileformat2.html, section 4).
+"""Reads SQLite's write-ahead log directly, to find damage that SQLite does not report.
 
-The file is a header and frames, each a header and a page. It is written over from its start after a checkpoint; frames
-of this round have the salt of the file's header. SQLite holds no lock on this file, so it may be opened and closed.
+The file is a header followed by frames, and each frame is a header and a page (sqlite.org/fileformat2.html, section 4).
+After a checkpoint the file is overwritten from its start, and current frames have the salt of the file's header. SQLite
+holds no lock on this file, so it is safe to open and close.
 """
 
 from __future__ import annotations
@@ -73,9 +74,10 @@ def frames(database: Path, page_bytes: int) -> Iterator[Frame]:
 
 
 def hides_commits(database: Path, page_bytes: int) -> bool:
-    """Whether commits lie behind a damaged frame, where SQLite stops without a word. One may: a power cut tore it.
+    """Return whether there are commits after a damaged frame, which SQLite would silently ignore.
 
-    Call it after a connection has read the database and was closed; closing `-shm` would end the locks of an open one.
+    One such commit is allowed, because a power cut may have torn it. Call this only after a connection has read the
+    database and was closed. Closing `-shm` would release the locks of an open connection.
     """
     try:
         with Path(f"{database}-shm").open("rb") as index:

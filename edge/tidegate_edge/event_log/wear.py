@@ -1,7 +1,8 @@
-"""What the log writes to its card, and how long events gather so that it stays within a budget.
+"""Measures the log's writes to the SD card, and delays commits to stay within the write budget.
 
-A commit costs a block or two however little it holds, so fewer commits are the only way to write less. The budget is a
-token bucket: while it has credit every event is synced at once; in debt, the next group gathers until the debt is paid.
+A commit costs a block or two however little it holds, so the only way to write less is to commit less often. The budget
+is a token bucket. While it has credit, every event is synced at once. In debt, the next commit waits until the debt is
+paid.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ DAY_S: Final = 86_400
 
 ERASE_CYCLES: Final = 1_000
 WRITE_AMPLIFICATION: Final = 4
-"""What is assumed of a consumer card, whose makers state neither: a card of 32 GB then takes 8 TB."""
+"""An assumption for consumer SD cards, whose makers publish neither figure. A 32 GB card then lasts for 8 TB."""
 
 BURST_S: Final = 3_600
 """The credit that can be saved up, as time of the budget."""
@@ -23,8 +24,11 @@ BURST_BYTES_PER_S_MAX: Final = 1_000_000
 """Credit is spent no faster than this, so that it lasts through devices catching up: minutes, at the default."""
 
 DEVICE_WINDOW_MIN: Final = 10
-"""A device with so many events in a group may have stopped at its limit of unacknowledged ones (10 in Paho's Java
-client, 20 in mosquitto). The next group does not gather then, or the device would fall behind for good."""
+"""A device with this many events in one commit may be blocked at its in-flight limit (10 in Paho's Java client, 20 in
+mosquitto).
+
+The next commit is then not delayed, or the device would never catch up.
+"""
 
 COUNT_INTERVAL_S_MIN: Final = 0.02
 COUNT_INTERVAL_S_MAX: Final = 1.0
@@ -38,7 +42,7 @@ AVERAGE_S_MIN: Final = 10
 
 
 class Wear(NamedTuple):
-    """What the log costs its card."""
+    """The wear that the log causes on the SD card."""
 
     written_bytes: int
     """Since the log was opened."""
@@ -47,18 +51,18 @@ class Wear(NamedTuple):
     budget_bytes_per_day: int
     """0: there is none."""
     commit_interval_ms: int
-    """How long the last group gathered for the budget's sake."""
+    """How long the last commit was delayed for the write budget."""
 
 
 def card_life_years(bytes_per_day: float, card_bytes: int) -> float:
-    """How long a new consumer card lasts at that rate; infinite where nothing is written."""
+    """Return how long a new consumer SD card lasts at this rate, or infinity if nothing is written."""
     if bytes_per_day <= 0:
         return math.inf
     return card_bytes * ERASE_CYCLES / WRITE_AMPLIFICATION / bytes_per_day / 365
 
 
 class WearBudget:
-    """Is told what was written, and says how long to gather. Times are seconds of a monotonic clock."""
+    """Counts written bytes, and decides how long to delay a commit. Times are monotonic seconds."""
 
     def __init__(self, now_s: float, *, bytes_per_day: int, interval_ms_max: int) -> None:
         self._bytes_per_day = bytes_per_day
@@ -79,7 +83,7 @@ class WearBudget:
     def wrote(self, now_s: float, size_bytes: int) -> None:
         """So much went to the disk since the last call."""
         spent = min(size_bytes, (now_s - self._written_s) * (BURST_BYTES_PER_S_MAX + self._bytes_per_s))
-        debt_max = 2 * self._interval_s_max * self._bytes_per_s  # what gathering could not save is not owed for ever
+        debt_max = 2 * self._interval_s_max * self._bytes_per_s  # cap the debt that delaying could not avoid
         self._credit_bytes = max(-debt_max, self._credit(now_s) - spent)
         self._recent_bytes = self._recent(now_s) + size_bytes
         self._written_bytes += size_bytes

@@ -1,6 +1,7 @@
-"""The owner of the writer's connection: what waits together is committed together.
+"""Implements group commit: all events and changes that are waiting go into one transaction.
 
-Its steps are a generator's, not a task's: each wake of a task takes a round of the event loop, which devices wait for.
+The writer is a generator and not a task, because each wake-up of a task costs an event loop iteration while devices
+wait.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from tidegate_edge.event_log.state import CommitStats, LogStats
 from tidegate_edge.event_log.wear import WearBudget
 
 EVENTS_PER_COMMIT_MAX: Final = 20_000
-"""Events of one transaction, but for its last group: some 100 ms, so that a cut does not wait for longer."""
+"""The most events in one transaction, not counting its last group.
+
+They take about 100 ms, which bounds the uplink's wait.
+"""
 
 RETRY_FIRST_S: Final = 0.1
 RETRY_MAX_S: Final = 5.0
@@ -35,8 +39,11 @@ MAINTENANCE_PAUSE_S: Final = 0.05
 """How long there must be nothing to do before pages are given back, and between two rounds of it."""
 
 FLUSH_AFTER_S: Final = 1.5
-"""How long cuts and acknowledgements wait for an event's transaction to ride in. Not for ever: a start sends again what
-the disk does not know as stored, and Apache Kafka forgets a producer after a day."""
+"""How long batch records and acknowledgements wait to share an event's transaction.
+
+The wait is limited because a restart resends what the disk does not show as stored, and Apache Kafka forgets a producer
+after a day.
+"""
 
 T = TypeVar("T")
 
@@ -47,7 +54,7 @@ log = structlog.get_logger()
 
 
 class Turn:
-    """Whoever is within it is between two commits, and the next does not begin before the event loop's next round."""
+    """A context that runs between two commits. The next commit starts no earlier than the next event loop iteration."""
 
     def __init__(self, on_leave: Callable[[], None]) -> None:
         self.holders = 0
@@ -69,7 +76,7 @@ class Turn:
 
 
 class Writer:
-    """Takes groups of events and changes, and commits them in order. `on_commit` is told of every new state."""
+    """Commits groups of events and changes in order, and calls `on_commit` with each new state."""
 
     def __init__(
         self,

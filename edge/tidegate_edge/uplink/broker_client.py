@@ -1,7 +1,7 @@
-"""One MQTT connection to the bridge, or to the broker before it. It is never used again, and sends nothing twice.
+"""Implements the uplink's MQTT client. Each instance is one connection to a bridge or broker, and never retransmits.
 
-It is ours and not a library's because the uplink lives on what libraries keep to themselves: why a connection ended,
-whether a packet that takes minutes still moves, and what went over the wire.
+It is not a library's client because the uplink needs what libraries hide: why a connection ended, whether a slow packet
+is still moving, and how many bytes crossed the link.
 """
 
 from __future__ import annotations
@@ -67,12 +67,14 @@ class BrokerUnreachable(Exception):  # noqa: N818  # says what happened
 
 
 class NotUnderstood(BrokerUnreachable):
-    """The other side took the connection, but not the CONNECT: it may want another version of MQTT, or TLS."""
+    """The peer accepted the connection but not the CONNECT. It may need another MQTT version, or TLS."""
 
 
 class BrokerClient(asyncio.BufferedProtocol):
-    """A connection. `on_lost(reason)` is called once, and not after `close` or `abort`; `on_look(sent, received)` twice
-    a second, with the bytes that the link carried since.
+    """One MQTT connection.
+
+    `on_lost(reason)` is called once, but not after `close` or `abort`. `on_look(sent, received)` is called twice a
+    second with the bytes transferred since the last call.
     """
 
     def __init__(
@@ -294,7 +296,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         oldest_bytes, _ = next(iter(self._unanswered.values()), (0, None))
         self.liveness.look(now_s, self._read_tcp(), oldest_bytes)
         if self.liveness.is_dead:
-            self._fail("the link is cut: nothing that was sent is answered")
+            self._fail("the link is down: nothing that was sent is answered")
         elif self._wants_ping(now_s + LOOK_INTERVAL_S):
             self._held.append((_PING, encode(Pingreq(), self._connect.version), None))
             self._send_held()

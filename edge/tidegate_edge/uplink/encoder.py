@@ -1,4 +1,4 @@
-"""Rows of the event log to record batches, the same bytes every time."""
+"""Encodes rows of the event log as record batches. The same rows always give the same bytes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _RECORD_OVERHEAD_BYTES_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EncodedCut:
-    """Batches made from a stream's oldest uncut rows, to be written down as one cut."""
+    """The batches built from a stream's oldest unbatched rows, to be recorded as one batch set."""
 
     first_sequence: EventSequence
     last_sequence: EventSequence
@@ -29,7 +29,7 @@ class EncodedCut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TooLarge:
-    """The oldest uncut event alone makes a batch larger than any may be."""
+    """The oldest unbatched event is too large for any batch."""
 
     sequence: EventSequence
     partition: int
@@ -44,9 +44,9 @@ class BatchEncoder:
         self._edge = edge
 
     def cut(self, wanted: CutWanted, rows: Rows) -> EncodedCut | TooLarge:
-        """Encode rows, the oldest first, until a batch has `wanted.target_bytes`, or all.
+        """Encode rows, oldest first, until a batch reaches `wanted.target_bytes` or no rows are left.
 
-        No batch is larger than `wanted.batch_bytes_max`. An event that is larger than the target is cut alone.
+        No batch exceeds `wanted.batch_bytes_max`. An event that is larger than the target gets a batch of its own.
         """
         plan = CutPlan(
             wanted.producer_id,
@@ -79,7 +79,7 @@ class BatchEncoder:
         )
 
     def again(self, batch: CutBatch, rows: Rows, records_max: int | None = None) -> bytes:
-        """The bytes of a batch that was cut before, or of its first records alone, from the rows of its range.
+        """Rebuild an earlier batch, or only its first records, from the rows of its range.
 
         Raises:
             Damage: rows are missing.
@@ -87,8 +87,8 @@ class BatchEncoder:
         own = batch.own(rows)
         if len(own) != batch.record_count:
             raise Damage(
-                f"{batch.stream}: rows {batch.first_sequence} to {batch.last_sequence} were cut into a batch of"
-                f" {batch.record_count} records, but {len(own)} are left"
+                f"{batch.stream}: rows {batch.first_sequence} to {batch.last_sequence} made a batch of "
+                f"{batch.record_count} records, but {len(own)} are left"
             )
         bases = {batch.partition: batch.base_sequence}
         plan = CutPlan(batch.producer_id, batch.producer_epoch, batch.device_partitions, batch.partition, bases)

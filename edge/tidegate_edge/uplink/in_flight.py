@@ -1,4 +1,4 @@
-"""Batches that have no final answer yet, and the chains in which the core expects them."""
+"""Tracks the batches that have no final answer yet, and the order in which the core expects them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 
 
 class ChainKey(NamedTuple):
-    """What numbers batches without gaps: a producer, in a partition."""
+    """Identifies a chain: one producer's batches for one partition, whose sequences have no gaps."""
 
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
@@ -29,7 +29,7 @@ class ChainKey(NamedTuple):
 Fate = Literal["stored", "returned", "refused"]
 
 TRIES_UNKNOWN: Final = 2
-"""Of a batch that an earlier process left behind: nobody knows how often it was sent, and whether that was taken."""
+"""The attempt count of a batch from an earlier process, which may have been sent and stored any number of times."""
 
 OUT_OF_ORDER_MS: Final = 2_500.0
 """`out_of_order_sequence_number` for a chain's first batch is believed when a later transmission gets it too, so much
@@ -39,19 +39,21 @@ GATHERED_BYTES: Final = 128 * 1024
 """Of records: more would not travel cheaper together, and do not wait for `uplink_linger_ms`."""
 
 COMPRESSION_MAX: Final = 10.0
-"""How far a cut trusts that its records compress as the last one's did: should they not, the batch is ten times what
-the link was found good for, and the next cut knows."""
+"""The highest compression ratio that is assumed from the last batch.
+
+If the next compresses worse, it is at most ten times its target size, and the following one is corrected.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class InFlightBatch:
-    """A batch between being written down and its cut being settled."""
+    """A batch from the time it is recorded until its batch set is settled."""
 
     batch: CutBatch
     tries: int
     """Transmissions; `TRIES_UNKNOWN` and more where an earlier process may have sent it."""
     encoded_bytes: int = 0
-    """Before compression; 0 where it was cut by an earlier process."""
+    """The size before compression, or 0 if an earlier process built the batch."""
     is_sent: bool = False
     """On its way, as far as we know; False again when it has to be sent (again)."""
     first_sent_ms: float | None = None
@@ -64,7 +66,7 @@ class InFlightBatch:
     out_of_order: tuple[int, float] | None = None
     """The transmission that was first answered `out_of_order_sequence_number` while it was the chain's first; when."""
     is_inherited: bool = False
-    """An earlier process cut it, and may have probed it."""
+    """An earlier process built the batch, and may have probed it."""
     is_absent: bool = False
     """The core does not have it whole."""
     too_large: str = ""
@@ -104,9 +106,11 @@ class Chain:
     """A batch of it was refused for good or returned: what follows it can't be stored any more."""
 
     def next_to_send(self) -> InFlightBatch | None:
-        """What may be sent now. Behind a producer's first batch nothing goes out before that one is answered: a Kafka
-        cluster that has nothing of a producer yet takes any sequence (KIP-360), so that the second could be taken
-        without the first. Nor behind one that is too large.
+        """Return the batch that may be sent now, if any.
+
+        Nothing follows a producer's first batch until that one is answered. Kafka accepts any sequence from a producer
+        that it does not know (KIP-360), so it could store the second batch without the first. Nothing follows an
+        oversized batch either.
         """
         for flight in self.flights:
             if not flight.is_sent:
@@ -132,11 +136,11 @@ class Chain:
 
 @dataclass(slots=True, eq=False)
 class Cut:
-    """The batches that were cut from the same rows; the rows leave the log together."""
+    """The batches that were built from the same rows. The rows leave the log together."""
 
     number: int
     ordinal: int
-    """Counts the stream's cuts."""
+    """The position among the stream's batch sets."""
     stream: str
     producer_id: ProducerId
     flights: list[InFlightBatch] = field(default_factory=list)
@@ -162,7 +166,7 @@ class Cut:
 
 @dataclass(slots=True, eq=False)
 class StreamWindow:
-    """What the window knows of a stream."""
+    """The window's state for one stream."""
 
     name: str
     by_device: bool
@@ -178,25 +182,26 @@ class StreamWindow:
     uncut_rows: int = 0
     uncut_since_ms: float = 0.0
     due_rows: int = 0
-    """Of the uncut rows, so many have waited for company long enough."""
+    """How many unbatched rows have reached the end of their batching delay."""
     gathering_since_ms: float | None = None
     """When the oldest of the others came; None before the rows were first counted."""
     event_bytes: float = 200.0
-    """What an event takes in a batch, before compression, as of the last cut."""
+    """The uncompressed size of an event in the last batch set."""
     link_event_bytes: float = 200.0
     """The same, after compression."""
     compression: float = 1.0
-    """How many times smaller a batch is than its records, as of the last cut."""
+    """The compression ratio of the last batch set."""
     target_bytes_max: int | None = None
     """Before compression: the core found batches of twice this too large. Stays for as long as the process runs."""
     cuts: dict[int, Cut] = field(default_factory=dict)
-    """Those that are not settled, in the order of cutting."""
+    """The unsettled batch sets, in the order in which they were built."""
     cuts_made: int = 0
 
     @property
     def span(self) -> int:
-        """Cuts from the oldest one that is not settled on, settled ones included: how far back a batch may have to be
-        recognised.
+        """The number of batch sets since the oldest unsettled one, including settled ones.
+
+        The core must be able to recognise duplicates that far back.
         """
         oldest = next(iter(self.cuts.values()), None)
         return 0 if oldest is None else self.cuts_made - oldest.ordinal
@@ -212,7 +217,7 @@ class StreamWindow:
         return not self.is_held and (self.uncut_rows > 0 or self.has_unsent)
 
     def count_rows(self, now_ms: float, count: int) -> None:
-        """It has so many uncut rows now. Those that a start finds have waited for nobody knows how long."""
+        """Set the number of unbatched rows. Rows found at startup have waited for an unknown time."""
         if self.uncut_rows == 0:
             self.uncut_since_ms = now_ms
         is_first = self.gathering_since_ms is None
@@ -223,13 +228,13 @@ class StreamWindow:
         self.uncut_rows = count
 
     def gathered_ms(self) -> float:
-        """When its oldest uncut row has waited for company long enough."""
+        """When the batching delay of the oldest unbatched row ends."""
         if self.due_rows or self.gathering_since_ms is None or self.uncut_rows * self.event_bytes >= GATHERED_BYTES:
             return 0.0
         return self.gathering_since_ms + self.gather_ms
 
     def measured(self, records: int, encoded_bytes: int, size_bytes: int) -> None:
-        """A cut of so many records was made, of so many bytes before and after compression."""
+        """Record a new batch set's number of records, and its size before and after compression."""
         self.event_bytes = max(1.0, encoded_bytes / records)
         self.link_event_bytes = size_bytes / records
         self.compression = min(COMPRESSION_MAX, max(1.0, encoded_bytes / size_bytes))

@@ -1,7 +1,4 @@
-"""What the uplink learns of its link: how fast it is, how long answers take, whether it lives, what it costs.
-
-No I/O: time comes in as an argument.
-"""
+"""Measures the uplink's throughput, round-trip time, liveness and traffic. No I/O: callers pass in the time."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ CEILING_MS: Final = 3_600_000.0
 """How long batches stay below a size that seemed to end connections: it may have been a bad hour of the link."""
 
 STALL_S: Final = 5.0
-"""An answer that is missing for so long, while nothing moves, is shown as a cut."""
+"""If an answer is missing for this long and no bytes move, the link is reported as down."""
 GIVE_UP_S: Final = 20.0
 SLOWEST_BYTES_PER_S: Final = 500
 UNSEEN_KEEPALIVES_MAX: Final = 4
@@ -37,7 +34,7 @@ UNSEEN_KEEPALIVES_MAX: Final = 4
 that the slowest link needs for it, up to so many keep-alives."""
 
 QUICK_PING_S: Final = 4.0
-"""With `STALL_S`, a cut shows within 10 s. For a whole day that would take some 5 MB."""
+"""With `STALL_S`, a link failure shows within 10 s. Pinging this often all day would cost about 5 MB."""
 QUICK_PINGS_DAY_MAX: Final = 120
 """Eight minutes of them, 24 kB: what keep-alives and reports leave of 0.5 MB."""
 ATTENTION_GAP_S: Final = 5.0
@@ -56,7 +53,7 @@ MAX_MS: Final = 60_000.0
 
 
 class RetransmissionTimeout:
-    """The timeout, from round trips measured so far."""
+    """Computes the retransmission timeout from measured round trips."""
 
     __slots__ = ("_smoothed_ms", "_variation_ms")
 
@@ -108,7 +105,7 @@ class RateCap:
 
 
 class FlowLimit:
-    """How many bytes may be on the way, and how large a batch is, from how fast the broker confirms them (PUBACK)."""
+    """Derives the limit on bytes in flight, and the batch size, from how fast the broker's PUBACKs arrive."""
 
     def __init__(self, *, has_priorities: bool = False, bytes_per_s_max: int | None = None) -> None:
         self.has_priorities = has_priorities
@@ -124,7 +121,7 @@ class FlowLimit:
 
     @property
     def batch_bytes(self) -> int:
-        """How large a batch to cut: several fit into the limit, so that the link does not idle between them."""
+        """The target batch size. Several batches fit in the limit, so that the link does not idle between them."""
         if self.cap.bytes_per_s is None:
             return self.bytes_max // 3
         return min(self.bytes_max // 3, max(CAPPED_BATCH_BYTES_MIN, int(CAPPED_BATCH_S * self.cap.bytes_per_s)))
@@ -134,8 +131,9 @@ class FlowLimit:
         return self._ceiling_bytes if now_ms < self._ceiling_until_ms else 2**31
 
     def confirmed(self, size_bytes: int, queued_bytes: int, after_ms: float, planned_bytes: int = 0) -> None:
-        """The broker has a batch, so long after it became the end of `queued_bytes` that were not confirmed. It had
-        `planned_bytes` of the limit: more than its size, if it compressed better than a cut dares to expect.
+        """Record a PUBACK, and how long it took for the `queued_bytes` that were unconfirmed up to this batch.
+
+        The batch used `planned_bytes` of the limit. That exceeds its size if it compressed better than expected.
         """
         self.passed_bytes_max = max(self.passed_bytes_max, size_bytes)
         self._fastest_ms = min(self._fastest_ms, after_ms)
@@ -163,7 +161,7 @@ class FlowLimit:
 
 
 class TcpState(NamedTuple):
-    """What the kernel knows of a connection's sending side."""
+    """The kernel's state of a connection's sending side."""
 
     acked_bytes: int = 0
     has_queue: bool = False
@@ -171,15 +169,15 @@ class TcpState(NamedTuple):
 
 
 class Liveness:
-    """Tells a slow connection from a dead one: it lives while answers come, or queued bytes move.
+    """Distinguishes a slow connection from a dead one. It is alive while answers arrive or queued bytes move.
 
-    `patience` multiplies the time that a packet may be under way unseen.
+    `patience` multiplies the time that a packet may be in transit without a sign of progress.
     """
 
     def __init__(self, keepalive_s: int, patience: int = 1) -> None:
         self.keepalive_s = keepalive_s
         self.is_stalled = False
-        """Probably cut: worth showing, not yet worth the connection."""
+        """The link is probably down. That is reported, but the connection is kept for now."""
         self.is_dead = False
         self._patience = patience
         self._asked_s = 0.0
@@ -223,7 +221,7 @@ class Liveness:
 
 
 class Attention:
-    """Whether somebody waits to see how the uplink does, and the pings that are left for that."""
+    """Tracks whether anyone is checking the uplink's state, and how many fast pings are left for that."""
 
     def __init__(self) -> None:
         self._asked_s = self._until_s = self._counted_s = self._watched_until_s = -math.inf
@@ -251,7 +249,7 @@ class Attention:
 
 
 class Meter:
-    """Bytes of one direction: since the start, and by the day."""
+    """Counts the bytes of one direction, in total and per day."""
 
     def __init__(self, now_s: float) -> None:
         self.total_bytes = 0

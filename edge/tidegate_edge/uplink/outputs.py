@@ -1,4 +1,4 @@
-"""What the window asks its shell to do."""
+"""Defines the actions that the sans-IO window asks the uplink to perform."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendHello:
-    """Publish a hello; answer with `Window.welcome`."""
+    """Publish a `Hello`, and pass the answer to `Window.welcome`."""
 
     session: str
     wants_producer_id: bool
@@ -18,7 +18,7 @@ class SendHello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendBatch:
-    """Publish a batch that is written down; report the broker's PUBACK with `Window.confirmed`."""
+    """Publish a recorded batch, and report the broker's PUBACK with `Window.confirmed`."""
 
     number: int
     is_probe: bool = False
@@ -27,7 +27,7 @@ class SendBatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TakeProducer:
-    """Write a producer id down, so that it is never taken again; then call `Window.producer_taken`."""
+    """Record a producer id, so that it is never taken again. Then call `Window.producer_taken`."""
 
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
@@ -37,7 +37,7 @@ class TakeProducer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CutWanted:
-    """Encode a stream's oldest uncut rows, write the batches down, and call `Window.cut_made` or `cut_failed`."""
+    """Build and record batches from a stream's oldest unbatched rows. Then call `Window.cut_made` or `cut_failed`."""
 
     stream: str
     partitions: int
@@ -56,8 +56,9 @@ class CutWanted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settle:
-    """Every batch of a cut has its final answer: free the rows, but for those of `returned` batches, in one
-    transaction; then call `Window.settled`.
+    """Free the rows of a fully answered batch set in one transaction, except those of `returned` batches.
+
+    Then call `Window.settled`.
     """
 
     cut: int
@@ -70,14 +71,14 @@ class Settle:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconnect:
-    """Drop the connection: it is there, but nothing comes of it."""
+    """Drop the connection, which is open but makes no progress."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
-    """Something that an operator should find in the log."""
+    """Log a message for the operator."""
 
     event: str
     facts: Mapping[str, object]

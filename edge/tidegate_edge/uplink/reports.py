@@ -1,7 +1,7 @@
-"""When an edge says how it does. No I/O; time comes in as seconds.
+"""Decides when an edge sends a status report. No I/O: callers pass in the time in seconds.
 
-That it lives, its connection says: keep-alive and last will. Its figures travel every few seconds while somebody looks,
-and otherwise when they are news.
+The connection's keep-alive and last will already show whether the edge is online. So reports are sent every few seconds
+only while a monitor is open, and otherwise when something has changed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ CLOCK_STEP_MS: Final = 10_000
 
 
 class ReportSchedule:
-    """One edge's reports. With `interval_s` they go out so often, whoever looks."""
+    """The report schedule of one edge. With `interval_s`, reports are periodic, whether or not a monitor is open."""
 
     def __init__(self, interval_s: float | None, *, metered: bool) -> None:
         self.look_interval_s = interval_s or LOOK_INTERVAL_S

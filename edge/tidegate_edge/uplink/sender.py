@@ -1,22 +1,22 @@
-"""Batches from their cut to their final answer: what to send, to send again and to free. No I/O.
+"""Decides which batches to send, resend and free, from when they are built until their final answer. No I/O.
 
-A batch is written down before it is first sent, and stays here until every batch cut from the same rows has a
-final answer and the log has settled the cut:
+A batch is recorded before it is first sent. It stays here until every batch of its set has a final answer and the log
+has settled the set. The final answers are:
 
-    stored      the core has it: the rows are freed
-    refused     it will never be taken: kept for the operator, a loss record for the consumers
-    returned    the core certainly does not have it, and can't take it under this producer id: its rows are cut again
+stored      the core has the batch, and its rows are freed
+    refused     it will never be accepted; it is kept for the operator, and consumers get a loss record
+    returned    the core lacks it and can't accept it from this producer id, so its rows are batched again
 
-Batches of one producer in one partition are a chain, which the core takes in order only. A retriable error or a missing
-answer sends the chain again from there on, the same bytes (go-back-N). After a refusal or an answer that says that the
-producer id is gone, the rest of the chain is not given up unheard: each batch is sent until it is answered, because an
-earlier transmission may have been stored. Only then a fresh producer id is asked for (ADR 0003).
+One producer's batches for one partition form a chain, which the core accepts only in order. After a retriable error or
+a timeout, the chain is resent unchanged from that batch on (go-back-N). After a refusal, or when the core has forgotten
+the producer id, each remaining batch is still sent until it is answered, because an earlier transmission may have been
+stored. Only then does the edge ask for a new producer id (ADR 0003).
 
-A batch that is too large, for the core, the bridge or a broker, may be stored all the same: by an earlier transmission,
-when the limit was another. Once it is the first of its chain, its first record is sent alone under the same sequence, a
-probe (ADR 0020). If that is stored, the core did not have the batch and never can: the rest is returned. If it is out
-of order, the core is past this sequence, so it has the batch. That holds only where all before it is stored; therefore
-cuts that are not stored whole are settled newest first, and no start finds a batch behind a gap.
+A batch that is too large for the core, the bridge or a broker may have been stored earlier, under a higher limit. Once
+it is first in its chain, the edge sends a probe: the batch's first record alone, with the same sequence (ADR 0020). If
+the probe is stored, the core never had the batch and never will, so the rest is returned. If the probe is out of order,
+the core is past this sequence and has the batch. That holds only if all earlier batches are stored. So partly stored
+sets are settled newest first, and a restart never finds a batch after a gap.
 """
 
 from __future__ import annotations
@@ -55,17 +55,17 @@ RETRY_MAX_MS: Final = 30_000.0
 """Pause after a retriable error, doubled each time: a partition between two leaders needs seconds."""
 
 STRIKES_MAX: Final = 3
-"""Connections that may end over one batch before it is cut smaller, where that costs nothing but time."""
+"""After this many connections fail on one batch, it is rebuilt smaller, if that costs only time."""
 
 STRIKES_COSTLY_MAX: Final = 8
 """The same where events may be doubled by it (an older bridge), or one is given up."""
 
 STRIKE_BYTES_MIN: Final = 2_048
-"""A smaller batch is not to blame: presences are as large."""
+"""A smaller batch can't be the cause, because status reports are just as large."""
 
 
 class SizeLimit(NamedTuple):
-    """The largest record batch that somebody on the way has said it takes."""
+    """The lowest batch size limit that the core, a bridge or a broker has reported."""
 
     size_bytes: int
     name: str
@@ -77,7 +77,7 @@ class SizeLimit(NamedTuple):
 
 
 class Sender:
-    """The part of a window that has the chains. It appends to the window's `outputs`."""
+    """The part of the window that manages the chains. It appends its actions to the window's `outputs`."""
 
     def __init__(self, streams: Mapping[str, StreamWindow], outputs: list[Output], flow: FlowLimit) -> None:
         self.timeout = RetransmissionTimeout()
@@ -86,7 +86,7 @@ class Sender:
         self.welcome: Welcome | None = None
         """The last on this connection."""
         self.producer: tuple[ProducerId, ProducerEpoch] | None = None
-        """For new cuts; None once a chain of it has a gap."""
+        """The producer for new batches, or None once one of its chains has a gap."""
         self._streams = streams
         self._outputs = outputs
         self._chains: OrderedDict[ChainKey, Chain] = OrderedDict()
@@ -117,7 +117,7 @@ class Sender:
             self._send_again(chain.flights)
 
     def add(self, flight: InFlightBatch) -> None:
-        """A batch is written down."""
+        """Add a batch that has been recorded."""
         batch = flight.batch
         self._by_number[batch.number] = flight
         key = ChainKey.of(batch)
@@ -150,7 +150,7 @@ class Sender:
             self._refused_for_size(flight, reason)
 
     def ack(self, now_ms: float, ack: Ack) -> None:
-        """A bridge's answer to a batch; one for a batch that has its final answer is passed over."""
+        """Handle a bridge's answer to a batch. It is ignored if the batch already has a final answer."""
         self._last_ack_ms = now_ms
         key = ChainKey(ProducerId(ack.producer_id), ProducerEpoch(ack.producer_epoch), ack.stream, ack.partition)
         chain = self._chains.get(key)
@@ -162,7 +162,7 @@ class Sender:
                 self._failed(now_ms, chain, flight, ack.error)
 
     def settled(self, cut: int) -> None:
-        """The log has settled a cut."""
+        """Note that the log has settled a batch set."""
         for stream in self._streams.values():
             if (done := stream.cuts.pop(cut, None)) is not None:
                 for flight in done.flights:
@@ -183,7 +183,7 @@ class Sender:
     # What comes next -------------------------------------------------------------------------------------------------
 
     def sort_out(self, now_ms: float, limit: SizeLimit | None, cutting: str | None) -> None:
-        """Hold back what is too large, and return what was cut in vain, but to the stream that is being cut."""
+        """Hold back oversized batches, and return unusable ones, except in the stream that is being batched."""
         if self.welcome is not None and limit is not None:
             for chain in list(self._chains.values()):
                 self._fit(now_ms, chain, limit)
@@ -254,7 +254,7 @@ class Sender:
         self._outputs.append(SendBatch(number=flight.batch.number, is_probe=flight.is_probing))
 
     def _return_unsent(self) -> None:
-        """What was cut for a producer id that is left by now, and never sent, needs no answer."""
+        """Return the unsent batches of an abandoned producer id, which need no answer."""
         current = None if self.producer is None else self.producer[0]
         for chain in [chain for chain in self._chains.values() if chain.key.producer_id != current]:
             for flight in [flight for flight in chain.flights if flight.tries == 0]:
@@ -318,7 +318,7 @@ class Sender:
             self._return_from(chain, flight)
         elif not chain.stays_out_of_order(now_ms, flight):
             self._retry_from(now_ms, chain, flight)
-        elif flight.is_probing:  # behind a gap that tells nothing: rather twice than never
+        elif flight.is_probing:  # after a gap that proves nothing, so prefer a duplicate to a loss
             chain.retries = 0
             self._resolve(chain, flight, "returned" if chain.is_broken else "stored")
         elif flight.is_inherited and flight.batch.record_count > 1 and self._can_probe:
@@ -326,14 +326,15 @@ class Sender:
             self._probe(chain)  # an earlier process may have left its probe in this place
         else:
             if not chain.is_broken:
-                reason = "the core lacks batches that it had acknowledged: was it put back to an older state?"
+                reason = "the core lacks batches that it had acknowledged: was it restored from a backup?"
                 key = chain.key
                 self.notice("uplink.sequence_lost", stream=key.stream, producer_id=key.producer_id, reason=reason)
             self._return_from(chain, flight)
 
     def _return_from(self, chain: Chain, flight: InFlightBatch) -> None:
-        """The core does not have the batch, so it can't have any behind it: their rows are cut again, under another
-        producer id. What is before it in the chain waits for its answers as ever.
+        """Return a batch that the core lacks, and all later ones, to be rebuilt under another producer id.
+
+        Earlier batches of the chain still wait for their answers.
         """
         self._leave_producer(chain.key.producer_id)
         for behind in list(chain.flights)[chain.flights.index(flight) :]:
@@ -367,7 +368,7 @@ class Sender:
             stream.due_rows += flight.batch.record_count - flight.stored_records
 
     def _settle_returned(self, cutting: str | None) -> None:
-        """Rows go back in descending order, once no answer is open, so that uncut rows stay above all cut ones."""
+        """Return rows newest first, once no answer is pending, so that unbatched rows always follow batched ones."""
         for name in sorted(self._returning):
             cuts = self._streams[name].cuts
             if cutting != name and all(cut.is_resolved() for cut in cuts.values()):

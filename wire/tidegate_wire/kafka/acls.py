@@ -1,8 +1,7 @@
-"""ACLs, and what they add up to. No I/O; the numbers are those of Kafka's protocol (KIP-140).
+"""Defines Kafka ACLs and evaluates them. No I/O. The numbers are those of Kafka's protocol (KIP-140).
 
-An ACL lets a principal do an operation on the resources that its pattern names, or denies it. Whoever is allowed
-nothing may do nothing, and one that denies wins over all that allow. Sources: KIP-11, KIP-290 (prefixes), KIP-679 (who
-may write to any topic).
+An ACL allows or denies a principal an operation on the resources that match its pattern. Whatever is not allowed is
+denied, and a deny overrides every allow. Sources: KIP-11, KIP-290 (prefixes), KIP-679 (write access to any topic).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ CLUSTER: Final = "kafka-cluster"
 
 
 class ResourceType(IntEnum):
-    """What an ACL is about."""
+    """The kind of resource that an ACL applies to."""
 
     TOPIC = 2
     GROUP = 3
@@ -30,14 +29,14 @@ class ResourceType(IntEnum):
 
 
 class PatternType(IntEnum):
-    """How a pattern's name is compared: with the whole name, "*" standing for all, or with its beginning."""
+    """Whether a pattern matches a whole name (or all names, with "*") or a prefix."""
 
     LITERAL = 3
     PREFIXED = 4
 
 
 class Operation(IntEnum):
-    """What is done."""
+    """An operation that an ACL allows or denies."""
 
     ALL = 2
     READ = 3
@@ -53,7 +52,7 @@ class Operation(IntEnum):
 
 
 class Permission(IntEnum):
-    """What an ACL says of it."""
+    """Whether an ACL allows or denies."""
 
     DENY = 2
     ALLOW = 3
@@ -107,7 +106,7 @@ class Acl(NamedTuple):
     permission: Permission
 
     def to_words(self) -> list[str]:
-        """As it is written down, for people too."""
+        """Return the ACL as text fields, for storage and display."""
         return [
             self.resource.name.lower(),
             self.pattern.name.lower(),
@@ -145,7 +144,7 @@ MATCH: Final = 2
 
 
 class AclFilter(NamedTuple):
-    """Which ACLs somebody asks for, in the protocol's numbers; None and ANY take all."""
+    """Selects ACLs, in the protocol's numbers. None and ANY match everything."""
 
     resource: int = ANY
     pattern: int = ANY

@@ -1,7 +1,8 @@
-"""Whether the lengths in a message fit its frame, looked at before kio reads it.
+"""Checks that the lengths in a Kafka message fit its frame, before kio parses it.
 
-kio reserves memory for as many items as an array claims to have, in native code that ends the process when there is not
-that much: five wrong bytes would end a node. So a message is first stepped over, by a function made from its schema.
+kio allocates memory for as many items as an array claims, in native code that aborts the process if the allocation
+fails. Five wrong bytes could crash a node. So each message is first scanned by a function that is generated from its
+schema.
 """
 
 from __future__ import annotations

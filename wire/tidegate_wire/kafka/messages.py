@@ -1,8 +1,8 @@
-"""The one adapter around kio: Kafka messages as dataclasses, whole frames as bytes.
+"""Converts between Kafka messages (kio's dataclasses) and frames. It is the only adapter around kio.
 
-A frame is a length (int32), a header and a message; the lengths are read and written here and nowhere else. Versions
-are kio's: a version that it has no schema for is a `MessageError`. Source: the Kafka protocol guide, and KIP-482 for
-flexible versions (in a flexible request header the client id is still an int16-length string).
+A frame is a length (int32), a header and a message. Only this module reads and writes the lengths. A version for which
+kio has no schema raises `MessageError`. Source: the Kafka protocol guide, and KIP-482 for flexible versions. In a
+flexible request header, the client id is still a string with an int16 length.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class MessageError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class RequestHeader:
-    """What stands before every request's message."""
+    """The header that precedes every request."""
 
     api_key: int
     api_version: int

@@ -1,4 +1,4 @@
-"""SCRAM, the client's side and the server's (RFC 5802), as Kafka has it: no channel binding, and no SASLprep.
+"""Implements SCRAM (RFC 5802) for clients and servers as Kafka does: without channel binding or SASLprep.
 
     client   n,,n=NAME,r=NONCE
     server   r=NONCE+ITS OWN,s=SALT,i=ITERATIONS
@@ -34,7 +34,7 @@ _CLIENT_FINAL: Final = re.compile(rb"(c=([^,]+),r=([^,]+)(?:,[^,]*)*),p=" + _BAS
 
 
 class ScramError(ValueError):
-    """A message that is not the one expected, or does not prove what it has to."""
+    """A SCRAM message is unexpected, or its proof is wrong."""
 
 
 class Scram(IntEnum):
@@ -65,7 +65,7 @@ class Scram(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """What a server keeps of a password."""
+    """What a server stores instead of a password."""
 
     scram: Scram
     salt: bytes

@@ -1,4 +1,4 @@
-"""Kafka record batches (magic 2): written once, at the edge, and moved unchanged by everyone after it."""
+"""Reads and writes Kafka record batches (magic 2). The edge writes each once, and others pass it on unchanged."""
 
 from tidegate_wire.records.builder import (
     NO_HEADERS,

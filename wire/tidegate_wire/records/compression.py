@@ -1,7 +1,7 @@
-"""The codecs of record batches: all are read, zstd is written.
+"""Decompresses record batches with every Kafka codec, and compresses them with zstd.
 
-What is read comes from anyone, so each codec stops at a limit on its output before memory is taken for it. zstandard is
-always there; gzip is the standard library's; snappy and LZ4 need cramjam, which an edge does without.
+The input is untrusted, so each codec stops at a limit on its output before allocating memory for it. zstandard is
+always installed, and gzip is in the standard library. snappy and LZ4 need cramjam, which an edge does not install.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ def _gunzip(data: Buffer, bytes_max: int) -> bytes:
             if len(output) > bytes_max:
                 raise _too_large(bytes_max)
             if not member.eof:
-                raise MalformedRecords("gzip: the stream is cut")
+                raise MalformedRecords("gzip: the stream is truncated")
             data = member.unused_data
             if not data:
                 return output
@@ -152,7 +152,7 @@ def _unsnappy(data: Buffer, bytes_max: int) -> Buffer:
     position, end = _XERIAL_HEADER_BYTES, len(view)
     while position < end:
         if end - position < _XERIAL_BLOCK.size:
-            raise MalformedRecords("snappy: the stream is cut in a block's length")
+            raise MalformedRecords("snappy: the stream is truncated in a block's length")
         (block_bytes,) = _XERIAL_BLOCK.unpack_from(view, position)
         position += _XERIAL_BLOCK.size
         if not 0 < block_bytes <= end - position:
@@ -178,7 +178,7 @@ def _unlz4(data: Buffer, bytes_max: int) -> memoryview:
     try:
         size_bytes = cramjam.lz4.decompress_into(data, output)
     except cramjam.DecompressionError as error:
-        # The output has room for all that the blocks can hold, unless the limit cut it.
+        # The output has room for all that the blocks can hold, unless the limit reduced it.
         if len(output) == bytes_max:
             raise RecordsTooLarge(f"LZ4: {error}; the limit is {bytes_max} bytes") from error
         raise MalformedRecords(f"LZ4: {error}") from error
@@ -206,7 +206,7 @@ def _lz4_output_bytes_max(view: memoryview) -> int:
                 position += block_bytes + trailer_bytes
             position += 4 if flags & _LZ4_FLAG_CONTENT_CHECKSUM else 0
     except struct.error as error:
-        raise MalformedRecords("LZ4: the frame is cut") from error
+        raise MalformedRecords("LZ4: the frame is truncated") from error
     return total
 
 

@@ -1,7 +1,7 @@
-"""What can be wrong with a record batch.
+"""Defines the errors for invalid record batches.
 
 BatchError               the bytes are not a record batch that can be used; the message says why
-+-- TornBatch            the buffer ends inside a batch: a torn write, or a Fetch cut at its size limit
++-- TornBatch            the buffer ends inside a batch: a torn write, or a Fetch truncated at its size limit
 +-- UnsupportedMagic     a message set of Kafka before 0.11 (magic 0 or 1), or no batch at all
 +-- CorruptBatch         the CRC does not fit the bytes
 +-- MalformedRecords     the CRC fits, but what is inside is no sequence of records, or does not decompress

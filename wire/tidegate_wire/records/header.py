@@ -1,7 +1,7 @@
-"""The 61 bytes before the records of a batch: read, checked against the bytes after them, and stamped by a log.
+"""Parses, verifies and updates the 61-byte header of a record batch.
 
 Source: the Kafka protocol guide, "Record Batch" (magic 2, KIP-98). The CRC covers everything from the attributes on, so
-a log may set base offset and leader epoch without renewing it.
+a log may set the base offset and the leader epoch without recomputing it.
 """
 
 from __future__ import annotations
@@ -156,14 +156,14 @@ class BatchHeader(NamedTuple):
 
 
 def check_batch(view: Buffer) -> BatchHeader:
-    """Read the header of `view`, which must be exactly one batch, and check length, magic, CRC and counts.
+    """Read the header of `view`, which must be exactly one batch, and check its length, magic, CRC and counts.
 
-    What lies behind the CRC (the records) is not looked into: `read_records` does that.
+    The records are not parsed. `read_records` does that.
 
     Raises:
         TornBatch: the batch is longer than the buffer.
         UnsupportedMagic: the magic byte is not 2.
-        CorruptBatch: the CRC does not fit.
+        CorruptBatch: the CRC does not match.
         BatchError: bytes follow the batch, its counts contradict each other, or its codec does not exist.
     """
     header = BatchHeader.parse(view)
@@ -183,10 +183,10 @@ def check_batch(view: Buffer) -> BatchHeader:
 
 
 def iter_batches(buffer: Buffer) -> Iterator[memoryview]:
-    """Split batches that stand back to back into a view of each; only length and magic are looked at.
+    """Split consecutive batches into a view of each. Only their length and magic are checked.
 
     Raises:
-        TornBatch: the last one is cut; its `position` is where it begins. The ones before it were yielded.
+        TornBatch: the last one is truncated, and begins at `position`. The earlier ones were yielded.
         UnsupportedMagic: a magic byte is not 2.
         BatchError: a length field is shorter than a header.
     """

@@ -1,4 +1,4 @@
-"""Zigzag varints, as in record batches: 7 bits a byte, lowest first, the sign in the lowest bit (protobuf's sint)."""
+"""Encodes and decodes zigzag varints: 7 bits a byte, lowest first, with the sign in the lowest bit."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The way down: commands, their outcomes, and what edge and bridge say of them. No I/O.
+"""Defines the downlink's messages: commands, their outcomes, polls and replies. No I/O.
 
     sender --Command--> tidegate.commands --> bridge --RING--> edge
                         tidegate.outcomes <-- bridge <--Poll-- edge     outcomes
                                               bridge --Reply-> edge     commands
 
-An edge polls only when it was rung or has something to say, and repeats a poll until it has the reply. A command is
+An edge polls only when it was notified (`RING`) or has outcomes, and repeats a poll until it has the reply. A command is
 known everywhere by its edge and its id, never by an offset: a core that was restored uses offsets again.
 """
 
@@ -59,7 +59,7 @@ def commands_stream(channel: str = "") -> str:
 
 
 class Status(StrEnum):
-    """How far a command is, in the order in which that can happen."""
+    """The steps of a command, in the order in which they can happen."""
 
     SENT = "sent"
     """A bridge gives it to the edge; from here on only the edge can say how it ends."""
@@ -205,7 +205,7 @@ class Command:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """A record of `tidegate.outcomes`: a step of a command, or its end."""
+    """A record of `tidegate.outcomes`: an intermediate or final result of a command."""
 
     edge: str
     device: str
@@ -290,7 +290,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Poll:
-    """An edge tells outcomes, and asks for commands."""
+    """An edge's message that reports outcomes and asks for commands."""
 
     word: str
     """Random; the reply repeats it."""
@@ -332,7 +332,7 @@ class Poll:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reply:
-    """The core has the poll's outcomes."""
+    """A bridge's answer to a poll. It confirms that the core has stored the poll's outcomes."""
 
     word: str
     time_ms: int
@@ -346,7 +346,7 @@ class Reply:
     held: int = 0
     """How many commands the edge has accepted and not ended."""
     restored_ms: int = 0
-    """When the core was put back from a backup: of older commands it may have forgotten a claim."""
+    """When the core was restored from a backup. It may have lost the claims of older commands."""
 
     def encode(self) -> bytes:
         """The JSON payload."""

@@ -1,6 +1,7 @@
-"""Wanted settings as they travel: the payload of a command to an edge itself, and of its answer. No I/O.
+"""Encodes and decodes desired configuration, which travels as a command to the edge itself. No I/O.
 
-The answer is the document that the edge then runs with. A command without a payload only asks for that.
+The answer is the reported configuration: the document that the edge then uses. A command without a payload only asks
+for that report.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ DEVICES_HANDLER: Final = "device-settings"
 ERROR_LENGTH_MAX: Final = 200
 
 HOLD_S: Final = 60.0
-"""Longer than an idle uplink takes, by default, to notice that it is cut."""
+"""Longer than an idle uplink needs, by default, to detect a link failure."""
 TRIAL_S: Final = 300.0
 TRIAL_S_MAX: Final = 86_400.0
 VERSION_MAX: Final = 2**53
@@ -41,10 +42,10 @@ _NAME_LENGTH_SHOWN: Final = 60
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Document:
-    """All that is wanted of one site; it replaces the document before it.
+    """The whole desired configuration of one site. It replaces the previous document.
 
     Raises:
-        UplinkMessageError: (when made) a field is wrong; the message names it.
+        UplinkMessageError: on construction, if a field is invalid. The message names the field.
     """
 
     version: int = 0
@@ -147,7 +148,7 @@ def _mistake_in_value(value: Any, depth: int) -> str:
 
 
 class Applied(NamedTuple):
-    """What a device says of its document."""
+    """A device's report about its desired configuration."""
 
     version: int
     error: str = ""
@@ -155,10 +156,10 @@ class Applied(NamedTuple):
 
     @classmethod
     def decode(cls, payload: bytes) -> Self:
-        """Read a payload; other fields are passed over, so that a device may send its document back.
+        """Read a payload. Other fields are ignored, so that a device may send its document back.
 
         Raises:
-            UplinkMessageError: it is something else.
+            UplinkMessageError: the payload is not such a report.
         """
         given = from_json(payload, "applied settings")
         version, error = get(given, "version", int), get_optional(given, "error", str) or ""
@@ -169,7 +170,7 @@ class Applied(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceStandings:
-    """The devices of an edge's document, by what each has said of its present version."""
+    """The devices of an edge's document, grouped by what each has reported about its current version."""
 
     applied: Sequence[str]
     silent: Sequence[str]
@@ -187,7 +188,10 @@ class DeviceStandings:
         )
 
     def encode(self) -> bytes:
-        """The JSON payload; reasons are cut until it fits, as the names did in the document."""
+        """Return the JSON payload.
+
+        Reasons are truncated until it fits. The names fit because they did in the document.
+        """
         for length in (ERROR_LENGTH_MAX, ERROR_LENGTH_MAX // 8, 0):
             refused = {name: error[:length] for name, error in self.refused.items()}
             payload = payload_bytes({"applied": self.applied, "silent": self.silent, "refused": refused})

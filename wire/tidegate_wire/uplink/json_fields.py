@@ -1,4 +1,4 @@
-"""JSON objects of the uplink, read field by field: what is missing or of another type is said by its name."""
+"""Reads the uplink's JSON objects field by field. Errors name the field that is missing or has the wrong type."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""How an edge whose log is an older copy learns how far it had got (ADR 0030). No I/O.
+"""Works out which events a restored edge has already delivered (ADR 0030). No I/O.
 
-A sequence alone does not name an event: a log that was put back gives out numbers that its successor has used. Epoch
-and sequence do. Each opening of a log begins an epoch with a random name, so two copies of a log have the same events
-as far as they have the same epochs. No clock is asked.
+A sequence alone does not identify an event, because a restored log reuses numbers. An epoch and a sequence together do.
+Each opening of a log starts an epoch with a random name, so two copies of a log have the same events wherever they have
+the same epochs. No clock is involved.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Epoch(NamedTuple):
 
 
 class StreamLog(NamedTuple):
-    """What a hello that wants a producer id says of one stream."""
+    """The state of one stream, as sent in a `Hello` that requests a producer id."""
 
     first_unsent: int
     """As far as the log knew at the start, no event from here on has left it. 0: that has been cleared up."""
@@ -46,7 +46,7 @@ class Mark(NamedTuple):
 
 
 class Reach(NamedTuple):
-    """How far one producer has got in one stream."""
+    """The progress of one producer in one stream."""
 
     epochs: tuple[Epoch, ...]
     """Of its log, from the oldest event that was still to be delivered."""
@@ -59,7 +59,7 @@ class Reach(NamedTuple):
 
 
 class Delivered(NamedTuple):
-    """Events of the asking log that the core has: all of a range, or those of one partition among so many."""
+    """A range of the edge's events that the core has: all of them, or those of one partition."""
 
     first: int
     last: int
@@ -68,7 +68,7 @@ class Delivered(NamedTuple):
 
 
 class Behind(NamedTuple):
-    """What a welcome says of a stream in which the edge had got further than its log knows."""
+    """Tells an edge, in a `Welcome`, that the core has later events of a stream than its log knows of."""
 
     reached: int
     """The highest sequence in the core."""
@@ -143,10 +143,10 @@ def read_behind(fields: Mapping[str, Any]) -> dict[str, Behind]:
 
 
 def read_row(values: Any, *kinds: type) -> list[Any]:
-    """A JSON array that begins with values of these types; what a later version puts behind them is passed over.
+    """Check that a JSON array begins with values of these types. Values that later versions append are ignored.
 
     Raises:
-        UplinkMessageError: it is something else.
+        UplinkMessageError: it does not.
     """
     row = values[: len(kinds)] if isinstance(values, list) else []
     if tuple(map(type, row)) != kinds:

@@ -1,12 +1,15 @@
-"""What an edge says of itself: whether it is online, what it holds, what it has counted.
+"""Defines an edge's status report: whether it is online, its backlog and its counters.
 
-A retained message of the uplink; the bridge writes it as it is into `tidegate.edges`, for monitors to read. The edge's
-last will is one too, with nothing but `online: false`: whoever reads it keeps the last full one beside it.
-It comes often only while somebody looks:
+The report is a retained uplink message on the topic `presence`. The bridge writes it unchanged to `tidegate.edges`,
+where monitors read it. The edge's last will is a report with only `online: false`, so readers also keep the last full
+report.
 
-    monitor --Watch, a record of tidegate.watches--> every bridge --Call--> edge --Presence, every few seconds--> ...
+Reports are frequent only while a monitor is watching:
 
-Both say for how long, not until when: no two clocks have to agree, and a monitor that dies costs nothing for long.
+monitor --Watch, in tidegate.watches--> every bridge --Call--> edge --StatusReport, every few seconds--> ...
+
+`Watch` and `Call` carry a duration and not an end time. So clocks need not agree, and the watch of a monitor that has
+crashed soon ends.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ PRESENCE_BYTES_MAX: Final = 32 * 1024
 """200 devices with ids of some 60 bytes, and a dozen streams; one that would be larger leaves devices out."""
 
 DEVICES_MAX: Final = 200
-"""Devices that a presence names: a screen full or two, and 20 kB of an uplink that may be slow."""
+"""The most devices in one report. They fill a screen or two, and cost 20 kB on an uplink that may be slow."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +35,7 @@ class StreamStatus:
     stored: int
     """Events stored since the log was made: the last sequence, since the first is 1."""
     freed: int
-    """How many of them are not in the log any more: with the core, or written down as lost."""
+    """How many events have left the log, because the core has them or they were recorded as lost."""
     complete_ms: int | None = None
     """If events wait: every event of this stream that was received before this time has left the log."""
     filtered: int = 0
@@ -41,7 +44,7 @@ class StreamStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceStatus:
-    """One device, since the edge started."""
+    """The status of one device since the edge started."""
 
     name: str
     """MQTT client id."""
@@ -53,7 +56,7 @@ class DeviceStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusReport:
-    """Whether an edge is online, and how it does. None (or 0) is what an older edge does not say."""
+    """An edge's status. Fields that an older edge does not report are None or 0."""
 
     edge: str
     online: bool
@@ -100,7 +103,7 @@ class StatusReport:
     disk_written_bytes_day: int | None = None
     """Bytes a day that its event log writes to the disk."""
     disk_write_budget_bytes_day: int | None = None
-    """What it may write, for the card to last."""
+    """The daily write budget, which limits SD card wear."""
     certificate_ends_ms: int | None = None
     """When its certificate ends; None: it has none."""
     clock_offset_ms: int | None = None
@@ -110,7 +113,7 @@ class StatusReport:
     twin_address: str = ""
     """Where another edge with the same id connects from; empty: there is none."""
     settings_version: int = 0
-    """Of the wanted settings that it runs with; 0: none."""
+    """The version of the desired configuration in use, or 0 for none."""
     settings_trouble: str = ""
     """Why it did not keep the last ones that it was sent."""
     complete_ms: int | None = None
@@ -130,10 +133,10 @@ class StatusReport:
 
     @classmethod
     def decode(cls, payload: bytes | memoryview, *, with_devices: bool = True) -> Self:
-        """Read a payload; its devices are most of the work.
+        """Read a payload. Parsing its devices is most of the work.
 
         Raises:
-            UplinkMessageError: it is not a presence.
+            UplinkMessageError: it is not a status report.
         """
         return cls.from_fields(from_json(payload, "presence"), with_devices=with_devices)
 
@@ -232,7 +235,7 @@ WATCH_MS_MAX: Final = 600_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Watch:
-    """Somebody looks at edges."""
+    """A monitor's request for frequent status reports."""
 
     edges: tuple[str, ...] = ()
     """Empty: all of them."""
@@ -258,8 +261,10 @@ class Watch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """A bridge tells an edge that it is watched. It travels on the topic of welcomes, which every broker in between
-    lets pass already, and only to edges whose presence shows that they know it.
+    """Tells an edge that a monitor is watching it.
+
+    It uses the `welcome` topic, which every broker in between already allows. It is sent only to edges whose status
+    report shows that they support it.
     """
 
     watched_for_ms: int

@@ -1,4 +1,4 @@
-"""The topics of the uplink: `tidegate/v1/{edge}/{kind}`."""
+"""Builds and parses the uplink's topics, `tidegate/v1/{edge}/{kind}`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from typing import Final
 PREFIX: Final = "tidegate/v1"
 
 ROLL_CALL: Final = f"{PREFIX}/_all/welcome"
-"""Where bridges behind a broker ask all edges to say hello again. No edge can have this name, and a broker that lets a
-bridge welcome any edge lets it publish here."""
+"""The topic on which bridges ask all edges at a broker for a new handshake.
+
+No edge can have this name, and a broker that lets a bridge answer any edge also lets it publish here.
+"""
 
 CLIENT_ID_MAX_LENGTH: Final = 128
 """What AWS IoT Core takes."""
@@ -23,7 +25,7 @@ _EDGE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{EDGE_ID_MAX_LENGTH - 1}}}
 
 
 class UplinkKind(StrEnum):
-    """What an uplink message is; the last level of its topic."""
+    """The kind of an uplink message, which is the last level of its topic."""
 
     HELLO = "hello"
     WELCOME = "welcome"
