@@ -1,5 +1,5 @@
-# Three images, each with only Python and Tidegate: `edge` (the default), `server` (core and bridge too) and `sink`.
-# docs/how-to/containers.md
+# Builds three images with only Python and Tidegate: `edge` (the default), `server` (adds core and bridge) and `sink`.
+# See docs/how-to/containers.md.
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM ${BASE} AS build-edge

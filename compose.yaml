@@ -1,5 +1,5 @@
-# The whole way on one machine: edge -> broker -> bridge -> core. docs/how-to/containers.md
-# Nothing here asks for a login, so ports are published on 127.0.0.1 only.
+# Runs the whole pipeline on one machine: edge -> broker -> bridge -> core. See docs/how-to/containers.md.
+# No service requires a login, so ports are published on 127.0.0.1 only.
 x-part: &part
   read_only: true
   tmpfs: [/tmp]
@@ -40,7 +40,7 @@ services:
     ports: ["127.0.0.1:1883:1883"]
     volumes: ["edge:/var/lib/tidegate"]
 
-  # The sinks start only with their profile: docker compose --profile postgres up. docs/reference/sinks.md
+  # The sinks start only with their profile: docker compose --profile postgres up. See docs/reference/sinks.md.
   sink-postgres:
     <<: *part
     profiles: [postgres]

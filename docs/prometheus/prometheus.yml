@@ -1,4 +1,4 @@
-# Scrapes a gateway: one edge, one bridge, three core nodes, each with --metrics-listen. Replace the addresses, and copy
+# Scrapes one edge, one bridge and three core nodes, each started with --metrics-listen. Replace the addresses, and copy
 # alerts.yml beside this file. `promtool check config prometheus.yml` checks both.
 global:
   scrape_interval: 15s
@@ -8,7 +8,7 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  # An edge behind a firewall can't be scraped; its bridge shows its backlog and losses (tidegate_bridge_edge_*).
+  # An edge behind a firewall can't be scraped. Its bridge reports its backlog and losses (tidegate_bridge_edge_*).
   - job_name: tidegate-edge
     static_configs:
       - targets: ["127.0.0.1:9101"]

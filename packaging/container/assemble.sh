@@ -1,5 +1,5 @@
 #!/bin/sh
-# A step of the Dockerfile: installs the extras in $1 and gathers in /image all that they need to run.
+# A step of the Dockerfile. It installs the extras named in $1, and copies everything they need at run time to /image.
 set -eu
 
 python3 -m venv --without-pip /opt/tidegate
@@ -7,10 +7,10 @@ pip --python /opt/tidegate/bin/python install --no-cache-dir --no-compile --only
 python=$(basename "$(readlink -f /usr/bin/python3)")
 packages=/opt/tidegate/lib/$python/site-packages
 
-# zstandard's second backend, for PyPy, and debugging symbols: 25 MB.
+# Remove zstandard's PyPy backend and the debugging symbols, which saves 25 MB.
 rm -f "$packages"/zstandard/_cffi*.so
 strip --preserve-dates "$packages"/zstandard/*.so "$packages"/cryptography/hazmat/bindings/*.so
-# A part can't write bytecode here, and would start three times slower without. Of pygments it imports next to nothing.
+# Precompile bytecode: the container can't write it, and starts three times slower without it. pygments is barely used.
 python3 -m compileall -q -j 0 -x /pygments/lexers/ "$packages"
 
 mkdir -p /image
@@ -19,7 +19,7 @@ cp -au --parents /opt/tidegate /usr/bin/python3 "/usr/bin/$python" "/usr/lib/$py
 libraries=$(find /image/usr /image/opt -name '*.so' -exec ldd "/usr/bin/$python" {} + | grep -oE '\s/(usr/)?lib\S+' | sort -u)
 cp -Lu --parents $libraries /etc/os-release /image
 
-# Licences, and versions where scanners for vulnerabilities look in an image without a package manager.
+# Copy licences and package versions to where vulnerability scanners look in an image without a package manager.
 mkdir -p /image/var/lib/dpkg/status.d
 owners=$(for library in $libraries; do echo "*$library"; done | xargs dpkg-query --search | cut -d: -f1 | sort -u)
 for package in $owners "$python-minimal" "lib$python-stdlib" ca-certificates; do
@@ -35,7 +35,7 @@ echo 'tidegate:x:1883:1883::/var/lib/tidegate:/nonexistent' >etc/passwd
 echo 'tidegate:x:1883:' >etc/group
 echo 'hosts: files dns' >etc/nsswitch.conf
 
-# In files, since variables would win over a file that is mounted in their place.
+# The defaults go in files, because environment variables would override a settings file that the user mounts.
 cat >etc/tidegate/edge.toml <<END
 listen = "0.0.0.0:1883"
 data_dir = "/var/lib/tidegate/edge"

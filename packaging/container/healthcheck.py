@@ -1,7 +1,7 @@
-"""Exits with 0 if the part that writes the ready file in the first argument serves, and answers `/healthz`.
+"""Exits with 0 if the component is serving and answers `/healthz`. The first argument is its ready file.
 
-Not `/readyz`: an edge without its uplink does just what it is there for. It imports little, as it runs often and in
-the part's own allowance of memory.
+It does not check `/readyz`, because waiting for another service is no reason to restart. It imports little, because it
+runs often and counts towards the container's memory limit.
 """
 
 import json

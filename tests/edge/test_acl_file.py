@@ -121,8 +121,8 @@ def test_an_empty_file_allows_nothing() -> None:
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("topic", "nothing stands behind topic"),
-        ("user  ", "nothing stands behind user"),
+        ("topic", "topic needs a value after it"),
+        ("user  ", "user needs a value after it"),
         ("topic\tread t", "is not user, topic or pattern"),
         ("topic write/read t", "'write/read' is not read, write, readwrite or deny"),
         ("pattern read a/#/b", "is not a topic filter"),

@@ -4,7 +4,7 @@
                         tidegate.outcomes <-- bridge <--Poll-- edge     outcomes
                                               bridge --Reply-> edge     commands
 
-An edge polls only when it was notified (`RING`) or has outcomes, and repeats a poll until it has the reply. A command is
+An edge polls only after a `RING` or when it has outcomes, and repeats a poll until it has the reply. A command is
 known everywhere by its edge and its id, never by an offset: a core that was restored uses offsets again.
 """
 
