@@ -70,6 +70,14 @@ _REPEATS_PAUSE_S: Final = 1.0
 class ServerConnection:
     """The broker's end of one connection. Callers pass the time, in seconds of a monotonic clock."""
 
+    # Without slots, CPython reads attributes more slowly once an object has more than 30.
+    __slots__ = (
+        "_broker", "_buffered_bytes", "_buffers", "_certificate", "_clients", "_connect", "_context", "_deadline_s",
+        "_decoder", "_ingress", "_is_evicted", "_is_paused", "_journal", "_keep_alive_timeout_s", "_last_received_s",
+        "_limits", "_link", "_login_bytes", "_machine", "_publisher", "_refusal", "_session", "_socket_full_since_s",
+        "_stats", "_unsent_bytes", "_waits_for_intake", "_warnings", "client_id", "identity", "output", "peer", "rules",
+    )  # fmt: skip
+
     _connect: Connect
     """From AUTHENTICATING on."""
     _session: Session
@@ -137,8 +145,8 @@ class ServerConnection:
     def receive(self, data: bytes, now_s: float) -> None:
         """Handle bytes from the socket."""
         self._last_received_s = now_s
-        if self._machine.state is not _CONNECTED:
-            if self._machine.state is _CLOSED:
+        if self._machine.state is not _CONNECTED or self._is_evicted:
+            if self._machine.state is _CLOSED or self._is_evicted:
                 return
             self._login_bytes += len(data)
         self._stats.bytes_received += len(data)

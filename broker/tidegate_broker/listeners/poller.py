@@ -6,10 +6,12 @@ import asyncio
 import os
 import select
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from tidegate_broker.budget import READ_BYTES
 from tidegate_broker.connections.connection import ServerConnection
+
+_BATCH_BYTES: Final = 262_144
 
 
 class Polled(Protocol):
@@ -50,21 +52,37 @@ class Poller:
             self._epoll.close()
 
     def _read(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Read many sockets first, because a system call between two messages would evict the CPU's caches."""
         now_s, watched = loop.time(), self._watched
+        received: list[tuple[Polled, bytes]] = []
+        size_bytes = 0
         for descriptor, _ in self._epoll.poll(0, len(watched)):
             protocol = watched.get(descriptor)
-            if protocol is None:  # paused or closed by what another has sent
+            if protocol is None:  # it was paused or closed because of what another client sent
                 continue
             try:
-                if data := os.read(descriptor, READ_BYTES):
-                    protocol.connection.receive(data, now_s)
-                else:
-                    protocol.close()
+                data = os.read(descriptor, READ_BYTES)
             except BlockingIOError:
-                pass
+                continue
             except OSError:
                 protocol.abort()
-            except Exception as error:  # a fault of ours costs one connection, as in asyncio
-                loop.call_exception_handler({"message": "an MQTT connection failed", "exception": error})
-                protocol.abort()
+                continue
+            received.append((protocol, data))
+            size_bytes += len(data)
+            if size_bytes >= _BATCH_BYTES:
+                _handle(received, now_s, loop)
+                received, size_bytes = [], 0
+        _handle(received, now_s, loop)
         self._end_turn()
+
+
+def _handle(received: list[tuple[Polled, bytes]], now_s: float, loop: asyncio.AbstractEventLoop) -> None:
+    for protocol, data in received:
+        try:
+            if data:
+                protocol.connection.receive(data, now_s)
+            else:
+                protocol.close()
+        except Exception as error:  # a bug of ours costs one connection, as in asyncio
+            loop.call_exception_handler({"message": "an MQTT connection failed", "exception": error})
+            protocol.abort()

@@ -82,6 +82,14 @@ class Scan(NamedTuple):
 class Session:
     """The broker's state for one client id. `output` is None while the client is offline."""
 
+    # Without slots, CPython reads attributes more slowly once an object has more than 30.
+    __slots__ = (
+        "_aliases", "_assured_bytes", "_buffers", "_bytes", "_inflight", "_journal", "_limits", "_next_number",
+        "_qos0_queued", "_qos2", "_qos2_crcs", "_queue", "_receipts", "_retained_queued", "_stats", "_to_resend",
+        "_warnings", "access", "client", "client_id", "expiry_interval_s", "filter_bytes", "identity", "is_kept",
+        "may_hold_shared", "memory_bytes", "number", "output", "rules", "scans", "subscriptions", "will",
+    )  # fmt: skip
+
     def __init__(self, number: int, client: Client, rules: str, access: Access | None, context: Context) -> None:
         self.number = number
         """Its key on disk; a client's next session has another."""

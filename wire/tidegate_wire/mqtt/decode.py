@@ -221,7 +221,7 @@ class Decoder:
         self._offset = run.end()
         return struct.unpack(f">{len(run[0]) // 2}H", run[0])[1::2]
 
-    def next_message(self, client_id: str) -> ReceivedMessage | None:
+    def next_message(self, client_id: str) -> ReceivedMessage | None:  # noqa: C901, PLR0912 - runs for every message
         """Decode the next packet if it is a complete and valid PUBLISH within the limits, or else return None.
 
         The message's topic is empty if the client sent only a topic alias.
@@ -237,7 +237,10 @@ class Decoder:
         try:
             body, length = start + 2, buffer[start + 1]
             if length > 0x7F:
-                body, length = _remaining_length(buffer, start + 1) or (size, 1)
+                if 0 < buffer[body] < 0x80:
+                    body, length = body + 1, length + (buffer[body] - 1) * 0x80
+                else:
+                    body, length = _remaining_length(buffer, start + 1) or (size, 1)
             end = body + length
             if end > size or length > self._packet_bytes_max:
                 return None
