@@ -11,7 +11,7 @@ class Login(NamedTuple):
     """The credentials that a client presents when it connects."""
 
     certificate_name: str | None
-    """The common name in its certificate, empty where that has none; None: it came without TLS."""
+    """The common name in the client's certificate. It is empty if there is no name, and None without a certificate."""
     client_id: str
     username: str | None
     password: bytes | None
@@ -24,7 +24,7 @@ class Client(NamedTuple):
 
     client_id: str
     username: str | None
-    """None: nobody has looked who it is."""
+    """None if the client was not authenticated."""
 
 
 class Access(Protocol):
@@ -34,14 +34,14 @@ class Access(Protocol):
     """
 
     async def admit(self, login: Login) -> Client:
-        """Who it is that connects. It may take its time; the client waits for CONNACK.
+        """Authenticate a client. This may take a while, and the client waits for CONNACK.
 
         Raises:
-            ProtocolViolationError: it may not connect; the reason code is the answer.
+            ProtocolViolationError: the client may not connect. The reason code goes into CONNACK.
         """
 
     def may_publish(self, client: Client, topic: str) -> bool:
-        """Whether the client may publish there."""
+        """Whether the client may publish on the topic."""
 
     def may_hear(self, client: Client, topic: str) -> bool:
-        """Whether the client may be sent what is published there."""
+        """Whether the client may receive the messages of the topic."""

@@ -10,7 +10,7 @@ class EndpointLimits:
     """The limits of one broker. `budget` derives the capacities of its memory pools from them."""
 
     connections_max: int = 1_000
-    """Clients at once: the devices of a large site."""
+    """The clients that may be connected at once. The default suits a large site."""
     user_connections_max: int | None = None
     """Connections of one user name, which may have twice as many sessions. Devices often share an account."""
     user_share: float = 1.0
@@ -20,52 +20,55 @@ class EndpointLimits:
     tls_buffer_bytes: int = 65_536
     """The size of one TLS read or write. A connection keeps a buffer of this size for each direction."""
     spare_sockets_max: int = 128
-    """Sockets above that, for clients that are told that the server is busy, or take over their own connection."""
+    """Additional sockets, for clients that get "server busy" or that take over their own connection."""
     connect_timeout_ms: int = 10_000
-    """From accept to CONNECT; longer is a port scanner or a slow loris. A radio with a 2 s round trip fits well."""
+    """The time from accept to CONNECT. It is ample for a radio link with a round trip of 2 s."""
     packet_bytes_max: int = 1_048_576
-    """Remaining length of a packet; announced to MQTT 5 clients as Maximum Packet Size. Kafka takes records of about
-    1 MB by default, so that a larger event could not leave the edge."""
+    """The remaining length of a packet, announced to MQTT 5 clients as Maximum Packet Size. Kafka accepts records of
+    about 1 MB by default, so a larger event could not leave the edge.
+    """
     payload_bytes_max: int = 268_435_455
-    """Of a message; by default only its packet counts."""
+    """The payload of a message. By default only `packet_bytes_max` limits it."""
     client_id_bytes_max: int = 256
     """MQTT 3.1.1 asks servers for at least 23; device ids made of a UUID and a path fit into 256."""
     topic_bytes_max: int = 1_024
     """UTF-8 bytes of a topic name or filter. Real ones have less than 200; the specification allows 65,535."""
     allow_control_characters: bool = True
-    """In topics and all other strings. A receiver may refuse them, and so may a subscriber (MQTT 5, section 5.4.9)."""
+    """Whether topics and other strings may contain them. A subscriber may reject them (MQTT 5, section 5.4.9)."""
     reserved_topics: tuple[str, ...] = ()
-    """Beginnings of topics on which a client hears only what the host hands it (`MqttEndpoint.hand`)."""
+    """Topic prefixes on which a client receives only what the host sends it with `MqttEndpoint.hand`."""
     topic_levels_max: int = 32
-    """Levels of a topic name or filter: the trie that matches them is as deep as this."""
+    """The levels of a topic name or filter. This bounds the depth of the tree that matches them."""
     subscriptions_per_session_max: int = 20_000
-    """Filters of one session; Home Assistant names several topics for each entity of a site, one by one."""
+    """The filters of one session. Home Assistant subscribes to several topics for each entity of a site."""
     subscriptions_max: int = 50_000
     """Filters of all sessions together."""
     will_bytes_max: int = 16_384
-    """Topic, payload and properties of a will: it says in a few words that a device is gone."""
+    """The topic, payload and properties of a will. Real wills are a few words."""
     sessions_max: int = 4_000
-    """Sessions kept, connected or not. Beyond it the disconnected session that was left longest ago is dropped."""
+    """All sessions, connected or not. Beyond this limit, the session that has been offline longest is dropped."""
     session_expiry_max_s: int = 604_800
-    """A week. MQTT 3.1.1 sessions without Clean Session never expire by themselves; here they do after this."""
+    """A week. It also ends persistent MQTT 3.1.1 sessions, which have no expiry of their own."""
     keep_alive_max_s: int = 3_600
-    """MQTT 5 clients that ask for more, or for 0 (none), are told this as Server Keep Alive; so half-open connections
-    are noticed within 90 minutes. MQTT 3.1.1 has no way to say so: its clients get what they ask for."""
+    """MQTT 5 clients that ask for more, or for none, get this as Server Keep Alive. So a half-open connection is
+    noticed within 90 minutes. MQTT 3.1.1 has no such field, and its clients get what they ask for.
+    """
     receive_maximum: int = 1_024
     """QoS 1 and 2 PUBLISH packets that an MQTT 5 client may have unacknowledged; ten times what clients use."""
     qos2_total_max: int = 262_144
-    """QoS 2 messages between PUBLISH and PUBREL, of all sessions together: each is a packet id to be remembered. MQTT
-    3.1.1 has no Receive Maximum: a client may use all 65,535 packet ids at once, and paho-mqtt sends everything that it
-    has queued before it answers the first PUBREC. Beyond it, the client that sends one more is closed."""
+    """The QoS 2 messages of all sessions that are between PUBLISH and PUBREL. MQTT 3.1.1 has no Receive Maximum, and
+    paho-mqtt may use all 65,535 packet ids before it answers the first PUBREC. A client that exceeds it is closed.
+    """
     topic_alias_maximum: int = 64
     """Topic aliases on one connection, in each direction; a device has few topics."""
     group_messages_max: int = 5_000
-    """Messages of one call of `append`; more would not make a commit cheaper, only acknowledgements later."""
+    """The messages of one call of `append`. More would delay acknowledgements without making a commit cheaper."""
     group_bytes_max: int = 4_194_304
-    """Packet bytes of one call of `append`; a group may pass it by one packet."""
+    """The topic, payload and property bytes of one call of `append`. A group may exceed this by one message."""
     held_bytes_max: int = 33_554_432
-    """Bytes received and not yet appended; beyond it, publishing connections are not read. A second of a full
-    gigabit link would be 120 MB; a disk that stalls for longer is to be felt by the devices, not by our memory."""
+    """The memory of messages that wait for the disk. Beyond it, publishers are not read (backpressure). One identity
+    may use half of it. Identities that hold very little may use a reserve of the same size again.
+    """
     inflight_max: int = 100
     """QoS 1 and 2 messages sent to a subscriber and not yet acknowledged, unless its Receive Maximum is lower."""
     queued_messages_max: int = 1_000
@@ -73,7 +76,7 @@ class EndpointLimits:
     queued_bytes_max: int = 4_194_304
     """Topic and payload bytes that wait for one session."""
     queued_bytes_total_max: int = 67_108_864
-    """The same, of all sessions together."""
+    """The topic and payload bytes that wait for all sessions together."""
     queue_qos0_messages: bool = False
     """Whether QoS 0 messages are queued for a session whose client is offline. They count against the queue limits."""
     outbound_bytes_max: int = 1_048_576
@@ -82,15 +85,17 @@ class EndpointLimits:
     write_stall_timeout_ms: int = 30_000
     """A connection that stays above `outbound_bytes_max` for so long is closed: its client does not read."""
     refusal_pause_ms: int = 5_000
-    """How long an MQTT 3.1.1 client waits for its connection to be closed after it published what it may not: it has
-    not been told, and comes back with the same message. Used only where the host can't record the message as lost."""
+    """The delay before an MQTT 3.1.1 client is closed for publishing on a forbidden topic. It slows the client's
+    retries of that message. It applies only if the host can't record the message as lost.
+    """
     linger_timeout_ms: int = 1_000
-    """How long a connection that we close with a word is read on, so that the word is not lost to a reset: a client
-    that is still sending learns why. It counts from the last bytes that came, up to `linger_ms_max`."""
+    """How long the broker keeps reading after its last packet, so that a TCP reset does not destroy that packet. The
+    time counts from the last received bytes, up to `linger_ms_max`.
+    """
     linger_ms_max: int = 5_000
-    """Time for a slow client to answer all that stands before that word."""
+    """The longest time that a closed connection is still read."""
     retain_available: bool = True
-    """Without it MQTT 5 clients are told so; of others a retained message is taken as an ordinary one."""
+    """If False, CONNACK tells MQTT 5 clients so, and retained messages of other clients count as ordinary ones."""
     retained_messages_max: int = 10_000
     """Retained messages; a new topic beyond it is not retained, and is logged and counted."""
     retained_bytes_max: int = 16_777_216
@@ -98,7 +103,7 @@ class EndpointLimits:
 
     @classmethod
     def for_connections(cls, connections_max: int) -> EndpointLimits:
-        """The limits, with room for so many clients, who come and go, with some topic filters each."""
+        """Return limits with room for this many connections, for their offline sessions and for some filters each."""
         usual = cls()
         return cls(
             connections_max=connections_max,

@@ -1,6 +1,6 @@
-"""mosquitto's password file: one account a line, `user:$7$iterations$salt$hash` (man mosquitto_passwd).
+"""Reads and edits mosquitto's password file, which has one account a line: `user:$7$iterations$salt$hash`.
 
-`$7$` is PBKDF2 with HMAC-SHA-512, `$6$` the older SHA-512 of password and salt. Salt and hash are in base64.
+`$7$` is PBKDF2 with HMAC-SHA-512. `$6$` is the older SHA-512 of password and salt. Salt and hash are in base64.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from typing import Final, NamedTuple, Self
 from tidegate_wire.errors import ConfigError
 
 ITERATIONS: Final = 10_000
-"""Of a new hash. mosquitto's own have 101 or 1,000; with these a login takes a Raspberry Pi some 50 ms, and its
-thousand devices are back within a minute."""
+"""The PBKDF2 iterations of a new hash. mosquitto uses 101 or 1,000. With this number a login takes about 50 ms on a
+Raspberry Pi, so a thousand devices can reconnect within a minute.
+"""
 ITERATIONS_MAX: Final = 250_000
-"""More than the 210,000 that OWASP asks for people's passwords; a Raspberry Pi works a second on them."""
+"""This is above the 210,000 that OWASP recommends for people's passwords. A Raspberry Pi needs about a second."""
 SALT_BYTES: Final = 12
-"""What mosquitto 2.0 takes; 2.1 writes 64 bytes."""
+"""The size that mosquitto 2.0 accepts. Version 2.1 writes 64 bytes."""
 USERNAME_BYTES_MAX: Final = 256
-"""As many as a client id may have, since one may become the other."""
+"""The same as for a client id, because a user name may become the client id."""
 MISTAKES_MAX: Final = 100
-"""Wrong lines that are reported; a file with more is the wrong file."""
+"""The most invalid lines that are reported. A file with more is probably not a password file."""
 
 _HASH_BYTES: Final = 64
 _SHA512: Final = "6"
@@ -38,21 +39,21 @@ class UnsupportedAccountError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class PasswordHash:
-    """What is kept of a password."""
+    """The salted hash of a password."""
 
     salt: bytes
     digest: bytes
     iterations: int | None
-    """Of PBKDF2; None: a single SHA-512, as mosquitto wrote it before 2.0."""
+    """The PBKDF2 iterations. None means a single SHA-512, as mosquitto wrote before 2.0."""
 
     @classmethod
     def of(cls, password: bytes, salt: bytes, iterations: int | None = ITERATIONS) -> Self:
-        """The hash of a new password; the salt is random, and of `SALT_BYTES`."""
+        """Hash a new password. The caller supplies a random salt of `SALT_BYTES`."""
         return cls(salt, _digest(password, salt, iterations), iterations)
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read what stands behind the user's name.
+        """Parse the part of a line that follows the user name.
 
         Raises:
             ConfigError: it is no hash that can be checked here; the message says why, of "it".
@@ -80,9 +81,7 @@ class PasswordHash:
         return cls(salt, digest, iterations)
 
     def matches(self, password: bytes) -> bool:
-        """Whether it is the hash of `password`. Takes as long as the iterations say; the interpreter lock is free
-        meanwhile.
-        """
+        """Whether this is the hash of `password`. The interpreter lock is released during the computation."""
         return hmac.compare_digest(_digest(password, self.salt, self.iterations), self.digest)
 
     def __str__(self) -> str:
@@ -161,7 +160,7 @@ def with_password(text: str, username: str, password_hash: PasswordHash) -> str:
 
 
 def check_username(name: str, where: str) -> None:
-    """Refuse what can't be a user name in the file.
+    """Check that a name can be a user name in the file.
 
     Raises:
         ConfigError: it is empty, too long, or has a character that the file or its reader can't keep.

@@ -9,7 +9,7 @@ import structlog
 
 PERIOD_S: Final = 60.0
 LINES_MAX: Final = 20
-"""Of one kind of warning in a period; a client has one."""
+"""The most warnings of one kind in a period. Each client gets at most one of them."""
 
 log = structlog.get_logger()
 
@@ -22,22 +22,22 @@ class EndpointStats:
     connections_accepted: int = 0
     clients_admitted: int = 0
     connections_refused: int = 0
-    """Over `connections_max`, without a certificate that is believed, or answered with a CONNACK that refuses."""
+    """Connections over `connections_max`, without a trusted certificate, or refused in CONNACK."""
     logins_refused: int = 0
-    """Of those connections: `access` did not let their client in."""
+    """The refused connections whose login `access` rejected."""
     publishes_refused: int = 0
-    """Messages, wills too, that `access` did not let their client publish."""
+    """Messages and wills on a topic that their client may not publish on."""
     protocol_errors: int = 0
     """Connections closed because of what their client sent."""
     keep_alive_timeouts: int = 0
     connect_timeouts: int = 0
     takeovers: int = 0
     client_id_conflicts: int = 0
-    """Takeovers that followed others of the same client id so soon that two clients seem to have it."""
+    """Takeovers that followed each other so quickly that two clients probably share the client id."""
     oversized: int = 0
-    """Messages above a limit of size: refused, or written down as lost."""
+    """Messages above a size limit. They were refused, or recorded as lost."""
     messages_shed: int = 0
-    """QoS 0 messages and wills that were delivered, and written down as lost: neither host nor intake had room."""
+    """QoS 0 messages and wills that were delivered locally but recorded as lost, because there was no room for them."""
     write_stalls: int = 0
     """Connections closed because their client did not read."""
     sessions_now: int = 0
@@ -56,15 +56,15 @@ class EndpointStats:
     append_failures: int = 0
     """Groups for which `append` raised."""
     messages_unappended: int = 0
-    """Messages of those groups, and of their connections behind them; none was acknowledged."""
+    """The messages of those groups, and later ones of the same clients. None of them was acknowledged."""
     acks_sent: int = 0
     """PUBACK and PUBREC."""
     duplicates_answered: int = 0
-    """PUBLISH packets sent again, answered and not appended again."""
+    """Retransmitted PUBLISH packets that were acknowledged without being stored again."""
     qos2_now: int = 0
     """QoS 2 messages between PUBLISH and PUBREL."""
     held_bytes: int = 0
-    """Received and not yet appended."""
+    """The memory of messages that were received and are not stored yet."""
     read_pauses: int = 0
     """Times a connection was not read because `held_bytes_max` was reached."""
     messages_delivered: int = 0
@@ -72,7 +72,7 @@ class EndpointStats:
     payload_bytes_received: int = 0
     payload_bytes_delivered: int = 0
     shared_subscriptions_now: int = 0
-    """Those among `subscriptions_now`."""
+    """The shared subscriptions among `subscriptions_now`."""
     qos0_dropped: int = 0
     """QoS 0 messages not sent to a subscriber that does not read."""
     queue_dropped: int = 0
@@ -86,7 +86,7 @@ class EndpointStats:
     retained_now: int = 0
     retained_bytes: int = 0
     retained_dropped: int = 0
-    """Messages not retained because the store is full; they were delivered all the same."""
+    """Messages that were delivered but not retained, because a limit was reached."""
 
 
 @dataclass(slots=True)
@@ -103,7 +103,7 @@ class Warnings:
         self._periods: dict[str, _Period] = {}
 
     def add(self, event: str, client_id: str, now_s: float, **fields: object) -> None:
-        """Log a warning, with the number of those of its kind that were left out before it; or leave it out."""
+        """Log a warning unless the rate limit suppresses it. The line says how many were suppressed before it."""
         period = self._periods.get(event) or self._periods.setdefault(event, _Period())
         if now_s >= period.ends_s:
             period.ends_s = now_s + PERIOD_S

@@ -53,10 +53,10 @@ class Clients(Generic[C]):
     _taken_over_at_s: dict[str, float] = field(default_factory=dict)
 
     def make_room(self, connection: C, now_s: float) -> None:
-        """Close the connection that has the client id of one that is let in.
+        """Close the existing connection that has this connection's client id (session takeover).
 
         Raises:
-            ProtocolViolationError: there is none, and as many are connected as may be.
+            ProtocolViolationError: there is no such connection, and `connections_max` is reached.
         """
         client_id = connection.client_id
         predecessor = self.connections.get(client_id)
@@ -76,7 +76,7 @@ class Clients(Generic[C]):
                 now_s,
                 peer=connection.peer,
                 other_peer=predecessor.peer,
-                hint="two clients with one client id throw each other out: give each an id of its own",
+                hint="two clients with the same client id keep disconnecting each other: give each an id of its own",
             )
         else:
             log.info("mqtt_session_taken_over", client_id=client_id, peer=connection.peer, other_peer=predecessor.peer)

@@ -62,9 +62,9 @@ _CONNECTED: Final = State.CONNECTED
 _CLOSED: Final = State.CLOSED
 _ACCESS_REFUSED: Final = (ReasonCode.BAD_USER_NAME_OR_PASSWORD, ReasonCode.NOT_AUTHORIZED)
 _OF_SERVERS: Final = frozenset((0x20, 0x90, 0xB0, 0xD0))
-"""First bytes of CONNACK, SUBACK, UNSUBACK and PINGRESP: whatever follows is not worth waiting for."""
+"""The first bytes of CONNACK, SUBACK, UNSUBACK and PINGRESP. They are rejected without waiting for the rest."""
 _REPEATS_PAUSE_S: Final = 1.0
-"""A client that is silent for so long has sent again all that it had in flight."""
+"""A client that has been silent for this long has finished its retransmissions."""
 
 
 class ServerConnection:
@@ -79,10 +79,10 @@ class ServerConnection:
     )  # fmt: skip
 
     _connect: Connect
-    """From AUTHENTICATING on."""
+    """Set from AUTHENTICATING on."""
     _session: Session
     _publisher: Publisher
-    """Both from CONNECTED on."""
+    """The session and the publisher are set from CONNECTED on."""
 
     def __init__(
         self,
@@ -105,11 +105,11 @@ class ServerConnection:
         self.identity = NOT_LOGGED_IN
         self.peer = peer
         self.rules = rules
-        """Which of the server's `rules` hold at its listener."""
+        """The name of the access rules of the connection's listener."""
         self.output = Output(context, outputs, link, self._on_release)
         self._machine = StateMachine(SERVER)
         self._deadline_s = now_s + self._limits.connect_timeout_ms / 1000
-        """When its state ends; CONNECTED ends by the keep-alive instead."""
+        """When the current state times out. CONNECTED times out by the keep-alive instead."""
         self._link = link
         self._certificate = certificate
         self._decoder = Decoder(
@@ -132,15 +132,15 @@ class ServerConnection:
 
     @property
     def state(self) -> State:
-        """Where it stands."""
+        """The protocol state of the connection."""
         return self._machine.state
 
     @property
     def version(self) -> ProtocolVersion:
-        """What the client speaks."""
+        """The client's MQTT version."""
         return self.output.version
 
-    # What the socket tells
+    # Calls from the listener
 
     def receive(self, data: bytes, now_s: float) -> None:
         """Handle bytes from the socket."""
@@ -154,7 +154,7 @@ class ServerConnection:
         self._advance(now_s)
 
     def connection_lost(self, now_s: float) -> None:
-        """The socket is gone."""
+        """Clean up after the socket has closed."""
         self.output.discard()
         self._finish("connection lost", now_s)
         self.report_unsent(0, now_s)
@@ -167,14 +167,14 @@ class ServerConnection:
         return is_scarce or size_bytes > self._limits.outbound_bytes_max
 
     def pause_writing(self, now_s: float) -> None:
-        """The socket holds more than it should: read nothing more from this client, and send no more than we must."""
+        """Stop reading from this client and send it as little as possible, because its socket is full."""
         self.output.set_socket_full(is_full=True)
         self._socket_full_since_s = now_s
         if self.state is not State.CLOSED:
             self._pause()
 
     def resume_writing(self, now_s: float) -> None:
-        """The socket took what it held."""
+        """Continue, because the socket has room again."""
         self.output.set_socket_full(is_full=False)
         self._socket_full_since_s = None
         if self.state is State.CONNECTED:
@@ -182,7 +182,7 @@ class ServerConnection:
             self._read_on(now_s)
 
     def tick(self, now_s: float) -> None:
-        """End what took too long."""
+        """Check the connection's timeouts."""
         state = self.state
         if state is State.CONNECTED:
             if self._session.scans and not self._is_paused:  # the queues may have room again
@@ -198,7 +198,7 @@ class ServerConnection:
         elif state is not State.REFUSING:
             self._stats.connect_timeouts += 1
             self._finish("no CONNECT", now_s)
-        elif not self._publisher.groups:  # what came before is acknowledged
+        elif not self._publisher.groups:  # the earlier messages are acknowledged
             self._finish(self._refusal, now_s, linger=True)
 
     def _watch(self, now_s: float) -> None:
@@ -223,10 +223,10 @@ class ServerConnection:
             elif silent_s > _REPEATS_PAUSE_S and not self._decoder.buffered_bytes:
                 self._publisher.stop_waiting(now_s)
 
-    # What the server tells
+    # Calls from the server and the publisher
 
     def admit(self, client: Client, now_s: float) -> None:
-        """The client is let in: answer its CONNECT, and go on with what it sent behind it."""
+        """Accept the login: send CONNACK, and handle the packets that followed CONNECT."""
         if self.state is State.AUTHENTICATING:
             try:
                 self._begin(client, now_s)
@@ -236,25 +236,25 @@ class ServerConnection:
                 self._read_on(now_s)
 
     def turn_away(self, error: MqttError, now_s: float) -> None:
-        """The client is not let in."""
+        """Reject the login."""
         if self.state is State.AUTHENTICATING:
             self._stats.logins_refused += 1
             self._fail(error, now_s)
 
     def judge_again(self, revoked: Set[str], now_s: float) -> None:
-        """Its rules have changed; users in `revoked` would not be let in any more."""
+        """Apply changed access rules. The connection is closed if its user is in `revoked`."""
         self._publisher.judge_again()
         if self._session.client.username in revoked:
             self.disconnect(ReasonCode.NOT_AUTHORIZED, "its account is gone or has changed", now_s)
 
     def refuse(self, text: str, *, until_s: float) -> None:
-        """Take nothing more, and close once what came before is acknowledged, not before `until_s`."""
+        """Stop reading. Close once the earlier messages are acknowledged, but not before `until_s`."""
         self._machine.enter(State.REFUSING)
         self._refusal, self._deadline_s = text, until_s
         self._pause()
 
     def disconnect(self, reason: ReasonCode, text: str, now_s: float, *, explanation: str | None = None) -> None:
-        """Close from our side; an MQTT 5 client is told why."""
+        """Close the connection from the broker's side. An MQTT 5 client gets the reason."""
         is_told = self.version is _V5 and self.state is State.CONNECTED
         if is_told:
             packet = encode(Disconnect(reason_code=reason, properties=Properties(reason_string=explanation)), _V5)
@@ -264,7 +264,7 @@ class ServerConnection:
         self._finish(text, now_s, linger=is_told)
 
     def shut_down(self, now_s: float) -> None:
-        """Close because the server ends. It is not the client that fails: its will stays on disk for the next start."""
+        """Close because the broker shuts down. The will is not published, and stays on disk for the next start."""
         if self._has_session:
             self._session.will = None
         self.disconnect(ReasonCode.SERVER_SHUTTING_DOWN, "server shutting down", now_s)
@@ -274,7 +274,7 @@ class ServerConnection:
         self._waits_for_intake = True
 
     def resume(self, now_s: float) -> None:
-        """There may be room in the intake again."""
+        """Read from the client again, because the intake may have room."""
         self._waits_for_intake = False
         self._read_on(now_s)
 
@@ -289,14 +289,14 @@ class ServerConnection:
         elif self.state is State.CLOSED:
             self._close_link(now_s, linger=True)
 
-    # What comes in
+    # Incoming packets
 
     @property
     def _has_session(self) -> bool:
         return self.state in (State.CONNECTED, State.REFUSING)
 
     def _read_on(self, now_s: float) -> None:
-        """Go on where reading paused, and pause again if it must."""
+        """Continue with the buffered packets, and resume reading unless the client must wait again."""
         if not self._is_paused:
             return
         self._last_received_s = now_s
@@ -439,7 +439,7 @@ class ServerConnection:
             )
 
     def _begin(self, client: Client, now_s: float) -> None:
-        """Answer CONNECT: the client has its session, and publishes and subscribes."""
+        """Open the client's session and send CONNACK."""
         packet, output = self._connect, self.output
         self.client_id = client_id = client.client_id
         check_will(packet, client_id, self._limits, self._ingress.topics)
@@ -474,7 +474,7 @@ class ServerConnection:
 
     def _on_subscribe(self, packet: Subscribe, now_s: float) -> None:
         broker = self._broker
-        if self._connect.is_bridge:  # what it brought must not go back to it, round and round
+        if self._connect.is_bridge:  # its own messages must not loop back to it
             wanted = (replace(one, no_local=True, retain_as_published=True) for one in packet.subscriptions)
             packet = replace(packet, subscriptions=tuple(wanted))
         answers = broker.subscribe(self._session, packet, now_s)
@@ -496,7 +496,7 @@ class ServerConnection:
         self._say(answer, self.version)
 
     def _say(self, packet: Packet, version: ProtocolVersion) -> None:
-        """Unless it is more than the client takes (MQTT 5, section 3.1.2.11.4)."""
+        """Send a packet, unless it is above the client's Maximum Packet Size (MQTT 5, section 3.1.2.11.4)."""
         if len(data := encode(packet, version)) <= self.output.packet_bytes_max:
             self.output.send(data)
 
@@ -510,10 +510,10 @@ class ServerConnection:
         publish_will = packet.reason_code is not ReasonCode.SUCCESS
         self._finish("disconnect", now_s, publish_will=publish_will)
 
-    # The end
+    # Closing
 
     def _fail(self, error: MqttError, now_s: float) -> None:
-        """The client broke the protocol, or is not let in."""
+        """Close the connection after a protocol error or a rejected login."""
         stats = self._stats
         if error.reason_code in _ACCESS_REFUSED:
             self._warnings.add(
@@ -554,7 +554,7 @@ class ServerConnection:
         self._finish("refused", now_s, linger=version is not None)
 
     def _finish(self, text: str, now_s: float, *, publish_will: bool = True, linger: bool = False) -> None:
-        """Close, once, and leave the session."""
+        """Close the connection and leave the session. Further calls do nothing."""
         if self.state is State.CLOSED:
             return
         had_session = self._has_session
@@ -573,8 +573,10 @@ class ServerConnection:
             self._clients.on_disconnect(self.client_id, text)
 
     def _close_link(self, now_s: float, *, linger: bool) -> None:
-        """Once nothing waits for the journal. `linger` reads on, and drops what comes, until the client closes too: a
-        socket closed with unread bytes is reset, and the client would lose our last packet.
+        """Close the socket once no packet waits for the journal.
+
+        With `linger`, incoming bytes are read and dropped until the client closes too. Closing a socket with unread
+        bytes resets it, and the client would lose the broker's last packet.
         """
         self._last_received_s, self._deadline_s = now_s, now_s + self._limits.linger_ms_max / 1000
         self.output.flush()

@@ -56,13 +56,13 @@ class Ingress:
             self.write_down_shed()
 
     def shed_waiting(self, now_s: float) -> None:
-        """The server ends before there was room: nobody will send wills and messages of QoS 0 again."""
+        """Record the waiting wills and QoS 0 messages as lost at shutdown, because nobody will resend them."""
         for message in self.intake.messages:
             if not message.packet_id:
                 self.shed(message, now_s)
 
     def write_down_shed(self) -> None:
-        """Put into the journal what was shed since the last time."""
+        """Write the loss records of the messages that were shed since the last call."""
         for loss in self._shed.take():
             self._journal.lose(loss)
 
@@ -72,7 +72,7 @@ class Ingress:
         self.small_bytes = min(self._limits.payload_bytes_max, event_bytes)
 
     def excess(self, message: ReceivedMessage) -> str | None:
-        """Why a message is too large; None if it is not."""
+        """Return the reason why a message is too large, or None if it is not."""
         host = self.host
         if len(message.payload) > self._limits.payload_bytes_max:
             return "larger than message_bytes_max"
@@ -89,7 +89,7 @@ class Ingress:
         return dup or is_known
 
     def shed(self, message: ReceivedMessage, now_s: float) -> None:
-        """Count as lost a message that subscribers have had."""
+        """Count an event as lost. Local subscribers have received it."""
         self._stats.messages_shed += 1
         self._warnings.add("mqtt_message_not_stored", message.client_id, now_s, topic=message.topic, reason=NO_ROOM)
         self._shed.add(Loss(message.client_id, message.topic, NO_ROOM, 1, len(message.payload)))

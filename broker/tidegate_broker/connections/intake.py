@@ -102,7 +102,7 @@ class Intake:
         self._full: deque[Group] = deque()
         self._filling = Group()
         self._appending: list[Group] = []
-        """Taken, and neither appended nor failed yet."""
+        """The groups that the host is storing."""
         self._paused: dict[Sender, None] = {}
         self._refused: dict[Sender, str] = {}
         """Publishers that wait until the host has room for a topic."""
@@ -119,17 +119,17 @@ class Intake:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing waits for `append`."""
+        """Whether no group waits for `append`."""
         return not self._filling and not self._full
 
     @property
     def has_full_group(self) -> bool:
-        """Whether a group waits that will not grow any more."""
+        """Whether a group waits that can't grow any more."""
         return bool(self._full) or self.is_full
 
     @property
     def messages(self) -> list[ReceivedMessage]:
-        """All that are not appended yet."""
+        """All messages that are not stored yet."""
         return [message for group in (*self._appending, *self._full, self._filling) for message in group.messages]
 
     def share_of(self, identity: str) -> Share:
@@ -193,7 +193,7 @@ class Intake:
                 publisher.resume(now_s)
 
     def forget(self, publisher: Sender) -> None:
-        """`publisher` is gone; what it sent before stays."""
+        """Forget a publisher whose connection has closed. Its messages stay."""
         self._paused.pop(publisher, None)
         self._refused.pop(publisher, None)
 

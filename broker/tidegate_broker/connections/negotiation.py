@@ -20,14 +20,14 @@ class Negotiation(NamedTuple):
     connack: Connack
     keep_alive_s: int
     send_window: int
-    """QoS 1 and 2 messages that we may send before the first is acknowledged."""
+    """The QoS 1 and 2 messages that the broker may have in flight to the client."""
 
 
 def choose_client_id(packet: Connect, limits: EndpointLimits, make_client_id: Callable[[], str]) -> str:
-    """The client's id, or one that is made for it.
+    """Return the client's id, or generate one if it sent none.
 
     Raises:
-        ProtocolViolationError: it is too long, or the client needs one of its own.
+        ProtocolViolationError: the id is too long, or it is empty although the client needs one.
     """
     client_id = packet.client_id
     if not client_id:
@@ -42,10 +42,10 @@ def choose_client_id(packet: Connect, limits: EndpointLimits, make_client_id: Ca
 
 
 def check_will(packet: Connect, client_id: str, limits: EndpointLimits, topics: TopicNames) -> None:
-    """Refuse a will that could not be published, or that is too large to be kept.
+    """Check that a will can be published and is small enough to be stored.
 
     Raises:
-        MqttError: it is such a one.
+        MqttError: the will is not acceptable.
     """
     will = packet.will
     if will is None:
@@ -61,7 +61,7 @@ def check_will(packet: Connect, client_id: str, limits: EndpointLimits, topics: 
 
 
 def session_expiry_s(packet: Connect, limits: EndpointLimits) -> int:
-    """How long the session may outlive the connection; 3.1.1 knows only not at all and for ever."""
+    """Return how long the session may outlive the connection. MQTT 3.1.1 offers only zero and unlimited."""
     longest = limits.session_expiry_max_s
     if packet.version is ProtocolVersion.V5:
         return min(packet.properties.session_expiry_interval_s or 0, longest)
@@ -69,10 +69,10 @@ def session_expiry_s(packet: Connect, limits: EndpointLimits) -> int:
 
 
 def agree(packet: Connect, client_id: str, expiry_s: int, limits: EndpointLimits) -> Negotiation:
-    """The answer to a client that is taken, but for whether its session is present.
+    """Build the CONNACK for an accepted client, without its Session Present flag.
 
     Raises:
-        ProtocolViolationError: the client does not take a packet as large as that answer.
+        ProtocolViolationError: the CONNACK is above the client's Maximum Packet Size.
     """
     keep_alive_s = packet.keep_alive_s
     if packet.version is ProtocolVersion.V311:

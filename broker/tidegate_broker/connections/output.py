@@ -19,19 +19,19 @@ class Link(Protocol):
     """The socket of a connection. No method raises: the listener reports a broken socket with `connection_lost`."""
 
     def write(self, data: bytes) -> None:
-        """Send, as soon as the socket takes it."""
+        """Send the bytes as soon as the socket takes them."""
 
     def close(self) -> None:
         """Close, once everything is sent."""
 
     def close_for_writing(self) -> None:
-        """Say that nothing more comes, once everything is sent, and read on."""
+        """Close the sending direction once everything is sent, and keep reading."""
 
     def abort(self) -> None:
         """Close now."""
 
     def pause_reading(self) -> None:
-        """Leave what comes in the kernel's buffer."""
+        """Leave incoming bytes in the kernel's buffer."""
 
     def resume_reading(self) -> None:
         """Read again."""
@@ -50,7 +50,7 @@ class Output:
         self.packet_bytes_max = PACKET_BYTES_MAX
         """The client's Maximum Packet Size."""
         self.writable = True
-        """Whether more may be sent: the socket takes it, and not too much waits for the journal."""
+        """Whether more may be sent. It is False if the socket is full or too much waits for the journal."""
         self.gathered_bytes = 0
         self._limits, self._stats, self._journal = context.limits, context.stats, context.journal
         self._outputs = outputs
@@ -59,7 +59,7 @@ class Output:
         self._is_socket_full = False
         self._gathered: list[bytes] = []
         self._held: deque[tuple[int, list[bytes]]] = deque()
-        """Behind the number of the journal's page that they wait for."""
+        """The packets that wait for the journal, with the number of the page that they wait for."""
         self._held_bytes = 0
 
     @property
@@ -69,11 +69,11 @@ class Output:
 
     @property
     def waiting_bytes(self) -> int:
-        """What was sent and is not written yet."""
+        """The bytes that were passed to `send` and are not written to the socket yet."""
         return self.gathered_bytes + self._held_bytes
 
     def send(self, data: bytes) -> None:
-        """Write when the turn ends, with all else of this turn."""
+        """Buffer packets until the end of the turn."""
         if self._held:
             self._held[-1][1].append(data)
             self._held_bytes += len(data)
@@ -85,7 +85,7 @@ class Output:
         self.gathered_bytes += len(data)
 
     def wait_for_journal(self, page: int | None = None) -> None:
-        """What is sent from now on waits until a page is on disk; without one named, all that was written so far."""
+        """Hold back further packets until a page is on disk. The default is the page with the latest change."""
         journal = self._journal
         page = journal.last_written if page is None else page
         if page > (self._held[-1][0] if self._held else journal.kept) and self._outputs.host.can_keep:
@@ -94,7 +94,7 @@ class Output:
             self._outputs.waiting.add(self)
 
     def release(self, page: int, now_s: float) -> None:
-        """Let go what waited for this page or an earlier one."""
+        """Send the packets that waited for this page or an earlier one."""
         held, self._held = self._held, deque()
         while held and held[0][0] <= page:
             data = b"".join(held.popleft()[1])
@@ -107,17 +107,17 @@ class Output:
         self._on_release(now_s)
 
     def discard(self) -> None:
-        """The socket is gone, and what waits goes nowhere."""
+        """Drop the waiting packets, because the socket has closed."""
         self._held.clear()
         self._outputs.waiting.discard(self)
 
     def set_socket_full(self, *, is_full: bool) -> None:
-        """The socket holds more than it should, or has taken it."""
+        """Record whether the socket has too many unsent bytes."""
         self._is_socket_full = is_full
         self._update()
 
     def flush(self) -> None:
-        """Write what was gathered."""
+        """Write the buffered packets to the socket."""
         if self._gathered:
             data = b"".join(self._gathered)
             self._gathered.clear()

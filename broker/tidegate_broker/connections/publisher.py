@@ -36,7 +36,7 @@ from tidegate_wire.mqtt.topics import is_the_brokers
 _ACK_HEADERS: Final = (0, 0x4002_0000, 0x5002_0000)
 """By QoS, the four bytes of PUBACK or PUBREC with a packet id of zero."""
 _TOPIC_SHOWN_MAX: Final = 200
-"""Characters of a topic in the log and in a loss record."""
+"""How many characters of a topic appear in the log and in a loss record."""
 _FEW_QOS2: Final = 32
 """A client with fewer unfinished QoS 2 exchanges may use the reserve above `qos2_total_max`."""
 _STALLED_MESSAGES_MAX: Final = 100
@@ -153,7 +153,7 @@ class Publisher:
         self._end_run(now_s)
 
     def on_pubrel(self, packet_id: int) -> None:
-        """The packet id is free once PUBCOMP is out, so the disk must not know it as taken by then."""
+        """Release a QoS 2 message. PUBCOMP frees the packet id, so it waits until the disk has the id as free."""
         session, output = self._session, self._connection.output
         state = session.qos2_state(packet_id)
         if state not in (None, Qos2.STORED):
@@ -167,12 +167,12 @@ class Publisher:
         output.send(encode(Pubcomp(packet_id=packet_id), self._connection.output.version))
 
     def on_pingreq(self) -> None:
-        """The client is at ease: it has had its acknowledgements."""
+        """Note a PINGREQ, which shows that the client has received its acknowledgements."""
         if self._window is not None:
             self._window.pinged()
 
     def on_disconnect(self, now_s: float) -> None:
-        """The client says goodbye: from now on all is new, but for what its session still has in flight."""
+        """Note a DISCONNECT. The client will not retransmit anything, except what a persistent session has in flight."""
         self.stop_waiting(now_s)
         if self._window is not None and self._window.entries:
             has_in_flight = self.groups and self._session.is_kept
@@ -186,11 +186,13 @@ class Publisher:
             self._end_run(now_s)
 
     def judge_again(self) -> None:
-        """The rules of its `Access` have changed."""
+        """Forget the permitted topics, because the access rules have changed."""
         self._topics.known.clear()
 
     def close(self, now_s: float) -> None:
-        """The connection is gone; what it sent stays, but for what was held back and will be sent again."""
+        """End with the connection. Possible duplicates that were held back are dropped, because the client resends
+        them.
+        """
         for message in self._unjudged:
             if not message.qos:
                 self._take(message, message.content_bytes, self._host.is_event(message.topic), False, now_s)
@@ -225,7 +227,7 @@ class Publisher:
             self._stats.acks_sent += acks.pubacks + len(acks.pubrecs)
 
     def abandon(self, acks: Acks, now_s: float) -> None:
-        """Nothing in `acks` is safe: the client is to send it again, on a new connection."""
+        """Close the connection because its messages were not stored. The client resends them when it reconnects."""
         for packet_id in acks.pubrecs:
             if self._session.qos2_state(packet_id) is Qos2.APPENDING:
                 self._session.set_qos2(packet_id, Qos2.DELIVERED)
@@ -234,7 +236,7 @@ class Publisher:
         self._connection.disconnect(ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, "append failed", now_s)
 
     def resume(self, now_s: float) -> None:
-        """There may be room in the intake again."""
+        """Read from the client again, because the intake may have room."""
         self._connection.resume(now_s)
 
     # Backpressure

@@ -31,15 +31,16 @@ from tidegate_broker.storage.journal import Journal, Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
 
 ENTRIES_PER_DEVICE_MAX: Final = 60_000
-"""MQTT 3.1.1 has no Receive Maximum, and paho-mqtt sends all that it has queued when it comes back. Fewer than there
-are packet ids, so that a device that has gone round them does not meet its own past."""
+"""MQTT 3.1.1 has no Receive Maximum, and paho-mqtt sends its whole queue when it reconnects. The limit is below the
+number of packet ids, so a device whose ids wrap around does not match its own old entries.
+"""
 HEARD_AFTER_S: Final = 60.0
-"""TCP does not carry on for so long in one direction only."""
+"""A TCP connection does not work in only one direction for this long."""
 WITNESSES: Final = 16
-"""So many entries, sent again in their order, are repeats whatever follows."""
+"""This many entries that are retransmitted in their order are duplicates, whatever follows."""
 
 FIRST_ID_MAX: Final = 8
-"""An id so low may be the first of a wake even if it follows the last one: SUBSCRIBE and QoS 0 use up ids too."""
+"""An id this low may be the first after a wake even if it follows the last one. SUBSCRIBE and QoS 0 use up ids too."""
 
 _ENTRY_BYTES: Final = 8
 _ID_OFFSET: Final = 4 if sys.byteorder == "little" else 0
@@ -49,7 +50,7 @@ _PACKET_IDS: Final = 1 << 16
 _TRIM_EVERY: Final = 16
 
 Verdict = tuple[ReceivedMessage, bool]
-"""A message, and whether it is a repeat."""
+"""A message, and whether it is a duplicate."""
 
 
 def _entry(message: ReceivedMessage) -> int:
@@ -67,14 +68,14 @@ class Window:
         self.stored = self.end
         """Entries before this position are on disk."""
         self.held: list[ReceivedMessage] = []
-        """Repeats if the right ones follow."""
+        """Messages that are duplicates if the expected ones follow them."""
         self.is_written = False
-        """Whether the disk may have a row of it."""
+        """Whether the disk may have a row for this window."""
         self._journal = journal
         self._went_on: int = went_on
         """The device sent a new message after the acknowledgements of the entries before this position."""
         self._began: int = began
-        """The position at which its packet ids may last have begun anew."""
+        """The last position at which the device may have restarted its packet ids."""
         self._held_from = 0
         self._receipted = self.end
         """Entries before this position have been passed on to be stored."""
@@ -83,13 +84,13 @@ class Window:
 
     def _begin(self) -> None:
         self.reached = 0
-        """Behind the last entry that came on this connection; 0 while none did."""
+        """The position after the last entry that arrived on this connection, or 0 if none did."""
         self.acknowledged = 0
-        """Behind the last entry that was acknowledged on this connection."""
+        """The position after the last entry that was acknowledged on this connection."""
         self._own = self.end
         """Entries from here on were first sent on this connection."""
         self._expected: int | None = None
-        """Behind the last repeat."""
+        """The position after the last duplicate."""
         self._heard_at_s, self._heard = 0.0, 0
         """If the device still publishes at this time, it has received the acknowledgements before this position."""
         self._index: array[int] | None = None
@@ -102,12 +103,12 @@ class Window:
         return self.end - len(self.entries)
 
     def connected(self) -> None:
-        """A connection begins. Should the server end before a PUBLISH comes, it has passed without one."""
+        """Note a new connection. If the broker stops before a PUBLISH, it counts as a connection without one."""
         if self.start <= self._began < self.end:
             self._write(is_doubted=True)
 
     def disconnected(self) -> None:
-        """The connection is gone. What is held was not acknowledged, and comes again."""
+        """Note the end of the connection. The held messages were not acknowledged, so the device will resend them."""
         if not self.reached and not self.held and self._began < self.stored:
             self.forget(self._began + 1)
         self.held = []
@@ -144,7 +145,7 @@ class Window:
             self._trim(self.end - length_max)
 
     def sift(self, message: ReceivedMessage) -> list[Verdict]:
-        """Judge a message of QoS 1 or 2; returns those that are judged by now, in their order."""
+        """Check a message of QoS 1 or 2. Returns the verdicts that are now certain, in the order of their messages."""
         position = self._find(message) if message.dup else None
         if position is None:
             return [*self.give_up(), (message, False)]
@@ -154,7 +155,7 @@ class Window:
         elif position >= self._own or position == self._expected:  # within a connection TCP loses no first try
             return self._repeated([message], position)
         elif self.entries.count(self.entries[position - self.start]) > 1:
-            return [(message, False)]  # it is known to say the same under the same id
+            return [(message, False)]  # this device has sent the same content with the same id before
         else:
             self._held_from = position
         self.held.append(message)
@@ -166,23 +167,23 @@ class Window:
         return self._repeated(held, position)
 
     def give_up(self) -> list[Verdict]:
-        """What would prove the held messages to be repeats does not come: they are new."""
+        """Treat the held messages as new, because the proof that they are duplicates did not arrive."""
         held, self.held = self.held, []
         return [(message, False) for message in held]
 
     def pinged(self) -> None:
-        """PINGREQ came. From a device with messages in flight it may have crossed their acknowledgements."""
+        """Note a PINGREQ. If messages are in flight, it may have crossed their acknowledgements and proves nothing."""
         if self.acknowledged == self.reached:
             self.forget(self.acknowledged)
 
     def released(self, packet_id: int) -> None:
-        """PUBREL came: the device had the PUBREC, and all that was sent before it."""
+        """Note a PUBREL, which proves that the device received the PUBREC and everything before it."""
         position = self._last_with(packet_id)
         if position is not None:
             self.forget(position + 1)
 
     def forget(self, position: int) -> None:
-        """The entries before `position` will not be sent again."""
+        """Drop the entries before `position`, because the device will not resend them."""
         if position > self.start:
             self._trim(position)
             self._write()
@@ -193,12 +194,14 @@ class Window:
         return [(message, True) for message in messages]
 
     def _opens_with_new(self, packet_id: int, *, dup: bool) -> None:
-        """A connection's first message is no repeat, so none will follow. But paho-mqtt sends what is published while
-        it connects before what waits; the ids between give that away.
+        """Handle a connection whose first message is new, so that no duplicates will follow.
+
+        The exception is paho-mqtt, which sends messages that are published while it connects before its
+        retransmissions. A gap in the packet ids shows this.
         """
         step = packet_id - (self.entries[-1] >> 32) if self.entries else 0
         if step == 1 and packet_id > FIRST_ID_MAX:
-            self._trim(self.end)  # it counts on; the disk keeps its last id until it has this one
+            self._trim(self.end)  # the ids continue; the disk keeps the last id until it has this one
             return
         self._began = self.end
         if step <= 1 or dup:
@@ -243,7 +246,7 @@ class Retransmissions:
         self._connected: dict[str, Window] = {}
         self._length_max = ENTRIES_PER_DEVICE_MAX
         self._end_max = 0
-        """Where a new window begins: behind whatever the disk may still have of one that was dropped."""
+        """Where a new window begins. This is after anything that the disk may still have of a dropped window."""
 
     def _share_out(self) -> None:
         """Divide `WINDOW_ENTRIES_MAX` among the devices again, if their number has changed by more than an eighth."""
@@ -254,7 +257,7 @@ class Retransmissions:
                 window.limit(fair)
 
     def restore(self, rows: Iterable[Row]) -> None:
-        """Begin with what was kept."""
+        """Load the stored windows."""
         for row in rows:
             device, is_doubted = row[0], row[4]
             window = Window(device, self._journal, row[1:], self._length_max)
@@ -265,7 +268,7 @@ class Retransmissions:
         self._share_out()
 
     def open(self, device: str) -> Window:
-        """The window of a device that has connected."""
+        """Return the window of a device that has connected."""
         empty = (self._end_max, 0, 0, False, 0, b"")
         window = self._away.pop(device, None) or Window(device, self._journal, empty, self._length_max)
         window.connected()
@@ -274,7 +277,7 @@ class Retransmissions:
         return window
 
     def close(self, device: str, window: Window) -> None:
-        """Its connection is gone."""
+        """Keep the window of a device that has disconnected."""
         del self._connected[device]
         window.disconnected()
         if window.is_written:

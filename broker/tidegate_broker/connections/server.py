@@ -69,7 +69,7 @@ class Server:
         self._had_room = True
 
     def restore(self, kept: Kept, boot: Boot, now_s: float) -> None:
-        """Begin with what the host has kept of the pages and receipts of a server before this one."""
+        """Load the state that the host stored for an earlier run."""
         self.journal.clock.restore(kept["clock"], boot, now_s)
         self.ingress.repeats.restore(kept["repeats"])
         self.broker.restore(kept, now_s)
@@ -77,7 +77,7 @@ class Server:
     def accept(
         self, link: Link, *, peer: str, now_s: float, certificate: Certificate | None = None, rules: str = ""
     ) -> ServerConnection:
-        """The connection for a new socket; `certificate` is the one that the client showed in TLS."""
+        """Create the connection for a new socket. `certificate` is the client's TLS certificate."""
         return ServerConnection(
             self._context,
             self._clients,
@@ -91,7 +91,7 @@ class Server:
         )
 
     def tick(self, now_s: float) -> None:
-        """Do what is due, and go on without a host that has run out of room."""
+        """Handle expiries and wills, and keep serving clients if the host has run out of room."""
         self.journal.clock.now_s = now_s
         if self.journal.clock.is_due:
             self.journal.save_clock()
@@ -113,7 +113,7 @@ class Server:
             connection.proceed(now_s)
 
     def kept(self, page: int, now_s: float) -> None:
-        """A page of the journal is on disk: send what waited for it."""
+        """Send the packets that waited for a page of the journal, which is now on disk."""
         self.journal.kept = page
         self.outputs.release(page, now_s)
 
@@ -127,29 +127,29 @@ class Server:
         self.broker.publish(message, now_s)
 
     def appended(self, group: Group, now_s: float) -> None:
-        """`group` is safe: acknowledge its messages."""
+        """Acknowledge the messages of a group that is stored."""
         self.intake.appended(group)
         self.intake.resume_paused(now_s)
 
     def failed(self, group: Group, now_s: float) -> None:
-        """`group` is not safe: close its connections."""
+        """Close the connections of a group that was not stored."""
         self.intake.failed(group, now_s)
         self.intake.resume_paused(now_s)
 
     def refused(self, group: Group, client_ids: Set[str], now_s: float) -> None:
-        """`group` is safe but for what some clients sent in it: close those, acknowledge the rest."""
+        """Close the clients whose messages the host refused, and acknowledge the rest of the group."""
         self.intake.refused(group, client_ids, now_s)
         self.appended(group, now_s)
 
     def judge_again(self, revoked: Set[str], now_s: float, rules: str = "") -> None:
-        """Some rules have changed; users in `revoked` would not be let in any more, and are closed."""
+        """Apply changed access rules. The connections of the users in `revoked` are closed."""
         self.broker.judge_again()
         for connection in list(self.connections.values()):
             if connection.rules == rules:
                 connection.judge_again(revoked, now_s)
 
     def flush(self) -> None:
-        """End a turn: every connection writes what it gathered, once."""
+        """End a turn. Each connection writes its buffered packets in one call."""
         outputs, buffers, retained = self._turn
         for output in outputs:
             output.flush()

@@ -43,13 +43,13 @@ from tidegate_wire.mqtt.states import State
 log = structlog.get_logger()
 
 _TICK_S: Final = 0.25
-"""How often timeouts are looked at; the shortest that anyone sets is a keep-alive of 1 s, which ends after 1.5 s."""
+"""How often timeouts are checked. The shortest one is 1.5 s, for a keep-alive of 1 s."""
 _RIDE_WAIT_S: Final = 1.0
-"""How long changes that nobody waits for wait for events to ride with, before they get a transaction of their own."""
+"""How long a change that nobody waits for may wait to share a transaction with events."""
 _BACKLOG: Final = 512
-"""Connections the kernel holds until we accept them: a site whose devices all come back at once."""
+"""The connections that the kernel queues for accept. All devices of a site may reconnect at once."""
 _CLOSE_TIMEOUT_S: Final = 5.0
-"""How long `close` waits for what is being appended, and then for sockets to take what is written."""
+"""How long `close` waits for running appends, and then for the sockets to send their last bytes."""
 
 
 class MqttEndpoint:
@@ -85,10 +85,10 @@ class MqttEndpoint:
         self._keeping: deque[asyncio.Task[None]] = deque()
         self._start_handle: asyncio.Handle | None = None
         self._start_at_s = 0.0
-        """0 for as soon as can be."""
+        """0 means as soon as possible."""
         self._group_since_s: float | None = None
         self._page_since_s: float | None = None
-        """When the first message, and the first change, came that the host was not given yet."""
+        """When the oldest message and the oldest change arrived that the host has not been given yet."""
         self._is_round_open = False
         self._is_work_scheduled = False
         self._closing = False
@@ -103,7 +103,7 @@ class MqttEndpoint:
         self._read_buffer = bytearray(READ_BYTES)
         self._poller = Poller(partial(self._end_turn, at_once=True))
         self._logins: dict[ServerConnection, asyncio.Task[None]] = {}
-        """Clients that `access` looks at, until it has decided or they are gone."""
+        """The running login checks."""
         self._server = Server(
             limits,
             self.stats,
@@ -117,13 +117,13 @@ class MqttEndpoint:
         )
 
     def restore(self, kept: Kept) -> None:
-        """Begin with what the host has kept for an endpoint before this one."""
+        """Load the state that the host stored for an earlier run."""
         clock = BootClock()
         boot = Boot(clock.boot_id, clock.now_ms(), time.time_ns() // 1_000_000)
         self._server.restore(kept, boot, asyncio.get_running_loop().time())
 
     def retain(self, messages: Iterable[ReceivedMessage]) -> None:
-        """Begin with these messages retained."""
+        """Add these retained messages at start-up."""
         now_s = asyncio.get_running_loop().time()
         for message in messages:
             self._server.broker.publish(replace(message, retain=True), now_s)
@@ -131,8 +131,9 @@ class MqttEndpoint:
     async def start(
         self, address: Address, tls: ServerTls | None = None, *, rules: str = "", websocket: bool = False
     ) -> Address:
-        """Listen, in TLS with a certificate; returns the address it really listens on (port 0 asks for a free port). An
-        endpoint may listen on several.
+        """Listen on an address, with TLS if `tls` is given. An endpoint may listen on several.
+
+        Returns the actual address, because port 0 asks for a free port.
 
         Raises:
             ConfigError: a file of the identity can't be used.
@@ -164,11 +165,11 @@ class MqttEndpoint:
 
     @property
     def connected(self) -> Set[str]:
-        """The client ids that are connected now; a view."""
+        """A live view of the client ids that are connected."""
         return self._server.connections.keys()
 
     def peer(self, client_id: str) -> str:
-        """HOST:PORT from which a client is connected; empty if it is not."""
+        """Return the HOST:PORT of a client, or an empty string if it is not connected."""
         connection = self._server.connections.get(client_id)
         return "" if connection is None else connection.peer
 
@@ -201,24 +202,25 @@ class MqttEndpoint:
 
     @property
     def sessions(self) -> Mapping[str, Session]:
-        """By client id, connected or not; a view, to be read only."""
+        """A read-only view of all sessions by client id, connected or not."""
         return self._server.broker.sessions
 
     def hand(self, client_id: str, message: ReceivedMessage, identifiers: tuple[int, ...], receipt: Receipt) -> None:
-        """Send a message of the host program to one client that is connected; see `Session.hand`."""
+        """Send a message of the host program to one connected client. See `Session.hand`."""
         now_s, interval_s = asyncio.get_running_loop().time(), message.message_expiry_interval_s
         expires_at_s = None if interval_s is None else now_s + interval_s
         self.sessions[client_id].hand(Delivery(message, message.qos, False, identifiers, expires_at_s), receipt, now_s)
         self._end_turn()
 
     def judge_again(self, revoked: Set[str], rules: str = "") -> None:
-        """Some rules have changed; users in `revoked` would not be let in any more, and are closed."""
+        """Apply changed access rules. The connections of the users in `revoked` are closed."""
         self._server.judge_again(revoked, asyncio.get_running_loop().time(), rules)
         self._end_turn()
 
     async def close(self) -> None:
-        """Stop reading, let what was received be appended and acknowledged, say goodbye (MQTT 5: server shutting
-        down), and close the sockets. An `append` that does not come to its end in time is cancelled.
+        """Stop reading, store and acknowledge what was received, and close the connections.
+
+        MQTT 5 clients get "server shutting down". An `append` that does not finish in time is cancelled.
         """
         loop = asyncio.get_running_loop()
         self._closing = True
@@ -251,14 +253,14 @@ class MqttEndpoint:
             await listener.wait_closed()
 
     async def _drain(self, deadline_s: float) -> None:
-        """Append what waits, until the deadline; then begin no more."""
+        """Append the waiting groups until the deadline, and start no more after it."""
         loop = asyncio.get_running_loop()
         while (self._appending or not self._server.intake.is_empty) and loop.time() < deadline_s:
             self._start()
             await asyncio.wait(self._appending, timeout=deadline_s - loop.time())
         self._appends_in_flight_max = 0
 
-    # A turn: something happened, then everyone writes once
+    # Turns: after each event, every connection writes once
 
     def _end_turn(self, *, at_once: bool = False) -> None:
         server = self._server
@@ -276,8 +278,9 @@ class MqttEndpoint:
         self._end_turn()
 
     def _end_read(self, loop: asyncio.AbstractEventLoop) -> None:
-        """The first socket of a round of the loop ends its turn at once; the others share one, so that a subscriber of
-        a hundred devices is written to twice, not a hundred times.
+        """End the turn after a read. The first socket in a round of the event loop ends its turn at once.
+
+        The others share one turn, so a subscriber to a hundred devices gets two writes and not a hundred.
         """
         if self._is_round_open:
             return
@@ -305,8 +308,9 @@ class MqttEndpoint:
     # Groups and pages
 
     def _schedule(self, *, at_once: bool) -> None:
-        """Start when the group or the page has filled long enough; unless `at_once`, no sooner than all sockets that
-        are readable now were read.
+        """Start storing once the group or the page has been batched for long enough.
+
+        Unless `at_once` is set, all sockets that are readable now are read first.
         """
         loop, intake, journal = asyncio.get_running_loop(), self._server.intake, self._server.journal
         now_s, at_s = loop.time(), math.inf
@@ -331,8 +335,10 @@ class MqttEndpoint:
         self._start_handle = loop.call_soon(self._start) if at_s <= now_s else loop.call_at(at_s, self._start)
 
     def _start(self) -> None:
-        """Give the host what waits. The page goes first: a message whose receipt is on disk is not delivered again,
-        so what it added to the queues of sessions has to be there too.
+        """Give the host the waiting page and groups.
+
+        The page goes first. A message whose receipt is on disk is not delivered again, so its copies in the queues of
+        sessions must be on disk too.
         """
         loop, server = asyncio.get_running_loop(), self._server
         if self._start_handle is not None:
@@ -347,18 +353,18 @@ class MqttEndpoint:
             self._group_since_s = None
 
     async def _keep(self, page: Page) -> None:
-        """A host that fails here has failed for good: the task stays in `_keeping`, and no more is promised."""
+        """Store a page. A failure here is permanent: the task stays in `_keeping`, and nothing more is acknowledged."""
         try:
             await self._host.keep(page)
         except TidegateError as error:
-            log.error("mqtt_state_not_kept", reason=str(error))  # noqa: TRY400 - it says itself what happened
+            log.error("mqtt_state_not_kept", reason=str(error))  # noqa: TRY400 - the error explains itself
             return
         self._keeping.popleft()
         self._server.kept(page.number, asyncio.get_running_loop().time())
         self._end_turn()
 
     async def _append(self, group: Group, earlier: Iterable[asyncio.Task[None]]) -> None:
-        """Have a group appended, and answer it once the groups and pages before it are done."""
+        """Store a group, and acknowledge it once the earlier groups and pages are done."""
         server = self._server
         error: BaseException | None = None
         try:
@@ -386,7 +392,7 @@ class MqttEndpoint:
     # Connections
 
     def _connected(self, protocol: _ClientProtocol) -> bool:
-        """Take a new connection, unless there are too many."""
+        """Register a new connection. Returns False if there are too many."""
         if (
             len(self._protocols) >= self._limits.connections_max + self._limits.spare_sockets_max
             and not self._drop_silent()
@@ -446,7 +452,7 @@ class MqttEndpoint:
 
 
 async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> None:
-    """Wait for tasks; at the deadline cancel them."""
+    """Wait for tasks, and cancel them at the deadline."""
     if pending := set(tasks):
         _, pending = await asyncio.wait(pending, timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
     for task in pending:
@@ -455,9 +461,9 @@ async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> Non
 
 
 class _ClientProtocol(asyncio.BufferedProtocol):
-    """One socket. All of them read into one buffer: what was read is handled before anyone reads again.
+    """The asyncio protocol of one socket. All sockets share one read buffer, because each read is handled at once.
 
-    A plain one, without TLS or WebSocket, goes over to the `Poller` with its first read, and again after each pause.
+    A plain TCP socket moves to the `Poller` after its first read, and again after each pause.
     """
 
     connection: ServerConnection
@@ -466,7 +472,7 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         self._endpoint = endpoint
         self._is_plain = is_plain
         self._polled: int | None = None
-        """Its descriptor, while the poller reads it."""
+        """The socket's descriptor while the poller reads it."""
         self.is_backed_up = False
         """Whether the socket has left so much unsent that it counts against the budget."""
         self._is_full = False
@@ -535,7 +541,7 @@ class _ClientProtocol(asyncio.BufferedProtocol):
         self.connection.connection_lost(self._loop.time())
         self._endpoint._end_turn()
 
-    # What the connection asks for (Link)
+    # The connection's `Link`
 
     def write(self, data: bytes) -> None:
         assert self._transport is not None

@@ -34,16 +34,16 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
     # The socket's protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Hand the connection on at once."""
+        """Pass the connection to the MQTT protocol at once."""
         self._socket = cast("asyncio.Transport", transport)
         self._inside.connection_made(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
-        """Where the socket is read to."""
+        """Return the buffer that the socket is read into."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Handle frames as far as they have come: a large one is never held whole."""
+        """Handle the frames as they arrive, so that a large one is never buffered whole."""
         try:
             self._frames.receive_data(bytes(self._buffer[:nbytes]))
         except RemoteProtocolError as error:
@@ -58,17 +58,17 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
             self._handle(event)
 
     def pause_writing(self) -> None:
-        """Tell the protocol inside."""
+        """Pass the call to the MQTT protocol."""
         self._is_backed_up = True
         self._inside.pause_writing()
 
     def resume_writing(self) -> None:
-        """Tell the protocol inside."""
+        """Pass the call to the MQTT protocol."""
         self._is_backed_up = False
         self._inside.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the protocol inside."""
+        """Pass the call to the MQTT protocol."""
         self._inside.connection_lost(exc)
 
     def _handle(self, event: events.Event) -> None:
@@ -121,30 +121,30 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
         self._say_goodbye()
 
     def close(self) -> None:
-        """Say goodbye, and close."""
+        """Send a close frame, and close the socket."""
         self._say_goodbye()
         self._socket.close()
 
     def abort(self) -> None:
-        """As the socket does."""
+        """Abort the socket."""
         self._socket.abort()
 
     def pause_reading(self) -> None:
-        """As the socket does; what was read already is still handed on."""
+        """Stop reading the socket. Bytes that were already read are still passed on."""
         self._socket.pause_reading()
 
     def resume_reading(self) -> None:
-        """As the socket does."""
+        """Read the socket again."""
         self._socket.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """As the socket does."""
+        """Pass the call to the socket."""
         self._socket.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        """As the socket does."""
+        """Pass the call to the socket."""
         return self._socket.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """As the socket does."""
+        """Pass the call to the socket."""
         return self._socket.get_extra_info(name, default)

@@ -49,13 +49,13 @@ class Broker:
         self._sessions: dict[str, Session] = {}
         self._last_number = 0
         self._away: dict[Session, float] = {}
-        """Sessions without a connection, the one left longest ago first, and when each ends."""
+        """The offline sessions with their expiry times. The one that has been offline longest comes first."""
         self._next_end_s = math.inf
         self._subscriptions: Subscriptions[Session] = Subscriptions()
         self.retained = RetainedMessages(context)
 
     def restore(self, kept: Kept, now_s: float) -> None:
-        """Begin with what was kept. A session whose listener is gone is held to the first listener's rules."""
+        """Load the stored state. A session whose listener no longer exists gets the first listener's access rules."""
         self.retained.restore(kept["retained"])
         self.wills.restore(kept["wills"], now_s)
         sessions: dict[int, Session] = {}
@@ -81,7 +81,9 @@ class Broker:
                 sessions[number].scans[topic_filter] = Scan(start, None)
         for number, session in sessions.items():
             self._restore_shares(session)
-            if last_sent[number] is None:  # it was connected: its time runs from this start, not from each
+            if (
+                last_sent[number] is None
+            ):  # it was connected, so its expiry counts from this start and not from later ones
                 session.detach(self._away[session])
         self.tick(now_s)
 
@@ -96,7 +98,7 @@ class Broker:
                 session.may_hold_shared = True
 
     def _of(self, sessions: Mapping[int, Session], kept: Kept, table: str) -> Iterator[Row]:
-        """The rows that have their session. A receipt may have reached the disk after its session's end."""
+        """Yield the rows whose session exists, and delete the others. A receipt may outlive its session."""
         for row in kept[table]:
             if row[0] in sessions:
                 yield row
@@ -105,7 +107,7 @@ class Broker:
 
     @property
     def sessions(self) -> Mapping[str, Session]:
-        """By client id, connected or not."""
+        """All sessions by client id, connected or not."""
         return self._sessions
 
     def session(self, client_id: str) -> Session | None:
@@ -115,8 +117,9 @@ class Broker:
     def open_session(
         self, client: Client, rules: str, now_s: float, *, clean_start: bool, will_bytes: int
     ) -> tuple[Session, bool]:
-        """The session for a client that connects, without a connection yet, and whether it was there before. It belongs
-        to the user who began it, under the same rules: another one with the same client id begins anew.
+        """Return the session for a connecting client, and whether it existed before.
+
+        A session belongs to the user and the access rules that began it. Anyone else with its client id gets a new one.
 
         Raises:
             ProtocolViolationError: there is no room for the session, or its user has too many connections.
@@ -193,7 +196,7 @@ class Broker:
         return False
 
     def leave(self, session: Session, *, publish_will: bool, now_s: float) -> None:
-        """The client's connection is gone; its will is published, now or after its delay, or dropped."""
+        """Handle the end of a client's connection. Its will is published now, published after its delay, or dropped."""
         self._journal.is_awaited |= session.is_kept
         if session.expiry_interval_s:
             session.detach(now_s + session.expiry_interval_s)
@@ -242,7 +245,7 @@ class Broker:
         return answers
 
     def unsubscribe(self, session: Session, topic_filters: tuple[str, ...]) -> list[ReasonCode]:
-        """Remove subscriptions; a reason code for each."""
+        """Remove subscriptions, and return a reason code for each."""
         answers = []
         for topic_filter in topic_filters:
             existed = session.subscriptions.pop(topic_filter, None) is not None
@@ -256,7 +259,7 @@ class Broker:
         return answers
 
     def judge_again(self) -> None:
-        """`access` has other rules than before."""
+        """Forget the cached routes, because the access rules have changed."""
         self._subscriptions.forget_routes()
 
     def publish(self, message: ReceivedMessage, now_s: float) -> None:

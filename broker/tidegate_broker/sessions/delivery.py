@@ -10,7 +10,7 @@ from tidegate_wire.mqtt.packets import ProtocolVersion
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 
 QUEUED_OVERHEAD_BYTES: Final = 300
-"""What a queued message takes in memory beside topic and payload (measured: 290)."""
+"""The memory of a queued message without its topic and payload (measured: 290)."""
 
 _V5: Final = ProtocolVersion.V5
 _U32_MAX: Final = 0xFFFF_FFFF
@@ -30,15 +30,15 @@ class Delivery:
         self.identifiers = identifiers
         self.expires_at_s = expires_at_s
         self.size_bytes = message.content_bytes + QUEUED_OVERHEAD_BYTES
-        """What it counts against the limits of a queue."""
+        """The size that counts against the limits of a queue."""
         self.share = ""
         """The filter of the shared subscription that it came through, if any."""
         self.page = 0
-        """Of the journal, on which it was queued."""
+        """The page of the journal on which it was queued."""
         self._parts: tuple[ProtocolVersion, bytes, bytes] | None = None
 
     def parts(self, version: ProtocolVersion, now_s: float) -> tuple[ProtocolVersion, bytes, bytes]:
-        """The version, and its PUBLISH in the two parts between which a packet id stands."""
+        """Return the version, and the PUBLISH in the two parts between which the packet id goes."""
         parts = self._parts
         if parts is not None and parts[0] is version and self.expires_at_s is None:
             return parts

@@ -32,10 +32,10 @@ _GATHERED_BYTES_MAX: Final = 4 * 1024 * 1024
 _V5: Final = ProtocolVersion.V5
 _DUP: Final = 0x08
 _RELEASED: Final = (None,) * 9
-"""The row of a delivery whose PUBREC came."""
+"""The row of a delivery whose PUBREC has arrived."""
 
 Receipt = Callable[[ReasonCode | None], None]
-"""Is told a PUBACK's code, or that the packet is too large; None: the connection ended, or the message expired."""
+"""Gets the PUBACK's reason code, or PACKET_TOO_LARGE. It gets None if the connection ended or the message expired."""
 
 
 class SessionOutput(Protocol):
@@ -61,14 +61,14 @@ class SessionOutput(Protocol):
 
 
 class Qos2(Enum):
-    """Where an inbound QoS 2 message stands between PUBLISH and PUBREL."""
+    """The state of an incoming QoS 2 message between PUBLISH and PUBREL."""
 
     DELIVERED = auto()
-    """Subscribers have it, but it was not stored: when it comes again it is only appended."""
+    """Subscribers have the message, but it was not stored. Its retransmission is stored and not delivered again."""
     APPENDING = auto()
-    """Not safe yet; PUBREC is not sent."""
+    """The message is not on disk yet, so PUBREC is not sent."""
     STORED = auto()
-    """PUBREC is sent; a PUBLISH with this packet id is a repetition."""
+    """PUBREC is sent. A PUBLISH with this packet id is a duplicate."""
 
 
 class Scan(NamedTuple):
@@ -92,7 +92,7 @@ class Session:
 
     def __init__(self, number: int, client: Client, rules: str, access: Access | None, context: Context) -> None:
         self.number = number
-        """Its key on disk; a client's next session has another."""
+        """The session's key on disk. The client's next session gets another one."""
         self.client = client
         self.client_id = client.client_id
         self.rules = rules
@@ -110,28 +110,28 @@ class Session:
         self._buffers = context.budget.buffers
         self.expiry_interval_s = 0
         self.is_kept = False
-        """Whether it is in the journal."""
+        """Whether the session is stored on disk."""
         self.will: Will | None = None
         self.output: SessionOutput | None = None
         self._limits, self._stats = context.limits, context.stats
         self._journal, self._warnings = context.journal, context.warnings
         self._aliases: TopicAliases | None = None
-        """Of this connection, if its client takes any."""
+        """The topic aliases of the current connection, if the client accepts any."""
         self._qos2: dict[int, Qos2] = {}
         self._qos2_crcs: dict[int, int] = {}
-        """Of their topics and payloads."""
+        """The checksums of their topics and payloads."""
         self._queue: deque[tuple[int, Delivery]] = deque()
-        """Each behind its number."""
+        """The queued messages with their numbers."""
         self._inflight: dict[int, tuple[int, Delivery | None]] = {}
-        """By packet id in the order sent, until PUBACK or PUBCOMP; None once PUBREC came."""
+        """The messages in flight by packet id, in the order sent. The delivery is None between PUBREC and PUBCOMP."""
         self._to_resend: dict[int, None] = {}
         """Packet ids in flight that this connection has not been sent yet."""
         self._receipts: dict[int, Receipt] = {}
-        """Of what was handed to this connection, by number."""
+        """The callbacks of the messages from `hand`, by number."""
         self._next_number = 0
         self._bytes = 0
         self._assured_bytes = min(self._limits.queued_bytes_max, self._limits.outbound_bytes_max)
-        """What it may hold while it is connected, whatever the others do."""
+        """How much the session may hold while it is connected, whatever other sessions hold."""
         self._retained_queued = 0
         self._qos0_queued = 0
 
@@ -146,21 +146,21 @@ class Session:
         return self.output is not None and self.output.writable
 
     def may_publish(self, topic: str) -> bool:
-        """Whether the client may publish there."""
+        """Whether the client may publish on the topic."""
         return self.access is None or self.access.may_publish(self.client, topic)
 
     def may_hear(self, topic: str) -> bool:
-        """Whether the client may be sent what is published there."""
+        """Whether the client may receive what is published on the topic."""
         return not topic.startswith(self._limits.reserved_topics) and self.may_be_handed(topic)
 
     def may_be_handed(self, topic: str) -> bool:
-        """Whether its rules let the client read there."""
+        """Whether the access rules let the client read the topic, even if it is reserved."""
         return self.access is None or self.access.may_hear(self.client, topic)
 
-    # Coming and going
+    # Connecting and disconnecting
 
     def attach(self, output: SessionOutput, expiry_interval_s: int, aliases_max: int = 0) -> None:
-        """A connection begins; `send_queued` first sends what was not acknowledged, in its order and with DUP."""
+        """Attach a connection. `send_queued` first resends the unacknowledged messages, in order and with DUP."""
         self.output = output
         aliases_max = min(aliases_max, self._limits.topic_alias_maximum)
         self._aliases = TopicAliases(aliases_max, output.packet_bytes_max) if aliases_max else None
@@ -170,7 +170,7 @@ class Session:
         self._write(None, None)
 
     def detach(self, ends_at_s: float) -> None:
-        """The connection is gone, and the session stays."""
+        """Detach the connection, and keep the session until `ends_at_s`."""
         self.output = self._aliases = None
         self.scans.update([(topic_filter, Scan(scan.start, None)) for topic_filter, scan in self.scans.items()])
         if self._receipts:
@@ -224,7 +224,7 @@ class Session:
             self._journal.delete(key)
 
     def restore_delivery(self, row: Row, last_sent: int | None) -> None:
-        """Take up a row of `deliveries`. Without `last_sent` the client was connected, and may have had a window."""
+        """Load a row of `deliveries`. Without `last_sent`, the client was connected and may have had a full window."""
         _, number, qos, retain, identifiers, *columns = row
         self._next_number = number + 1
         packet_id = number % PACKET_ID_MAX + 1
@@ -252,7 +252,7 @@ class Session:
             row = (*self.client, self.rules, self.expiry_interval_s, ends_ms, last_sent)
             self._journal.put(("sessions", self.number), row)
 
-    # What the client sends at QoS 2
+    # Incoming QoS 2 messages
 
     @property
     def qos2_count(self) -> int:
@@ -260,18 +260,19 @@ class Session:
         return len(self._qos2)
 
     def qos2_state(self, packet_id: int) -> Qos2 | None:
-        """Where the client's QoS 2 message stands; None if there is none with this packet id."""
+        """Return the state of the client's QoS 2 message with this packet id, or None if there is none."""
         return self._qos2.get(packet_id)
 
     def forget_stale_qos2(self, packet_id: int, crc: int) -> None:
-        """Other bytes under a packet id that is taken are no repetition: the client has lost its half of the session,
-        or ours comes from a backup.
+        """Free a packet id that arrives with other content, because that is not a retransmission.
+
+        Either the client has lost its half of the session, or the broker's half was restored from a backup.
         """
         if self._qos2_crcs.get(packet_id, crc) != crc:
             self.set_qos2(packet_id, None)
 
     def set_qos2(self, packet_id: int, state: Qos2 | None, crc: int = 0) -> None:
-        """Say where it stands, the first time with its `crc`; None frees the packet id."""
+        """Set the state of a QoS 2 message. The first call gives its `crc`. None frees the packet id."""
         before = self._qos2.pop(packet_id, None)
         self._stats.qos2_now += (state is not None) - (before is not None)
         crc = self._qos2_crcs.pop(packet_id, crc)
@@ -285,19 +286,19 @@ class Session:
                 self._journal.put(key, (state is Qos2.STORED, crc))
 
     def qos2_receipt(self, packet_id: int) -> tuple[Row, Row]:
-        """The change to keep in the transaction that stores the message."""
+        """Return the change to store in the same transaction as the message."""
         return ("qos2_received", self.number, packet_id), (True, self._qos2_crcs[packet_id])
 
     def qos2_appended(self, packet_id: int) -> None:
-        """It is safe, and so is its receipt. A session that ended meanwhile does not remember it."""
+        """Note that the message and its receipt are on disk. A session that has ended meanwhile ignores this."""
         if self._qos2.get(packet_id) is Qos2.APPENDING:
             self._qos2[packet_id] = Qos2.STORED
 
-    # What the client is sent
+    # Outgoing messages
 
     @property
     def queued(self) -> int:
-        """Messages that wait, sent ones not counted."""
+        """The number of messages that wait and have not been sent."""
         return len(self._queue)
 
     @property
@@ -385,7 +386,7 @@ class Session:
         return True
 
     def deliver(self, deliveries: Sequence[Delivery], now_s: float) -> None:
-        """Send at QoS 1 or 2, or queue behind what waits."""
+        """Queue messages, and send as many as possible. Those that exceed a limit are dropped, logged and counted."""
         size = sum([delivery.size_bytes for delivery in deliveries])
         limit = self._limit_met(len(deliveries), size)
         if limit is None:
@@ -399,7 +400,7 @@ class Session:
             self._warnings.add("mqtt_queue_full", self.client_id, now_s, topic=deliveries[0].message.topic, limit=limit)
 
     def hand(self, delivery: Delivery, receipt: Receipt, now_s: float) -> None:
-        """Send at QoS 0 or 1 on this connection alone: the host keeps the message, and decides on another attempt."""
+        """Send a message at QoS 0 or 1 on the current connection only. The host stores it and decides about retries."""
         output = self.output
         assert output is not None
         _, head, tail = delivery.parts(output.version, now_s)
@@ -426,7 +427,7 @@ class Session:
             self._drop(*entry)
 
     def acknowledge(self, packet_ids: Iterable[int], now_s: float, code: ReasonCode = ReasonCode.SUCCESS) -> None:
-        """The client's PUBACKs: QoS 1 messages are delivered, and the window has room."""
+        """Handle the client's PUBACKs, and send further queued messages."""
         inflight = self._inflight
         for packet_id in packet_ids:
             number, delivery = inflight.get(packet_id, (0, None))
@@ -439,8 +440,10 @@ class Session:
         self.send_queued(now_s)
 
     def receive(self, packet_id: int, reason: ReasonCode, now_s: float) -> None:
-        """The client's PUBREC: it has a QoS 2 message, or refuses it. After PUBREL it would take the message for a new
-        one, so by then the disk must know that it is not to be sent again.
+        """Handle the client's PUBREC, which accepts or refuses a QoS 2 message.
+
+        After PUBREL the client would treat a retransmission as a new message. So PUBREL waits until the disk records
+        that the message must not be resent.
         """
         output = self.output
         assert output is not None
@@ -459,7 +462,7 @@ class Session:
         output.send(encode(Pubrel(packet_id=packet_id), output.version))
 
     def complete(self, packet_id: int, now_s: float) -> None:
-        """The client's PUBCOMP: a QoS 2 message is delivered, and the window has room."""
+        """Handle the client's PUBCOMP, and send further queued messages."""
         if packet_id in self._inflight:
             if self._inflight[packet_id][1] is not None:
                 raise ProtocolViolationError(f"PUBCOMP for packet id {packet_id}, for which no PUBREL was sent")
@@ -468,7 +471,7 @@ class Session:
             self.send_queued(now_s)
 
     def send_queued(self, now_s: float) -> None:
-        """Send what waits, as far as window and socket allow."""
+        """Send queued messages, as far as the client's window and socket allow."""
         output, queue, inflight = self.output, self._queue, self._inflight
         if output is None or not output.writable or not (queue or self._to_resend):
             return
@@ -524,7 +527,7 @@ class Session:
         return parts
 
     def _limit_met(self, count: int, size: int) -> str | None:
-        """The limit that leaves no room for so many messages more, as an edge's settings call it."""
+        """Return the name of the edge's setting that leaves no room for these messages, or None if they fit."""
         limits, stats = self._limits, self._stats
         if len(self._queue) + count > limits.queued_messages_max:
             return "queue_messages_max"

@@ -14,9 +14,9 @@ from tidegate_wire.mqtt.packets import Subscription
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, TopicTree, split_shared
 
 _CACHED_ROUTES_MAX: Final = 8_192
-"""Routes remembered by topic, as many as topic names are; a change of subscriptions forgets them all."""
+"""The most topics whose route is cached. Any change of subscriptions clears the cache."""
 _CACHED_TARGETS_MAX: Final = 100_000
-"""Targets of all routes remembered; with a thousand subscribers to everything, a hundred topics."""
+"""The most targets in all cached routes. With a thousand subscribers to everything, that is a hundred topics."""
 
 
 class Subscriber(Protocol):
@@ -29,7 +29,7 @@ class Subscriber(Protocol):
         """Whether a message would go out now."""
 
     def may_hear(self, topic: str) -> bool:
-        """Whether it may be sent what is published there."""
+        """Whether the subscriber may receive the messages of the topic."""
 
 
 S = TypeVar("S", bound=Subscriber)
@@ -46,7 +46,7 @@ class Grant:
 
     @classmethod
     def of(cls, subscription: Subscription, identifiers: tuple[int, ...]) -> Grant:
-        """All that `subscription` asks for is granted."""
+        """Grant everything that `subscription` asks for."""
         return cls(subscription.qos, subscription.no_local, subscription.retain_as_published, identifiers)
 
 
@@ -55,7 +55,7 @@ def _is_exact(topic_filter: str) -> bool:
 
 
 def _merged(grants: Iterable[Grant]) -> Grant | None:
-    """One grant for all that match; None for none."""
+    """Merge the grants of all matching filters into one. Returns None if there are none."""
     listed = list(grants)
     if len(listed) < 2:
         return listed[0] if listed else None
@@ -73,9 +73,9 @@ class Target(Generic[S]):
 
     subscriber: S
     grant: Grant
-    """For messages of other clients."""
+    """The grant for the messages of other clients."""
     own_grant: Grant | None
-    """For messages that the subscriber itself published; None where every filter says No Local."""
+    """The grant for the subscriber's own messages. It is None if every filter has No Local."""
 
 
 @dataclass(slots=True)
@@ -86,10 +86,10 @@ class ShareGroup(Generic[S]):
     """The whole filter."""
     members: dict[S, Grant] = field(default_factory=dict)
     _turn: int = -1
-    """Position of the member that had the last message."""
+    """The position of the member that got the last message."""
 
     def next(self, listeners: Sequence[S]) -> tuple[S, Grant]:
-        """The member whose turn it is, of those in `listeners`; one without a connection only where none has one."""
+        """Return the next member among `listeners`. An offline member is chosen only if all are offline."""
         for _ in listeners:
             self._turn = (self._turn + 1) % len(listeners)
             if listeners[self._turn].is_connected:
@@ -105,7 +105,7 @@ class Route(Generic[S]):
 
     targets: list[Target[S]]
     groups: list[tuple[ShareGroup[S], Sequence[S]]]
-    """With the members that may hear the topic, one at least."""
+    """The shared subscriptions, each with the members that may receive the topic. There is at least one in each."""
 
 
 class Subscriptions(Generic[S]):
@@ -124,7 +124,7 @@ class Subscriptions(Generic[S]):
         return self._size
 
     def add(self, subscriber: S, topic_filter: str, grant: Grant) -> bool:
-        """Add a subscription, or change it; True if it is new."""
+        """Add or change a subscription. Returns whether it is new."""
         self._forget_routes_of(topic_filter)
         shared = split_shared(topic_filter)
         if _is_exact(topic_filter):
@@ -144,7 +144,7 @@ class Subscriptions(Generic[S]):
         return is_new
 
     def remove(self, subscriber: S, topic_filter: str) -> bool:
-        """Remove a subscription; False if there was none."""
+        """Remove a subscription. Returns whether it existed."""
         self._forget_routes_of(topic_filter)
         shared = split_shared(topic_filter)
         if shared is None:
@@ -167,7 +167,7 @@ class Subscriptions(Generic[S]):
         return True
 
     def route(self, topic: str) -> Route[S]:
-        """Where messages of `topic` go."""
+        """Return the subscribers of a topic."""
         route = self._routes.get(topic)
         if route is None:
             if len(self._routes) >= _CACHED_ROUTES_MAX or self._routed_targets >= _CACHED_TARGETS_MAX:
@@ -177,7 +177,7 @@ class Subscriptions(Generic[S]):
         return route
 
     def forget_routes(self) -> None:
-        """Somebody's subscriptions changed, or what they may hear."""
+        """Clear the cached routes, because subscriptions or access rules have changed."""
         self._routes.clear()
         self._routed_targets = 0
 

@@ -19,9 +19,9 @@ from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import Will
 
 RETURN_S_MIN: Final = 5.0
-"""What a client has at least to come back after a restart: libraries pause between their attempts."""
+"""The least time that a client has to reconnect after a restart. Client libraries pause between attempts."""
 RETURN_S_WITHOUT_KEEP_ALIVE: Final = 90.0
-"""As with the usual keep-alive of a minute."""
+"""A client without a keep-alive gets the same time as one with the usual keep-alive of a minute."""
 
 
 class _Pending(NamedTuple):
@@ -30,7 +30,7 @@ class _Pending(NamedTuple):
     rules: str
     due_s: float
     has_failed: bool
-    """False where it was the server that went."""
+    """False if the connection ended because the broker stopped."""
 
 
 class Wills:
@@ -45,10 +45,10 @@ class Wills:
         self._pending: dict[str, _Pending] = {}
         self._next_due_s = -math.inf
         self._awaited: dict[str, dict[str, _Pending]] = {}
-        """By topic and client id, those of the clients that were connected when the server went."""
+        """The wills of the clients that were connected when the broker stopped, by topic and client id."""
 
     def restore(self, rows: Iterable[Row], now_s: float) -> None:
-        """Begin with what was kept."""
+        """Load the stored wills."""
         self._next_due_s = -math.inf
         for client_id, username, rules, wait_s, due_ms, retain, interval_s, *columns in rows:
             message, _ = self._journal.message(columns, retain=bool(retain))
@@ -64,8 +64,10 @@ class Wills:
                 self._awaited.setdefault(message.topic, {})[client_id] = self._pending[client_id]
 
     def make_way(self, session: Session, will: Will | None, now_s: float) -> None:
-        """A new client id with a will on the topic of an awaited client is taken for its successor. The old will is
-        published now: later its "offline" would stand over the successor's "online", for good.
+        """Publish the will of a client that has not reconnected, if a new client id has a will on the same topic.
+
+        The new client is probably its successor. If the old will came later, its "offline" would replace the
+        successor's "online" permanently.
         """
         if will is None or session.client_id in self._awaited.get(will.topic, ()):
             return
@@ -75,14 +77,14 @@ class Wills:
                     self._execute(client_id, now_s)
 
     def deposit(self, session: Session, will: Will | None, keep_alive_timeout_s: float) -> None:
-        """A client has connected."""
+        """Store the will of a client that has connected."""
         session.will = will
         if will is not None:
             wait_s = max(RETURN_S_MIN, keep_alive_timeout_s or RETURN_S_WITHOUT_KEEP_ALIVE, _delay_s(session, will))
             self._write(session, will_message(session.client_id, will), wait_s, None)
 
     def leave(self, session: Session, now_s: float, *, has_failed: bool) -> None:
-        """A connection is gone; its will is published, now or after its delay, or dropped."""
+        """Handle the end of a connection. Its will is published now, published after its delay, or dropped."""
         will, session.will = session.will, None
         if will is None:
             return
@@ -98,17 +100,17 @@ class Wills:
             self._execute(session.client_id, now_s)
 
     def come_back(self, client_id: str) -> None:
-        """A client is there again before its will was due."""
+        """Cancel the pending will of a client that has reconnected in time."""
         if self._pending.pop(client_id, None) is not None:
             self._erase(client_id)
 
     def session_ended(self, client_id: str, now_s: float) -> None:
-        """A will does not wait for its delay longer than its session lasts."""
+        """Publish a delayed will now, because its session has ended."""
         if client_id in self._pending and self._pending[client_id].has_failed:
             self._execute(client_id, now_s)
 
     def tick(self, now_s: float) -> None:
-        """Publish those that are due."""
+        """Publish the wills that are due."""
         if not self._pending:
             self._awaited.clear()
         if now_s < self._next_due_s:
@@ -142,7 +144,7 @@ def _delay_s(session: Session, will: Will) -> int:
 
 
 def will_message(client_id: str, will: Will) -> ReceivedMessage:
-    """What a client's will says when its time has come."""
+    """Return the message that a will becomes when it is published."""
     properties = will.properties
     return ReceivedMessage(
         client_id=client_id,

@@ -22,10 +22,10 @@ class PublishRefused(Exception):  # noqa: N818  # says what it is
 
 
 Append = Callable[[Sequence[ReceivedMessage]], Awaitable[None]]
-"""Takes a group of messages and returns when every one is safe, in the order given; only then they are acknowledged.
+"""Stores a group of messages in order, and returns when all are on disk. Only then are they acknowledged.
 
-While it waits, nothing is acknowledged. If it raises `PublishRefused`, the clients that it names are closed without
-acknowledgement; if it raises anything else, all clients of the group.
+If it raises `PublishRefused`, the clients that the error names are closed without an acknowledgement. If it raises
+anything else, all clients of the group are closed.
 """
 
 
@@ -33,14 +33,15 @@ class Host(Protocol):
     """The program that runs the broker. It stores data in the order of the calls, but a page may overtake a group."""
 
     is_durable: bool
-    """Whether it keeps pages and receipts. If not, nothing outlives a restart, no repeat is left out, and a client that
-    publishes more than is taken is closed."""
+    """Whether the host stores pages and receipts. If not, no state survives a restart, duplicates are not recognized,
+    and a client that publishes an oversized message is closed.
+    """
     own_topics: tuple[str, ...]
-    """Beginnings of topics that are no events, and whose messages are for `take_own`."""
+    """The prefixes of topics whose messages are not events and go to `take_own`."""
 
     @property
     def has_room(self) -> bool:
-        """False while `append` waits for what may take weeks."""
+        """False while `append` waits for disk space, which may take weeks."""
 
     @property
     def refuses_some(self) -> bool:
@@ -51,26 +52,26 @@ class Host(Protocol):
 
     @property
     def can_keep(self) -> bool:
-        """False while even `keep` waits for room: clients are then served from memory."""
+        """False while even `keep` waits for disk space. Clients are then served from memory."""
 
     @property
     def event_bytes_max(self) -> int:
-        """The most `event_bytes` that fit through all that follows."""
+        """The largest `event_bytes` that the host can forward."""
 
     def event_bytes(self, message: ReceivedMessage) -> int:
-        """A message's size on its further way: without properties, topic and payload above that of an empty one."""
+        """Return the size that a message has when the host forwards it."""
 
     def is_event(self, topic: str, /) -> bool:
         """Whether a topic's messages are appended. The others stay local. The answer for a topic never changes."""
 
     def take_own(self, message: ReceivedMessage, /) -> None:
-        """It is acknowledged once the next page is kept, whatever room there is for events."""
+        """Handle a message on one of `own_topics`. It is acknowledged with the next page, even in a full backlog."""
 
     def gather_s(self) -> float:
-        """How long a group or a page is to fill, to spare the disk."""
+        """Return how long to batch a group or a page, to reduce the wear of the disk."""
 
     async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
-        """As `Append`. Receipts are changes, as on a page, that are to be kept if and only if the messages are."""
+        """See `Append`. Receipts are changes of state that must be stored if and only if the messages are."""
 
     async def keep(self, page: Page) -> None:
         """Return when the page is on disk."""
@@ -94,7 +95,7 @@ class MemoryHost:
         return message.content_bytes
 
     def is_event(self, _topic: str, /) -> bool:
-        """All are."""
+        """Every message is an event."""
         return True
 
     def refuses(self, _topic: str, /) -> bool:
@@ -105,7 +106,7 @@ class MemoryHost:
         """It has no topics of its own."""
 
     def gather_s(self) -> float:
-        """There is no disk to spare."""
+        """There is no disk, so there is no delay."""
         return 0.0
 
     async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:

@@ -15,9 +15,9 @@ from tidegate_broker.storage.clock import StoredClock
 from tidegate_wire.mqtt.messages import ReceivedMessage
 
 Row = tuple[Any, ...]
-"""Of numbers, text, bytes and None."""
+"""The values are numbers, text, bytes or None."""
 Changes = dict[Row, Row | None]
-"""By a table's name followed by the key of a row: its other columns, or None where the row goes."""
+"""The key is a table's name followed by a row's key. The value is the other columns, or None to delete the row."""
 Kept = Mapping[str, Sequence[Row]]
 """The rows of each table, in the order of their keys."""
 
@@ -33,13 +33,14 @@ TABLES: Final[dict[str, tuple[str, str]]] = {
     "clock": ("id", "boot_id, base_ms, saved_ms"),
     "repeats": ("device", "start, went_on, began, is_doubted, position, entries"),
 }
-"""Key, and the other columns. A change takes the place of its row; but see `retransmissions.merge_rows`."""
+"""The key columns and the other columns of each table. A change replaces its row, except in `repeats` (`merge_rows`).
+"""
 
 NO_ROOM: Final = "backlog full: no room for a message of QoS 0 or a will"
 FORBIDDEN: Final = "the client may not publish on this topic"
 """With `NO_ROOM`, the reasons of the losses that are not caused by size."""
 LOSSES_MAX: Final = 100
-"""Devices and topics that one page tells apart; further losses are counted without them."""
+"""The most pairs of device and topic that one page lists. Further losses are counted without these names."""
 
 
 class Loss(NamedTuple):
@@ -62,7 +63,7 @@ class Losses:
         return bool(self._sums)
 
     def add(self, loss: Loss) -> None:
-        """Count it in."""
+        """Add a loss to its sum."""
         key = loss[:3]
         if key not in self._sums and len(self._sums) >= LOSSES_MAX:
             key = ("", "", loss.reason)
@@ -70,7 +71,7 @@ class Losses:
         self._sums[key] = (messages + loss.messages, size_bytes + loss.size_bytes)
 
     def take(self) -> list[Loss]:
-        """The sums, which begin anew."""
+        """Return the sums and reset them."""
         sums, self._sums = self._sums, {}
         return [Loss(*key, *counts) for key, counts in sums.items()]
 
@@ -89,13 +90,13 @@ class Journal:
     def __init__(self, *, is_durable: bool) -> None:
         self.is_durable = is_durable
         self.page = 1
-        """The number of the page that fills."""
+        """The number of the current page."""
         self.kept = 0
         """The last page that is on disk."""
         self.is_awaited = False
-        """Whether the page that fills is to be kept without waiting for events to ride with."""
+        """Whether the current page must be stored without waiting to share a transaction with events."""
         self.writes = 0
-        """Rises with each change: whoever compares it knows whether a step changed anything."""
+        """Counts the changes, so that a caller can see whether a step changed anything."""
         self.clock = StoredClock()
         self._changes: Changes = {}
         self._added: set[Row] = set()
@@ -103,12 +104,12 @@ class Journal:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the page that fills says nothing yet."""
+        """Whether the current page has nothing to store."""
         return not (self._changes or self.is_awaited or self._losses)
 
     @property
     def last_written(self) -> int:
-        """The page with which all changes so far are on disk."""
+        """The page that holds the latest change."""
         return self.page - 1 if self.is_empty else self.page
 
     def put(self, key: Row, row: Row, *, is_new: bool = False) -> None:
@@ -130,13 +131,13 @@ class Journal:
                 self._changes[key] = None
 
     def lose(self, loss: Loss) -> None:
-        """Have a loss written down."""
+        """Record a loss."""
         if self.is_durable:
             self.writes += 1
             self._losses.add(loss)
 
     def take(self) -> Page:
-        """The page that fills; the next one begins."""
+        """Return the current page, and begin the next one."""
         if self._changes:
             self.save_clock()
         page = Page(self.page, self._changes, self._losses.take())
@@ -158,7 +159,7 @@ class Journal:
         return message.topic, message.client_id, message.qos, message.payload, expires_ms, properties
 
     def message(self, row: Sequence[Any], *, retain: bool) -> tuple[ReceivedMessage, float | None]:
-        """The message that `message_row` was given, and when it expires."""
+        """Return the message that `message_row` encoded, and its expiry time."""
         topic, device, qos, payload, expires_ms, properties = row
         fields = json.loads(properties) if properties else {}
         if "user_properties" in fields:

@@ -32,7 +32,7 @@ from tidegate_wire.mqtt.properties import NO_PROPERTIES, PacketType, decode_prop
 from tidegate_wire.mqtt.topics import TopicNames, check_topic_name
 
 _FLAGS: Final = {PacketType.PUBREL: 0x02, PacketType.SUBSCRIBE: 0x02, PacketType.UNSUBSCRIBE: 0x02}
-"""What the lower four bits of the first byte must be, where it is not 0 (and not PUBLISH)."""
+"""The required lower four bits of the first byte, for the packet types other than PUBLISH where they are not 0."""
 
 _V5: Final = ProtocolVersion.V5
 
@@ -48,18 +48,17 @@ _PUBLISH_FLAGS: Final = {
 """QoS, RETAIN and DUP for each valid first byte of a PUBLISH."""
 
 _HEAD_BYTES: Final = 1 << 17
-"""What is looked at of a PUBLISH that is too large: the longest topic, and as much again for its properties."""
+"""How much of an oversized PUBLISH is examined: the longest topic, and as much again for its properties."""
 _TOPIC_KEPT_BYTES: Final = 1_024
-"""Of a topic above a limit."""
+"""How much is kept of a topic that is above a limit."""
 
 
 class Decoder:
-    """Cuts one direction of one connection into packets.
+    """Splits one direction of a connection into packets.
 
-    `version` is known to a client from the start; a server's decoder learns it from CONNECT, the only packet that it
-    takes before. Packets with a remaining length above `packet_bytes_max` are refused at their header. With
-    `skips_oversized` a PUBLISH above a limit is read past instead, and `next_received` tells of it. After an
-    MqttError the connection is beyond repair, and so is its decoder.
+    A client passes its `version`. A server's decoder learns it from CONNECT, which must be the first packet. A packet
+    with a remaining length above `packet_bytes_max` is rejected at its header. With `skips_oversized`, a PUBLISH above
+    a limit is skipped instead, and `next_received` reports it. After an MqttError the decoder can't be used.
     """
 
     __slots__ = (
@@ -92,7 +91,7 @@ class Decoder:
         self._buffer = b""
         self._offset = 0
         self._partial = bytearray()
-        """The head of a packet that is not whole; joined once when `_missing` more bytes are there."""
+        """The beginning of an incomplete packet. It is joined with the rest once `_missing` more bytes have arrived."""
         self._missing = 0
         self._skips_oversized = skips_oversized
         self._skipped: Oversized | None = None
@@ -100,10 +99,10 @@ class Decoder:
         self._is_v31 = False
 
     def feed(self, data: bytes) -> list[Packet]:
-        """Take bytes in and return the packets they complete.
+        """Add bytes, and return the packets that they complete.
 
         Raises:
-            MqttError: the peer broke the protocol; the packets before that are lost.
+            MqttError: the peer broke the protocol. The packets before the error are lost.
         """
         self.append(data)
         packets: list[Packet] = []
@@ -112,7 +111,7 @@ class Decoder:
         return packets
 
     def append(self, data: bytes) -> None:
-        """Take bytes in without decoding them."""
+        """Add bytes without decoding them."""
         self.is_drained = False
         if self._missing and self._skipped is not None:
             self._buffer = data[self._missing :]
@@ -143,16 +142,16 @@ class Decoder:
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes taken in that no packet was made of yet."""
+        """The number of bytes that are not decoded yet."""
         return len(self._buffer) - self._offset + len(self._partial)
 
     @property
     def first_byte(self) -> int:
-        """Of the next packet, whole or not; 0 where none is at hand."""
+        """The first byte of the next packet, complete or not. It is 0 if there is none."""
         return self._buffer[self._offset] if self._offset < len(self._buffer) and self._skipped is None else 0
 
     def peek_topic(self) -> str | None:
-        """The topic of the PUBLISH at the head, unchecked and perhaps empty; None where it has not come whole."""
+        """Return the unchecked topic of the next PUBLISH, which may be empty, or None if it has not fully arrived."""
         header = _remaining_length(self._buffer, self._offset + 1)
         if header is None:
             return None
@@ -161,7 +160,7 @@ class Decoder:
         return self._buffer[start:end].decode(errors="replace") if end <= len(self._buffer) else None
 
     def next_packet(self) -> Packet | None:
-        """The next packet, or None where it is not whole yet.
+        """Decode the next packet, or return None if it is incomplete.
 
         Raises:
             MalformedPacketError: the bytes are not a packet.
@@ -174,7 +173,7 @@ class Decoder:
         return packet
 
     def next_received(self) -> Packet | Oversized | None:
-        """As `next_packet`, or the PUBLISH that was read past."""
+        """Like `next_packet`, but may also return an oversized PUBLISH that was skipped."""
         if self._skipped is not None and not self._missing:
             skipped, self._skipped = self._skipped, None
             return skipped
@@ -214,7 +213,7 @@ class Decoder:
         return self.next_received()
 
     def take_pubacks(self) -> tuple[int, ...]:
-        """The packet ids of the PUBACK packets at the head that say no more than that."""
+        """Consume the next PUBACK packets that have no reason code, and return their packet ids."""
         run = _PUBACKS.match(self._buffer, self._offset)
         if run is None:
             return ()
@@ -297,7 +296,7 @@ class Decoder:
         elif self._is_v31 and kind in _FLAGS and first_byte & 0x07 == 0x02:
             return  # MQTT 3.1 sets DUP on these too
         elif kind == PacketType.CONNECT and first_byte & 0x06 != 0x06:
-            return  # MQTT 3.1 does not mind its DUP, QoS and RETAIN; the level comes later
+            return  # MQTT 3.1 ignores these flags, and the version is not known yet
         elif first_byte & 0x0F != _FLAGS.get(PacketType(kind), 0):
             raise MalformedPacketError(f"the reserved bits of {PacketType(kind).name} are wrong: 0x{first_byte:02x}")
 
@@ -308,7 +307,7 @@ class Decoder:
             if first_byte & 0x0F and level & 0x7F != 3:
                 raise MalformedPacketError(f"the reserved bits of CONNECT are wrong: 0x{first_byte:02x}")
             if level == _V5:
-                self.version = _V5  # known before the rest is: MQTT 5 clients may be told what is wrong with it
+                self.version = _V5  # set early, so that an invalid CONNECT gets an MQTT 5 answer
             connect = decode_connect(reader, level)
             self.version, self._is_v31 = connect.version, connect.is_v31
             return connect
@@ -357,7 +356,7 @@ class Decoder:
 
 
 def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:
-    """Where a packet's body begins, and its size; None where the length is not whole yet."""
+    """Return the offset and the size of a packet's body, or None if the length field is incomplete."""
     size = 0
     for shift in (0, 7, 14, 21):
         if offset >= len(buffer):

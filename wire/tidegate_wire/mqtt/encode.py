@@ -1,6 +1,6 @@
-"""Packets to bytes.
+"""Encodes MQTT packets as bytes.
 
-A value that no packet can carry is a ValueError: it comes from our own program, not from a peer.
+A value that no packet can carry raises ValueError, because it is a bug in the caller and not a peer's fault.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ _ACK_HEADER: Final = {
 
 
 def encode(packet: Packet, version: Version) -> bytes:
-    """The packet as bytes of protocol `version`.
+    """Encode a packet for a protocol version.
 
     Raises:
-        ValueError: this version can't carry what the packet says.
+        ValueError: this version can't carry the packet's contents.
     """
     match packet:
         case Publish():
@@ -78,10 +78,10 @@ def encode(packet: Packet, version: Version) -> bytes:
 def publish_parts(
     topic: str, payload: bytes, *, first_byte: int, properties: Properties, version: Version
 ) -> tuple[bytes, bytes]:
-    """A PUBLISH in two parts, between which the packet id stands if the QoS is not 0.
+    """Encode a PUBLISH in two parts. The packet id goes between them if the QoS is not 0.
 
     Raises:
-        ValueError: the topic is longer than a packet can say, or a property does not belong into PUBLISH.
+        ValueError: the topic is too long, or a property is not allowed in PUBLISH.
     """
     tail = payload if version is Version.V311 else encode_properties(properties, PacketType.PUBLISH) + payload
     return publish_head(topic, first_byte, len(tail)), tail
@@ -89,13 +89,13 @@ def publish_parts(
 
 @lru_cache(maxsize=2_048)
 def publish_head(topic: str, first_byte: int, tail_bytes: int) -> bytes:
-    """A PUBLISH up to its packet id, if so many bytes of properties and payload follow that."""
+    """Encode a PUBLISH up to its packet id. `tail_bytes` is the size of its properties and payload."""
     name = encode_string(topic)
     return bytes((first_byte,)) + encode_varint(len(name) + tail_bytes + (2 if first_byte & 0x06 else 0)) + name
 
 
 class TopicAliases:
-    """Those that one connection sets (MQTT 5, section 3.3.2.3.4): its first topics get one each, and keep it."""
+    """The outgoing topic aliases of a connection (MQTT 5, section 3.3.2.3.4). Its first topics each keep one."""
 
     __slots__ = ("_aliases_max", "_packet_bytes_max", "_properties")
 
@@ -106,7 +106,7 @@ class TopicAliases:
         """The encoded Topic Alias, by topic."""
 
     def apply(self, packet: bytes) -> bytes:
-        """What to send for a PUBLISH without an alias. It has to be sent, and before the next one."""
+        """Add an alias to an encoded PUBLISH if possible. The caller must send every result, in order."""
         reader = Reader(packet, 1, len(packet))
         reader.varint()
         topic = reader.binary()
@@ -129,7 +129,7 @@ def _framed(first_byte: int, *body: bytes) -> bytes:
 
 
 def _section(properties: Properties, packet: int, version: Version) -> bytes:
-    """The property section: in 3.1.1 there is none."""
+    """Encode the property section. MQTT 3.1.1 has none."""
     if version is Version.V5:
         return encode_properties(properties, packet)
     if properties != NO_PROPERTIES:

@@ -1,4 +1,4 @@
-"""Reason codes (MQTT 5, section 2.4), and the errors that carry them: what a peer can do wrong on the wire.
+"""Defines the reason codes (MQTT 5, section 2.4), and the errors that a peer's packets can cause.
 
 TidegateError
 +-- MqttError
@@ -17,9 +17,9 @@ from tidegate_wire.errors import TidegateError
 
 
 class ReasonCode(IntEnum):
-    """Why a packet is answered as it is; from 0x80 on it is an error. Names are the specification's.
+    """An MQTT 5 reason code, with the specification's name. Codes from 0x80 on are errors.
 
-    0x00 is also Normal disconnection and Granted QoS 0, 0x01 Granted QoS 1, 0x02 Granted QoS 2.
+    0x00 also means Normal disconnection and Granted QoS 0. 0x01 and 0x02 mean Granted QoS 1 and 2.
     """
 
     SUCCESS = 0x00
@@ -84,7 +84,7 @@ class ConnectReturnCode(IntEnum):
 
     @classmethod
     def for_reason(cls, reason: ReasonCode) -> ConnectReturnCode:
-        """The return code that says to a 3.1.1 client what `reason` says to an MQTT 5 client, as nearly as it can."""
+        """Return the MQTT 3.1.1 return code that is closest to an MQTT 5 reason code."""
         return _RETURN_CODES.get(reason, cls.SERVER_UNAVAILABLE)
 
 
@@ -113,7 +113,7 @@ class MalformedPacketError(MqttError):
 
 
 class PacketTooLargeError(MqttError):
-    """A packet's header announces more bytes than are taken; nothing of its body was kept."""
+    """A packet's header announces more bytes than the limit. Its body was not buffered."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, ReasonCode.PACKET_TOO_LARGE)
@@ -128,11 +128,11 @@ class UnsupportedVersionError(MqttError):
 
 
 class ProtocolViolationError(MqttError):
-    """A well-formed packet that may not come here and now."""
+    """A packet is well-formed, but is not allowed in this state or with these values."""
 
     def __init__(self, message: str, reason_code: ReasonCode = ReasonCode.PROTOCOL_ERROR) -> None:
         super().__init__(message, reason_code)
 
 
 class OverLimitError(ProtocolViolationError):
-    """MQTT allows it, a limit of ours does not."""
+    """A packet is valid MQTT, but exceeds one of Tidegate's limits."""

@@ -10,14 +10,12 @@ from operator import attrgetter
 from typing import Final
 
 _USER_PROPERTY_OVERHEAD_BYTES: Final = 200
-"""What a user property takes in memory beside its text (measured: 175; a tuple and two strings)."""
+"""The memory of a user property without its text (measured: 175, for a tuple and two strings)."""
 
 
 @dataclass(slots=True)
 class ReceivedMessage:
-    """One PUBLISH from a client. Not frozen because a frozen dataclass takes three times as long to make; nobody
-    changes one.
-    """
+    """One PUBLISH from a client. It is not frozen, because a frozen dataclass takes three times as long to create."""
 
     client_id: str
     topic: str
@@ -26,11 +24,11 @@ class ReceivedMessage:
     qos: int = 0
     retain: bool = False
     dup: bool = False
-    """The client says that it sent this before."""
+    """The client has marked the message as a retransmission."""
     packet_id: int = 0
     """1 to 65535, chosen by the client; 0 for QoS 0."""
     user_properties: tuple[tuple[str, str], ...] = ()
-    """MQTT 5, as all that follow; the default stands for absent."""
+    """This and the following properties exist only in MQTT 5. The default means absent."""
     content_type: str | None = None
     response_topic: str | None = None
     correlation_data: bytes | None = None
@@ -44,7 +42,7 @@ class ReceivedMessage:
 
     @property
     def has_properties(self) -> bool:
-        """Whether MQTT 5 says anything of it but when it expires."""
+        """Whether the message has MQTT 5 properties other than its expiry and its topic alias."""
         return (
             bool(self.user_properties)
             or self.content_type is not None
@@ -87,7 +85,7 @@ class Burst:
             yield ReceivedMessage(self.client_id, topic, payload, 1 if packet_id else 0, False, False, packet_id)
 
     def where(self, is_taken: Sequence[object]) -> Burst:
-        """Those in whose place stands something true."""
+        """Return the messages at the positions where `is_taken` is true."""
         topics, payloads = list(compress(self.topics, is_taken)), list(compress(self.payloads, is_taken))
         return Burst(self.client_id, topics, payloads, compress(self.packet_ids, is_taken))
 
@@ -119,5 +117,5 @@ def find_bursts(messages: Sequence[ReceivedMessage]) -> Sequence[Arrival]:
 
 
 def messages_of(arrivals: Iterable[Arrival]) -> list[ReceivedMessage]:
-    """One by one, in their order."""
+    """Return the single messages, in their order."""
     return [message for one in arrivals for message in (one if isinstance(one, Burst) else (one,))]

@@ -1,6 +1,6 @@
-"""What stands behind the fixed header of each kind of packet, field by field; `decode` finds where a packet ends.
+"""Decodes the fields that follow the fixed header of each type of packet. `decode` finds where a packet ends.
 
-Each function takes its fields from a `Reader`, and raises an MqttError for what the specification forbids.
+Each function reads from a `Reader`, and raises an MqttError for anything that the specification forbids.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tidegate_wire.mqtt.topics import check_topic_filter, check_topic_name
 
 
 def decode_packet_id(reader: Reader, error: Callable[[str], MqttError] = ProtocolViolationError) -> int:
-    """Never 0. The specification does not say which `error` that is; ours are mosquitto's."""
+    """Read a packet id, which may not be 0. The specification names no `error` for that, so it follows mosquitto."""
     value = reader.u16()
     if value == 0:
         raise error("a packet id of 0")
@@ -58,7 +58,7 @@ def _reason(value: int) -> ReasonCode:
 
 
 def decode_protocol_level(reader: Reader) -> int:
-    """The beginning of CONNECT; a bridge sets the highest bit."""
+    """Read the protocol name and level of a CONNECT. A bridging broker sets the level's highest bit."""
     name = reader.binary()
     level = reader.u8()
     if name not in (b"MQTT", b"MQIsdp"):
@@ -71,7 +71,7 @@ def decode_protocol_level(reader: Reader) -> int:
 
 
 def decode_connect(reader: Reader, level: int) -> Connect:
-    """What follows the protocol level."""
+    """Read the rest of a CONNECT after its protocol level."""
     v5, v31 = level == ProtocolVersion.V5, level & 0x7F == 3
     flags = reader.u8()
     has_will = bool(flags & 0x04)
@@ -140,7 +140,7 @@ def _decode_connack(reader: Reader, v5: bool) -> Connack:
 
 
 def _reason_and_properties(reader: Reader, kind: PacketType, v5: bool) -> tuple[ReasonCode, Properties]:
-    """The end of an ack, DISCONNECT or AUTH: both may be left out, as MQTT 3.1.1 always does."""
+    """Read the end of an acknowledgement, DISCONNECT or AUTH. Both fields are optional, and absent in MQTT 3.1.1."""
     if not v5 or not reader.remaining:
         return ReasonCode.SUCCESS, NO_PROPERTIES
     reason = _reason(reader.u8())
@@ -232,4 +232,4 @@ DECODERS: Final[dict[PacketType, Callable[[Reader, bool], Packet]]] = {
     PacketType.DISCONNECT: _decode_disconnect,
     PacketType.AUTH: _decode_auth,
 }
-"""Each is told whether MQTT 5 is spoken. CONNECT and PUBLISH need more of their connection than that."""
+"""Each decoder is told whether the version is MQTT 5. CONNECT and PUBLISH need more state, so they are not here."""

@@ -1,4 +1,4 @@
-"""Every packet of MQTT 3.1.1 and 5 as a dataclass. `properties` is empty in 3.1.1."""
+"""Defines every packet of MQTT 3.1.1 and 5 as a dataclass. `properties` is empty in 3.1.1."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PACKET_ID_MAX: Final = 65_535
 
 
 class ProtocolVersion(IntEnum):
-    """The protocol level that stands in CONNECT."""
+    """The protocol level in CONNECT."""
 
     V311 = 4
     V5 = 5
@@ -21,7 +21,7 @@ class ProtocolVersion(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Will:
-    """What the server publishes for a client that goes without DISCONNECT (MQTT 5, section 3.1.2.5)."""
+    """The message that the broker publishes if a client leaves without DISCONNECT (MQTT 5, section 3.1.2.5)."""
 
     topic: str
     payload: bytes = b""
@@ -44,9 +44,9 @@ class Connect:
     password: bytes | None = None
     properties: Properties = NO_PROPERTIES
     is_v31: bool = False
-    """MQTT 3.1, which calls itself MQIsdp. Its other packets are those of 3.1.1, and so is `version`."""
+    """The client uses MQTT 3.1 (MQIsdp). Its other packets and its `version` are those of 3.1.1."""
     is_bridge: bool = False
-    """Another broker, which says so with the highest bit of the protocol level (mosquitto's `try_private`)."""
+    """The client is another broker. It sets the highest bit of the protocol level (mosquitto's `try_private`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,12 +75,12 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Oversized:
-    """A PUBLISH above a limit, which was read past."""
+    """A PUBLISH that was skipped because it is above a limit."""
 
     head: Publish
-    """Perhaps without its payload, its properties, and the end of its topic."""
+    """The packet, possibly without its payload, its properties and the end of its topic."""
     size_bytes: int
-    """Of its payload."""
+    """The size of its payload."""
     reason: str
     reason_code: ReasonCode
 
@@ -171,12 +171,12 @@ class Unsuback:
 
 @dataclass(frozen=True, slots=True)
 class Pingreq:
-    """Are you there?"""
+    """A client's keep-alive request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pingresp:
-    """Yes."""
+    """The answer to PINGREQ."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""The data types that packets are made of (MQTT 5, section 1.5; 3.1.1, section 1.5)."""
+"""Reads and writes the data types that MQTT packets consist of (section 1.5 of MQTT 3.1.1 and of MQTT 5)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ VARINT_MAX: Final = 268_435_455
 """The largest variable byte integer: four bytes of seven bits."""
 
 PACKET_BYTES_MAX: Final = VARINT_MAX + 5
-"""The largest packet that MQTT can say."""
+"""The size of the largest possible packet."""
 
 _U16_MAX: Final = 65_535
 _PLANE_ENDS: Final = "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
@@ -35,7 +35,7 @@ def decode_utf8(raw: bytes) -> str:
 
 
 def decode_without_controls(raw: bytes) -> str:
-    """As `decode_utf8`; control characters and non-characters, which a receiver may refuse, are malformed too."""
+    """Like `decode_utf8`, but also rejects control characters and non-characters, as a receiver may."""
     text = decode_utf8(raw)
     if found := _CONTROLS.search(text):
         raise MalformedPacketError(f"a string has U+{ord(found[0]):04X} in it: {raw[:40]!r}")
@@ -43,7 +43,7 @@ def decode_without_controls(raw: bytes) -> str:
 
 
 class Reader:
-    """Takes one data type after the other from `buffer[offset:end]`; MalformedPacketError where one does not fit."""
+    """Reads consecutive fields from `buffer[offset:end]`. A truncated field raises MalformedPacketError."""
 
     __slots__ = ("_buffer", "end", "offset", "text")
 
@@ -52,11 +52,11 @@ class Reader:
         self.offset = offset
         self.end = end
         self.text = text
-        """Makes a string of its bytes."""
+        """Decodes and checks the bytes of a string."""
 
     @property
     def remaining(self) -> int:
-        """Bytes not yet taken."""
+        """The number of unread bytes."""
         return self.end - self.offset
 
     def _take(self, size: int) -> int:
@@ -102,23 +102,23 @@ class Reader:
         return self.take(self.u16())
 
     def string(self) -> str:
-        """A UTF-8 string behind its two-byte length."""
+        """Read a UTF-8 string that follows its two-byte length."""
         return self.text(self.binary())
 
     def rest(self) -> bytes:
-        """All bytes not yet taken."""
+        """Read all remaining bytes."""
         start = self.offset
         self.offset = self.end
         return self._buffer[start : self.end]
 
     def expect_end(self) -> None:
-        """Refuse bytes behind the packet's last field."""
+        """Reject any bytes after the packet's last field."""
         if self.offset != self.end:
-            raise MalformedPacketError(f"{self.end - self.offset} bytes stand behind the packet's last field")
+            raise MalformedPacketError(f"{self.end - self.offset} unexpected bytes follow the packet's last field")
 
 
 def encode_binary(value: bytes) -> bytes:
-    """Bytes behind their two-byte length.
+    """Encode bytes with their two-byte length.
 
     Raises:
         ValueError: there are more than 65,535.
@@ -129,7 +129,7 @@ def encode_binary(value: bytes) -> bytes:
 
 
 def encode_string(value: str) -> bytes:
-    """A UTF-8 string behind its two-byte length.
+    """Encode a UTF-8 string with its two-byte length.
 
     Raises:
         ValueError: it has U+0000 or a surrogate, or more than 65,535 bytes.

@@ -1,4 +1,4 @@
-"""MQTT 5 properties (section 2.2.2): the 27 of them, which packet may carry which, and their bytes."""
+"""Defines the 27 MQTT 5 properties (section 2.2.2) and the packets that may carry them, and their encoding."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ class PacketType(IntEnum):
 
 
 WILL: Final = 0
-"""Stands beside the packet types where it says what properties are of: a will's are its own."""
+"""Used in place of a packet type for the properties of a will."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Properties:
-    """The properties of one packet, or of a will; None (or empty) stands for absent. Intervals are in seconds."""
+    """The properties of a packet or a will. None or empty means absent. Intervals are in seconds."""
 
     payload_format_indicator: int | None = None
     message_expiry_interval_s: int | None = None
@@ -71,8 +71,8 @@ class Properties:
 NO_PROPERTIES: Final = Properties()
 
 USER_PROPERTIES_MAX: Final = 100
-"""User properties that a packet is taken with. One takes five bytes on the wire and 200 in memory; a message that
-carries more than a few dozen is an attack on that ratio.
+"""The most user properties in a packet. One can take five bytes on the wire and 200 in memory. Real messages have far
+fewer than this.
 """
 _REPEATS_MAX: Final = {"user_properties": USER_PROPERTIES_MAX, "subscription_identifiers": 1_000}
 
@@ -221,7 +221,7 @@ def _decode_number(section: bytes, start: int, entry: _Property) -> tuple[int, i
 
 
 def encode_properties(properties: Properties, packet: int) -> bytes:
-    """The property section, length included; `packet` is its PacketType, or WILL.
+    """Encode a property section with its length. `packet` is its PacketType, or WILL.
 
     Raises:
         ValueError: `packet` may not carry one of them, or a value does not fit.

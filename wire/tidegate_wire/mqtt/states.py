@@ -1,4 +1,4 @@
-"""The states of an MQTT connection, the server's beside the client's, and what may come in each.
+"""Defines the states of an MQTT connection for server and client, and the packets that each state allows.
 
     server    AWAITING_CONNECT --> AUTHENTICATING --> CONNECTED --> REFUSING
     client    AWAITING_CONNACK ---------------------> CONNECTED
@@ -23,15 +23,16 @@ from tidegate_wire.mqtt.properties import NO_PROPERTIES
 
 
 class State(Enum):
-    """Where one end of a connection stands."""
+    """The state of one end of a connection."""
 
     AWAITING_CONNECT = auto()
     AWAITING_CONNACK = auto()
     AUTHENTICATING = auto()
-    """CONNECT came, and its login is looked at."""
+    """CONNECT has arrived, and its login is being checked."""
     CONNECTED = auto()
     REFUSING = auto()
-    """The client sent what MQTT 3.1.1 has no refusal for: what came before is acknowledged, then it is closed."""
+    """The client sent something that MQTT 3.1.1 can't refuse. It is closed once its earlier messages are acknowledged.
+    """
     CLOSED = auto()
 
 
@@ -68,11 +69,13 @@ _REASON_CODES: Final = {
     packets.Pubcomp: frozenset((0x00, 0x92)),
     packets.Disconnect: frozenset((0x00, 0x04, *range(0x80, 0xA3))) - {0x84, 0x85, 0x86, 0x88, 0x8A, 0x91, 0x92},
 }
-"""Which packet may carry which (MQTT 5, table 2-6). A client takes any: brokers refuse with others too."""
+"""The reason codes that each packet may carry (MQTT 5, table 2-6). A client accepts any, because brokers use others
+too.
+"""
 
 
 class StateMachine:
-    """One end of a connection, held to its table, `SERVER` or `CLIENT`; it begins in the first row."""
+    """Holds one end of a connection to its table, `SERVER` or `CLIENT`. It begins in the table's first state."""
 
     __slots__ = ("_table", "may_come", "state")
 
@@ -82,7 +85,7 @@ class StateMachine:
         self.may_come = table[self.state].may_come
 
     def check(self, packet: packets.Packet | packets.Oversized) -> None:
-        """Refuse a packet of the other end that may not come now.
+        """Reject a packet from the other end that is not allowed in this state.
 
         Raises:
             ProtocolViolationError: it is such a one.
@@ -104,7 +107,7 @@ class StateMachine:
 
 
 class ClientConnection:
-    """A client's end, sans-IO: write `greeting`, and give `receive` what comes."""
+    """The client's end of a connection. It does no I/O: write `greeting`, and pass incoming bytes to `receive`."""
 
     def __init__(self, connect: packets.Connect, *, packet_bytes_max: int) -> None:
         self.greeting = encode(connect, connect.version)
@@ -116,12 +119,12 @@ class ClientConnection:
 
     @property
     def state(self) -> State:
-        """Where it stands."""
+        """The protocol state of the connection."""
         return self._machine.state
 
     @property
     def keep_alive_s(self) -> int:
-        """What it asked for, unless the server wants another."""
+        """The keep-alive that the client asked for, unless the server has set another one."""
         return self.granted.server_keep_alive_s or self._connect.keep_alive_s
 
     @property
@@ -130,7 +133,7 @@ class ClientConnection:
         return self.granted.receive_maximum or packets.PACKET_ID_MAX
 
     def receive(self, data: bytes) -> Iterator[packets.Packet]:
-        """The packets that are whole, until it is CLOSED: by `close`, by DISCONNECT, or by a CONNACK that refuses.
+        """Yield the complete packets until `close`, a DISCONNECT or a refusing CONNACK closes the connection.
 
         Raises:
             MqttError: the server broke the protocol.
@@ -146,5 +149,5 @@ class ClientConnection:
             yield packet
 
     def close(self) -> None:
-        """Take nothing more."""
+        """Ignore all further bytes."""
         self._machine.enter(State.CLOSED)

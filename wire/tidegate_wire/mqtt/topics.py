@@ -1,4 +1,4 @@
-"""Topic names and topic filters (MQTT 5, section 4.7 and 4.8.2), and a trie that matches them."""
+"""Checks and matches topic names and topic filters (MQTT 5, sections 4.7 and 4.8.2)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _WILDCARDS: Final = ("+", "#")
 
 _SPECIFICATION_BYTES_MAX: Final = 65_535
 _CACHED_NAMES_MAX: Final = 8_192
-"""Topic names a cache keeps; full, it starts anew. At 200 bytes each the cache stays below 4 MB."""
+"""The most topic names in a cache. A full cache is cleared. At 200 bytes a name, it stays below 4 MB."""
 
 
 class SharedFilter(NamedTuple):
@@ -26,7 +26,7 @@ class SharedFilter(NamedTuple):
 
 
 class TopicNames:
-    """Checks topic names, and remembers the ones that passed: devices send the same few again and again."""
+    """Checks topic names and caches the valid ones, because devices use the same few all the time."""
 
     __slots__ = ("_bytes_max", "_levels_max", "known", "text")
 
@@ -40,12 +40,12 @@ class TopicNames:
         self._bytes_max = bytes_max
         self._levels_max = levels_max
         self.text = decode_utf8 if allow_control_characters else decode_without_controls
-        """Makes a string of its bytes; a decoder holds all other strings to the same rule."""
+        """Decodes and checks the bytes of a string. A decoder applies it to all other strings too."""
         self.known: dict[bytes, str] = {}
-        """Names by their UTF-8 bytes; a hot path looks here first and calls `decode` for the others."""
+        """The valid names by their UTF-8 bytes. A hot path checks here before it calls `decode`."""
 
     def decode(self, raw: bytes) -> str:
-        """The topic name that `raw` is.
+        """Decode and check a topic name.
 
         Raises:
             MalformedPacketError: it is not a UTF-8 string.
@@ -67,12 +67,12 @@ class TopicNames:
 
 
 def is_the_brokers(name: str) -> bool:
-    """Whether no client may publish on a topic (section 4.7.2). mosquitto's bridges tell their state below `$SYS`."""
+    """Whether a topic is reserved for the broker (section 4.7.2). The state topics of mosquitto bridges are not."""
     return name.startswith(_BROKERS_PREFIXES) and not filter_matches(_BRIDGE_STATE, name.split("/"))
 
 
 def check_topic_name(name: str) -> None:
-    """Refuse what is no topic name.
+    """Check that a string is a valid topic name.
 
     Raises:
         ProtocolViolationError: it is empty, or has a wildcard.
@@ -83,7 +83,7 @@ def check_topic_name(name: str) -> None:
 
 
 def check_topic_filter(text: str) -> None:
-    """Refuse what is no topic filter, shared or not.
+    """Check that a string is a valid topic filter, shared or not.
 
     Raises:
         MalformedPacketError: it is empty, a wildcard does not stand where it may, or a share name is wrong.
@@ -102,9 +102,7 @@ def check_topic_filter(text: str) -> None:
 
 
 def filter_matches(topic_filter: Sequence[str], name: Sequence[str]) -> bool:
-    """Whether a filter, not a shared one, matches a name, both as their levels (section 4.7). For many filters there is
-    `TopicTree`.
-    """
+    """Whether an unshared filter matches a name, both as levels (section 4.7). Use `TopicTree` for many filters."""
     if name[0].startswith("$") and topic_filter[0] in _WILDCARDS:
         return False
     for position, level in enumerate(topic_filter):
@@ -163,7 +161,7 @@ class TopicTree(Generic[V]):
         node.value = value
 
     def remove(self, path: str) -> V | None:
-        """Take the value at `path` out, and the levels that lead to nothing else."""
+        """Remove and return the value at `path`, and prune the levels that become empty."""
         levels = path.split("/")
         nodes = [self._root]
         for level in levels:
