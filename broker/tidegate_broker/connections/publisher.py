@@ -172,7 +172,7 @@ class Publisher:
             self._window.pinged()
 
     def on_disconnect(self, now_s: float) -> None:
-        """Note a DISCONNECT. The client will not retransmit anything, except what a persistent session has in flight."""
+        """Note a DISCONNECT. The client will resend nothing, except what a persistent session has in flight."""
         self.stop_waiting(now_s)
         if self._window is not None and self._window.entries:
             has_in_flight = self.groups and self._session.is_kept
