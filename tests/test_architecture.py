@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ast
+import graphlib
 import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).parent.parent
@@ -117,6 +119,22 @@ def test_protocol_code_does_no_io(pattern: str) -> None:
     assert paths, f"{pattern} names no file"
     for path in paths:
         assert not _imported(path) & IO_MODULES, path
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    """Imports inside functions and under TYPE_CHECKING count too."""
+    graph = grimp.build_graph(*(Path(package).name for package in PACKAGES), cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    try:
+        graphlib.TopologicalSorter(imports).prepare()
+    except graphlib.CycleError as error:
+        pytest.fail(f"These modules import each other: {' <- '.join(error.args[1])}")
+
+
+def test_every_page_that_the_source_names_exists() -> None:
+    named = {page for path in _sources() for page in re.findall(r"docs/[\w/-]+\.md", path.read_text(encoding="utf-8"))}
+    assert named
+    assert sorted(page for page in named if not (ROOT / page).exists()) == []
 
 
 def test_every_module_says_what_it_is() -> None:
