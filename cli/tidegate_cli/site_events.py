@@ -29,6 +29,7 @@ from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Record, TornBatch, check_batch, iter_batches, read_records
+from tidegate_wire.uplink.latest import latest_stream
 
 _FETCH_BYTES_MAX: Final = 1024 * 1024
 _TOPIC, _APPEND, _SUBTRACT = 2, 2, 3
@@ -46,6 +47,16 @@ class Deleted(NamedTuple):
     left: int = 0
     obstacle: str = ""
     """Why the remaining events could not be deleted."""
+
+
+async def with_side_streams(admin: KafkaAdmin, streams: Sequence[str]) -> list[str]:
+    """Add the side streams that hold copies of these streams' latest values.
+
+    Raises:
+        CoreUnreachable: the core does not answer.
+    """
+    topics = (await admin.describe_cluster()).topics
+    return list(dict.fromkeys([*streams, *(name for name in map(latest_stream, streams) if name in topics)]))
 
 
 async def places_of(admin: KafkaAdmin, stream: str) -> list[Place]:

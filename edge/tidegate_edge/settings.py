@@ -26,6 +26,7 @@ from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.topics import check_topic_filter
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
+from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX
 from tidegate_wire.uplink.status_report import WATCHES_STREAM
 
 PartitionBy = Literal["edge", "device"]
@@ -118,6 +119,10 @@ class StreamSettings(BaseModel):
         examples=["drop_oldest"],
         description="What happens to this stream at its own limit or at one of the edge's; unset: the edge's when_full",
     )
+    latest: bool = Field(
+        default=False,
+        description="While the stream is behind, a copy of each device's and topic's newest event goes first",
+    )
     device_topic: str | None = Field(
         default=None,
         max_length=1_024,
@@ -194,6 +199,7 @@ class StreamSettings(BaseModel):
             age_ms_max=None if self.age_s_max is None else 1000 * self.age_s_max,
             backlog_bytes_max=self.backlog_bytes_max,
             when_full=self.when_full,
+            latest=self.latest,
         )
 
     @field_validator("name")
@@ -217,6 +223,12 @@ class StreamSettings(BaseModel):
     @classmethod
     def _deadband(cls, table: object) -> object:
         return _with_dotted_keys(table) if isinstance(table, dict) else table
+
+    @model_validator(mode="after")
+    def _side_stream_can_be_named(self) -> Self:
+        if self.latest and len(self.name) > STREAM_LENGTH_MAX:
+            raise ValueError(f"the name of a stream with latest = true has at most {STREAM_LENGTH_MAX} characters")
+        return self
 
     @model_validator(mode="after")
     def _intervals_are_in_order(self) -> Self:

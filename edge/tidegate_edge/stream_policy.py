@@ -18,6 +18,7 @@ class StreamPolicy(NamedTuple):
     age_ms_max: int | None = None
     backlog_bytes_max: int | None = None
     when_full: WhenFull | None = None
+    latest: bool = False
 
     def linger_ms(self, default_ms: float) -> float:
         """How long events wait to be sent together; never so long that they expire from it."""

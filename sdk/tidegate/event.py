@@ -20,6 +20,7 @@ from tidegate_wire.uplink.event import (
     HEADER_CLIENT,
     HEADER_CLOCK,
     HEADER_CONTENT_TYPE,
+    HEADER_CORRECTED,
     HEADER_EDGE,
     HEADER_EXPIRY,
     HEADER_RECEIVED,
@@ -38,7 +39,7 @@ Header = tuple[str, bytes | None]
 
 _OWN_HEADERS: Final = frozenset(
     {HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE, HEADER_CLOCK, HEADER_CLIENT}
-    | MQTT_HEADERS
+    | {HEADER_CORRECTED, *MQTT_HEADERS}
 )
 _DIGITS_MAX: Final = len(str(2**63))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -175,14 +176,15 @@ class Event:
         return _number(self._own_header(HEADER_RECEIVED))
 
     @property
-    def time_quality(self) -> Literal["ok", "off", "unset"]:
+    def time_quality(self) -> Literal["ok", "off", "unset", "corrected"]:
         """The state of the edge's clock, which set `receive_time`, and `event_time` unless the device gave one.
 
         `ok`: no problem was known. `off`: the clock differed from the bridge's by `clock_offset_ms`. `unset`: the clock
-        had not been set since the machine started, and no bridge had answered yet.
+        had not been set since the machine started, and no bridge had answered yet. `corrected`: it was wrong, and the
+        edge has added `clock_correction_ms` to the times since.
         """
         if not self._own_header(HEADER_CLOCK):
-            return "ok"
+            return "ok" if self.clock_correction_ms is None else "corrected"
         return "unset" if self.clock_offset_ms is None else "off"
 
     @property
@@ -191,9 +193,12 @@ class Event:
 
         Subtract it from the times.
         """
-        text = self._own_header(HEADER_CLOCK)
-        size_ms = _number(text.removeprefix(b"-"))
-        return -size_ms if size_ms is not None and text.startswith(b"-") else size_ms
+        return _signed_number(self._own_header(HEADER_CLOCK))
+
+    @property
+    def clock_correction_ms(self) -> int | None:
+        """What the edge has added to the times from its clock, where `time_quality` is `corrected`."""
+        return _signed_number(self._own_header(HEADER_CORRECTED))
 
     @property
     def event_time(self) -> datetime:
@@ -274,6 +279,11 @@ def require_protobuf() -> None:
 
 def _number(text: bytes) -> int | None:
     return int(text) if text.isdigit() and len(text) <= _DIGITS_MAX else None
+
+
+def _signed_number(text: bytes) -> int | None:
+    size = _number(text.removeprefix(b"-"))
+    return -size if size is not None and text.startswith(b"-") else size
 
 
 _BAD_HEADER_NAME: Final = (UnicodeDecodeError, SystemError)

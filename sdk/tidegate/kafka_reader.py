@@ -26,6 +26,7 @@ from tidegate.kafka_settings import Position, ReaderOptions
 from tidegate.offset_lookup import OffsetLookup
 from tidegate.stream_hint import streams_hint
 from tidegate.unreadable import OWN_RECORD_BYTES_MAX, OWN_STREAMS, BatchInspector, Unreadable
+from tidegate_wire.uplink.latest import LATEST_PREFIX
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -36,6 +37,8 @@ _PARTITIONS_CHECK_INTERVAL_S: Final = 30.0
 """librdkafka reports neither a deleted stream nor, without a group, added partitions, so the reader polls for them."""
 
 _AWAITED_STREAMS_CHECK_INTERVAL_S: Final = 0.5
+_SIDE_STREAM_CHECK_INTERVAL_S: Final = 3.0
+"""Most streams never get a side stream of latest values, so a `Table` may wait for one for as long as it runs."""
 
 _GROUP_SETTLES_S: Final = 3.0
 """Moving a partition takes two rebalances. A member with `until_end` waits this long for the second one."""
@@ -112,7 +115,7 @@ class KafkaReader:
         self._connect()
         partitions = self._offsets.first_partitions = self._find_partitions(self._options.timeout_s)
         self._core_down = False
-        if self._awaited_streams and not self._options.until_end:
+        if self._awaited_streams and not (self._options.until_end or self._awaits_side_stream()):
             _log.warning(
                 "waiting for %s: %s has no such stream yet",
                 ", ".join(sorted(self._awaited_streams)),
@@ -177,6 +180,9 @@ class KafkaReader:
                 raise error
         self._partitions_checked_s = time.monotonic()
         return found
+
+    def _awaits_side_stream(self) -> bool:
+        return all(name.startswith(LATEST_PREFIX) for name in self._awaited_streams)
 
     def _check_allowed(self, stream: str, timeout_s: float) -> None:
         """Raise if a stream is hidden by ACLs. The core reveals that only when asked for the stream by name."""
@@ -333,7 +339,8 @@ class KafkaReader:
     def _look_at_partitions(self) -> None:
         """Check that the streams still exist, which librdkafka does not report. Without a group, add new partitions."""
         awaited = len(self._awaited_streams)
-        interval_s = _AWAITED_STREAMS_CHECK_INTERVAL_S if awaited else _PARTITIONS_CHECK_INTERVAL_S
+        awaiting_s = _SIDE_STREAM_CHECK_INTERVAL_S if self._awaits_side_stream() else _AWAITED_STREAMS_CHECK_INTERVAL_S
+        interval_s = awaiting_s if awaited else _PARTITIONS_CHECK_INTERVAL_S
         if time.monotonic() - self._partitions_checked_s < interval_s:
             return
         self._partitions_checked_s = time.monotonic()

@@ -10,11 +10,15 @@ from operator import attrgetter
 from typing import Any, Final, Self
 
 from tidegate.consumer import Consumer
-from tidegate.errors import ConfigError
+from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
+from tidegate.latest import is_copy, original_of, replaces
+from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
 _DEVICE: Final = attrgetter("device")
 _NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end"})
+
+_RETRY_S: Final = 5.0
 
 _log = logging.getLogger("tidegate.table")
 
@@ -33,11 +37,15 @@ class Table(Mapping[Any, Event]):
     another edge) the one that was received later wins. If reading the stream fails, every access raises that error,
     so that stale values are never returned as current.
 
+    While an edge drains the backlog of a stream with `latest = true`, the table has the copies of the newest events
+    that the edge sends ahead. Their `partition` and `offset` are -1 until the events themselves arrive.
+
     Args:
         stream: The stream's name; it need not be compacted.
         key: Returns an event's key. The default is the device's name, which merges devices of the same name at
             different sites, with a warning. `lambda event: event.device_id` keeps them apart.
         keys_max: How many keys are held in memory at most.
+        latest: Whether to use those copies. A client that may not read the side stream goes without them.
         **options: `core` and the other arguments of `Consumer`, except for a group, a start or an end.
 
     Raises:
@@ -46,11 +54,20 @@ class Table(Mapping[Any, Event]):
     """
 
     def __init__(
-        self, stream: str, *, key: Callable[[Event], Hashable] = _DEVICE, keys_max: int = 1_000_000, **options: Any
+        self,
+        stream: str,
+        *,
+        key: Callable[[Event], Hashable] = _DEVICE,
+        keys_max: int = 1_000_000,
+        latest: bool = True,
+        **options: Any,
     ) -> None:
         if refused := sorted(_NOT_FOR_TABLES & options.keys()):
             raise ConfigError(f"{refused[0]}: a table reads all of its stream, by itself")
         self._consumer = partial(Consumer, stream, **options)
+        options["wait_for_streams"] = True  # a side stream is created when its stream first falls behind
+        self._copies = partial(Consumer, latest_stream(stream), **options)
+        self._uses_copies = latest and len(stream) <= STREAM_LENGTH_MAX and not stream.startswith(("tidegate.", "__"))
         self._key = key
         self._keys_max = keys_max
         self._warns_of_merging = key is _DEVICE
@@ -63,8 +80,9 @@ class Table(Mapping[Any, Event]):
             async for event in consumer:
                 self._file(event)  # tombstones too: an older value may still come from another partition
             start = {place.partition: offset for place, offset in consumer.positions.items()}
+        copies_start = await self._read_copies({}, until_end=True)
         self._last = {key: event for key, event in self._last.items() if not event.deleted}
-        self._following = asyncio.create_task(self._follow(start), name="tidegate-table")
+        self._following = asyncio.create_task(self._follow(start, copies_start), name="tidegate-table")
         self._following.add_done_callback(lambda _: self._changed.set())
         return self
 
@@ -82,13 +100,49 @@ class Table(Mapping[Any, Event]):
         self._changed.clear()
         self._current()
 
-    async def _follow(self, start: Mapping[int, int]) -> None:
+    async def _follow(self, start: Mapping[int, int], copies_start: Mapping[int, int]) -> None:
+        tasks = [
+            asyncio.create_task(self._follow_events(start)),
+            asyncio.create_task(self._follow_copies(copies_start)),
+        ]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _follow_events(self, start: Mapping[int, int]) -> None:
         async with self._consumer(start=start) as consumer:
             async for event in consumer:
                 key = self._file(event)
                 if self._last[key].deleted:
                     del self._last[key]
                 self._changed.set()
+
+    async def _follow_copies(self, start: Mapping[int, int]) -> None:
+        while self._uses_copies:
+            start = await self._read_copies(start, until_end=False)
+            await asyncio.sleep(_RETRY_S)
+
+    async def _read_copies(self, start: Mapping[int, int], *, until_end: bool) -> Mapping[int, int]:
+        """Return where to continue. The table is right without copies, so trouble with them does not stop it."""
+        if not self._uses_copies:
+            return start
+        try:
+            async with self._copies(start=start or "earliest", until_end=until_end) as consumer:
+                async for record in consumer:
+                    if not record.deleted:
+                        self._file(original_of(record))
+                        if not until_end:
+                            self._changed.set()
+                return {place.partition: offset for place, offset in consumer.positions.items()}
+        except (UnknownStreamError, UnreachableError, IntegrityError) as error:
+            _log.info("the latest values can't be read now: %s", error)
+        except RefusedError as error:
+            _log.info("the table goes without latest values: %s", error)
+            self._uses_copies = False
+        return {}
 
     def _file(self, event: Event) -> Hashable:
         key = self._key(event)
@@ -105,7 +159,7 @@ class Table(Mapping[Any, Event]):
                 known.edge,
                 event.edge,
             )
-        if known is None or known.partition == event.partition or _received_ms(event) >= _received_ms(known):
+        if known is None or _is_later(event, known):
             self._last[key] = event
         return key
 
@@ -123,6 +177,12 @@ class Table(Mapping[Any, Event]):
 
     def __len__(self) -> int:
         return len(self._current())
+
+
+def _is_later(event: Event, known: Event) -> bool:
+    if is_copy(event) or is_copy(known):
+        return replaces(event, known)
+    return known.partition == event.partition or _received_ms(event) >= _received_ms(known)
 
 
 def _received_ms(event: Event) -> int:

@@ -75,6 +75,7 @@ def test_demo_proves_the_promise_through_outage_and_kill(tmp_path: Path) -> None
         "the uplink is cut",
         "kill -9",
         "the uplink is back",
+        "raises an alarm",
         "published",
         "buffered",
         "committed",

@@ -21,6 +21,7 @@ POLICIES = """priority = 9
 uplink_linger_ms = 0
 age_s_max = 3600
 backlog_bytes_max = 1000000
+latest = true
 
 [[streams]]
 name = "lamps"
@@ -79,6 +80,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
             hub.send(Publish(topic="hub/lamp", payload=b"on", qos=1, packet_id=1, retain=True))
             hub.receive(Puback)
         gateway.wait_drained(90)
+        assert ("uplink.latest_unsupported" in gateway.part("edge").output()) == old_bridge
         (lamp,) = gateway.read("lamps")
         assert (lamp.device, lamp.client_id, lamp.retained) == ("lamp", "hub", True)
 

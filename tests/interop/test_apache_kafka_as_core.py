@@ -15,6 +15,7 @@ from confluent_kafka.admin import AdminClient
 
 from tests.bridge.conftest import Stage
 from tests.bridge.test_births import check_aliases_resolve
+from tests.bridge.test_latest_values import check_latest_values
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
@@ -120,6 +121,14 @@ def test_events_are_tailed_and_topics_are_as_the_bridge_wants_them(kafka: Apache
     resource = of_admin.ConfigResource(of_admin.ConfigResource.Type.TOPIC, "tidegate.edges")
     admin = AdminClient({"bootstrap.servers": str(kafka.address)})
     assert admin.describe_configs([resource])[resource].result(30)["cleanup.policy"].value == "compact"
+
+
+async def test_latest_values_overtake_the_history(kafka: ApacheKafka, tmp_path: Path) -> None:
+    stage = Stage(tmp_path)
+    try:
+        await check_latest_values(kafka.address, await stage.bridge_port(kafka.address))
+    finally:
+        await stage.close()
 
 
 async def test_sparkplug_aliases_resolve(kafka: ApacheKafka, tmp_path: Path) -> None:

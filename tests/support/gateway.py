@@ -44,6 +44,7 @@ class Wiring:
     options: dict[PartName, list[str]] = field(default_factory=dict)
     """Further arguments of a part."""
     data_dirs: dict[PartName, Path] = field(default_factory=dict)
+    environments: dict[PartName, dict[str, str]] = field(default_factory=dict)
     uplink_port: int | None = None
     """Where the edge's uplink goes instead of to the bridge: a relay, or a broker."""
     broker_port: int | None = None
@@ -93,7 +94,8 @@ class Gateway:
 
     def launch(self, name: PartName) -> TidegatePart:
         """Start a part, without waiting for it."""
-        part = self._stack.enter_context(TidegatePart(self._arguments(name), self.directory, name=name))
+        env = self.wiring.environments.get(name)
+        part = self._stack.enter_context(TidegatePart(self._arguments(name), self.directory, name=name, env=env))
         self._parts[name] = part
         return part
 

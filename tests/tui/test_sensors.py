@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -55,6 +56,15 @@ def test_sensors_are_told_apart_by_site_device_topic_and_field():
         "north door value": "open",
         "north boiler temperature": 71.3,
     }
+
+
+def test_a_copy_of_a_latest_value_outranks_the_backlog_until_that_has_caught_up():
+    def numbered(number):
+        return event({"c": number}, number=number, edge="north", device="boiler", topic="boiler")
+
+    copy = replace(numbered(5), stream="tidegate.latest.events", device="north/boiler/boiler")
+    assert listed(numbered(1), copy, numbered(2)) == {"north boiler c": 5}
+    assert listed(copy, numbered(6)) == listed(numbered(6), copy) == {"north boiler c": 6}
 
 
 def test_the_index_keeps_the_most_recently_updated_sensors_and_a_short_history():

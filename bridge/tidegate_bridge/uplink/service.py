@@ -35,6 +35,7 @@ from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, chec
 from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
+from tidegate_bridge.uplink.latest_values import LatestValues
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.record_pattern import record_pattern
 from tidegate_bridge.uplink.stream_finder import StreamFinder
@@ -46,6 +47,7 @@ from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 from tidegate_wire.uplink.json_fields import from_portable_json
+from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusReport
 from tidegate_wire.uplink.topics import UplinkKind, topic
@@ -138,7 +140,7 @@ class UplinkService:
         streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
         self._producers = Producers(self.client)
         is_behind_broker = settings.broker is not None
-        self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS, Feature.PARTITION_WINDOW} | (
+        self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS, Feature.PARTITION_WINDOW, Feature.LATEST} | (
             {Feature.ROLL_CALL} if is_behind_broker else set()
         )
         self._presences = EdgeReports(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
@@ -155,6 +157,7 @@ class UplinkService:
             chance=chance,
         )
         self._births = Births(self.client, chance=chance)
+        self._latest = LatestValues(self.client, streams)
         self._admission = Admission(
             self.client,
             self._producers,
@@ -206,6 +209,7 @@ class UplinkService:
         await self._say_goodbye()
         await self._hellos.close()
         await self._admission.close()
+        await self._latest.close()
         await self._producers.close()
         await self._dispatcher.close()
         await self.client.close()
@@ -327,6 +331,8 @@ class UplinkService:
         def verified(result: CheckedBatch | AckError) -> None:
             if isinstance(result, AckError):
                 self._settle(checked, size_bytes, done, None, result)
+            elif result.stream.startswith(LATEST_PREFIX):
+                self._latest.write(result, partial(self._settle, result, size_bytes, done))
             else:
                 self._admission.admit(result, partial(self._settle, result, size_bytes, done))
 
@@ -336,7 +342,7 @@ class UplinkService:
         self, batch: CheckedBatch, size_bytes: int, done: Done, offset: int | None, error: AckError | None
     ) -> None:
         self._window.release(batch.edge, size_bytes)
-        if error is None:
+        if error is None and not batch.stream.startswith(LATEST_PREFIX):  # copies do not count as events
             self._producers.progress.stored(batch, offset, time.monotonic())
             self.stats.stored += 1
             self.stats.stored_events += batch.header.record_count

@@ -223,7 +223,12 @@ def _remove(
         if core is None:
             raise ConfigError("--delete-events needs --core, and the certificate or login of an administrator")
         with extra_required("site remove --delete-events", "admin"):
-            from tidegate_cli.site_events import delete_events, places_of  # noqa: PLC0415 # nor a Kafka client
+            from tidegate_cli.site_events import (  # noqa: PLC0415 # nor a Kafka client
+                delete_events,
+                places_of,
+                with_side_streams,
+            )
+        streams = ask_core(core, login, partial(with_side_streams, streams=streams))
         for stream in streams:  # find a wrong stream name before anything is changed
             ask_core(core, login, partial(places_of, stream=stream))
         office.revoke(name, remove=True, force=force)

@@ -152,6 +152,8 @@ def _json_line(event: Event) -> str:
     }
     if event.time_quality != "ok":
         fields |= {"time_quality": event.time_quality, "clock_offset_ms": event.clock_offset_ms}
+    if event.clock_correction_ms is not None:
+        fields["clock_correction_ms"] = event.clock_correction_ms
     try:
         fields["payload"] = event.payload.decode()
     except UnicodeDecodeError:

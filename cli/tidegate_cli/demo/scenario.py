@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from tidegate_cli.demo import overtaking
 from tidegate_cli.demo.counts import (
     CountAligner,
     Display,
@@ -61,6 +62,7 @@ DRAIN_TIMEOUT_S: Final = 30.0
 """For everything to arrive after the devices ended; what is missing then is counted as lost."""
 
 _TICK_S: Final = 0.25
+_EDGE_CONFIG: Final = "edge.toml"
 
 
 class Scenario:
@@ -97,6 +99,7 @@ class Scenario:
         self._uplink: Address | None = None
         self._asking: asyncio.Task[int] | None = None
         self._last_committed = 0
+        self._waiting = 0
 
     async def run(self) -> Proof:
         """Run it from beginning to end.
@@ -134,8 +137,7 @@ class Scenario:
         await self._kill_an_edge()
         if options.outage_s:
             await self._watch_until(cut_s + options.outage_s)
-            self._relay.mend()
-            display.phase("the uplink is back: the edges forward their backlog, oldest first")
+            await self._end_the_outage()
         while fleet.running():
             await self._tick()
             await asyncio.sleep(_TICK_S)
@@ -146,7 +148,25 @@ class Scenario:
         display.phase("a fresh consumer reads everything, and the devices' ledger is compared with it")
         return await prove(self._core, STREAM, self._ledger, missed_by_group=missed)
 
+    async def _end_the_outage(self) -> None:
+        """The link comes back slow, so that there is time to see what overtakes the backlog."""
+        await overtaking.raise_alarm(self._edge_addresses[0])
+        self._relay.up_bytes_per_s = overtaking.SLOW_BYTES_PER_S
+        self._relay.mend()
+        self._display.phase("a boiler raises an alarm, and the uplink is back, but at only 5 kB/s")
+        show = overtaking.show_overtaking(self._core, self._display.phase, lambda: self._waiting)
+        showing = asyncio.create_task(show)
+        try:
+            while not showing.done():
+                await self._watch_until(time.monotonic() + _TICK_S)
+        finally:
+            showing.cancel()
+        await showing
+        self._relay.up_bytes_per_s = None
+        self._display.phase("the uplink is fast again: the edges forward their backlog, oldest first")
+
     async def _start_parts(self) -> None:
+        (self._directory / _EDGE_CONFIG).write_text(overtaking.EDGE_CONFIG, encoding="utf-8")
         await self._start_core()
         self._core_view = CoreView(self._core)
         to_core = ComponentProcess(topology.bridge("127.0.0.1:0", self._core, "--bridge-id", "bridge"), self._directory)
@@ -195,7 +215,8 @@ class Scenario:
 
     def _edge(self, name: str, listen: str) -> ComponentProcess:
         assert self._uplink is not None
-        arguments = topology.edge(name, listen, self._uplink, self._directory / name, *topology.EAGER_UPLINK)
+        options = (*topology.EAGER_UPLINK, "--config", str(self._directory / _EDGE_CONFIG))
+        arguments = topology.edge(name, listen, self._uplink, self._directory / name, *options)
         return ComponentProcess(arguments, self._directory, name=name)
 
     def _start_fleet(self) -> Process:
@@ -257,4 +278,5 @@ class Scenario:
         assert self._core_view is not None
         committed, consumed = self._committed(self._core_view), self._group_counts.read()
         counts = self._aligner.align(time.time(), read_fleet_status(self._fleet_status), committed, consumed)
+        self._waiting = counts.buffered
         self._display.counts(counts)

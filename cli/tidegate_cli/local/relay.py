@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from types import TracebackType
 from typing import Final, Self
 
 from tidegate_runtime.address import Address
 
 CHUNK_BYTES: Final = 65_536
+SLOW_CHUNK_BYTES: Final = 1_024
 
 
 class Relay:
     """Forwards connections to `target`. During a simulated outage, it resets existing and new connections."""
 
     def __init__(self) -> None:
+        self.up_bytes_per_s: int | None = None
+        """The rate of each connection towards the target; None: no limit."""
         self._target: Address | None = None
         self._has_target = asyncio.Event()
         self._server: asyncio.Server | None = None
@@ -94,17 +98,19 @@ class Relay:
         self._writers |= ends
         try:
             async with asyncio.TaskGroup() as directions:
-                directions.create_task(_copy(reader, up_writer))
-                directions.create_task(_copy(up_reader, writer))
+                directions.create_task(_copy(reader, up_writer, lambda: self.up_bytes_per_s))
+                directions.create_task(_copy(up_reader, writer, lambda: None))
         finally:
             self._writers -= ends
             up_writer.transport.abort()
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, rate: Callable[[], int | None]) -> None:
     """Copy one direction until it ends, and then close the other direction too."""
     with contextlib.suppress(OSError):
-        while data := await reader.read(CHUNK_BYTES):
+        while data := await reader.read(SLOW_CHUNK_BYTES if rate() else CHUNK_BYTES):
+            if bytes_per_s := rate():
+                await asyncio.sleep(len(data) / bytes_per_s)
             writer.write(data)
             await writer.drain()
     writer.transport.abort()

@@ -42,7 +42,16 @@ class BacklogClock:
         unknown = ClockSpan(_LONG_AGO_MS, _wall_ms() - now_ms, {})
         state.clock_spans = tuple(ClockSpan(*span) for span in spans) or (unknown,)
         if not is_same_boot:
-            _begin_span(state, now_ms)
+            _begin_span(state, now_ms, self.boot_id)
+
+    @property
+    def boot_id(self) -> str:
+        """Identifies the machine's present boot."""
+        return self._boot.boot_id
+
+    def wall_ahead_ms(self) -> int:
+        """The wall clock minus the steady clock."""
+        return _wall_ms() - self.now_ms()
 
     def now_ms(self) -> int:
         """The steady time."""
@@ -52,7 +61,7 @@ class BacklogClock:
         """Call before a transaction appends events. Records a jump of the wall clock, and saves the clock when due."""
         state, now_ms = transaction.state, self.now_ms()
         if appends and abs(transaction.now_ms - now_ms - state.clock_spans[-1].wall_ahead_ms) >= JUMP_MS_MIN:
-            _begin_span(state, now_ms)
+            _begin_span(state, now_ms, self.boot_id)
         if state.clock_saved_ms is None:
             is_due = appends or state.events > 0
         else:
@@ -73,9 +82,9 @@ class BacklogClock:
         return now_ms - until_ms
 
 
-def _begin_span(state: LogState, now_ms: int) -> None:
+def _begin_span(state: LogState, now_ms: int, boot_id: str) -> None:
     first_sequences = {name: int(stream.next_sequence) for name, stream in state.streams.items() if stream.events}
-    newest = ClockSpan(now_ms, _wall_ms() - now_ms, first_sequences)
+    newest = ClockSpan(now_ms, _wall_ms() - now_ms, first_sequences, boot_id)
     older = [span for span, following in pairwise((*state.clock_spans, newest)) if _has_events(state, span, following)]
     # At the limit, the events of the span that is left out count as part of the span before it.
     state.clock_spans, state.clock_saved_ms = (*older[: SPANS_MAX - 1], newest), None

@@ -297,12 +297,6 @@ def decode_body(body: bytes) -> list[bytes]:
     return fields
 
 
-def receive_time_ms(body: bytes) -> int:
-    """When the edge received the event, by its wall clock."""
-    _key, _value, _edge, _topic, _sequence, received, *_ = decode_body(body)
-    return int(received)
-
-
 def topic_of(body: bytes) -> bytes:
     """The MQTT topic of an event."""
     _key, _value, _edge, topic, *_ = decode_body(body)

@@ -14,11 +14,14 @@ import structlog
 
 from tidegate_edge.errors import EventLogFailed
 from tidegate_edge.event_log import runs
+from tidegate_edge.event_log.backlog_clock import JUMP_MS_MIN
 from tidegate_edge.event_log.batches import CutBatch
 from tidegate_edge.event_log.changes import Change
+from tidegate_edge.event_log.clock_repair import CorrectTimes, NoteTrueTime, TrueTime, span_of
 from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
+from tidegate_edge.event_log.corrected_times import Times
 from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events, receive_time_ms
+from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, prepare_directory, suspect
 from tidegate_edge.event_log.retention import DropExpired
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
@@ -52,6 +55,10 @@ class EventLog:
         """As of the last commit or change."""
         self.clock: Callable[[], str] = str
         """Gives the header `edge-clock` of events that are appended; empty for none."""
+        self.true_time: Callable[[], TrueTime | None] | None = None
+        """Gives what is known of the true time. Without it, no times are corrected."""
+        self._corrected: dict[str, tuple[int, bool]] = {}
+        """By stream, the last result of `CorrectTimes`."""
         self._backlog_clock = committer.backlog_clock
         self._appending_ms: list[int] = []  # receive times of the groups that are not committed yet
         self.refusing: frozenset[str] = frozenset()
@@ -139,8 +146,56 @@ class EventLog:
         now_ms = time.time_ns() // 1_000_000
         stored_ms = min([now_ms, *self._appending_ms])
         oldest = await self._oldest_arrivals()
-        # The age on the steady clock gives the earlier time if the wall clock was set back since the event came.
-        return stored_ms, {name: min(one[1], now_ms - self._age_ms(name, *one)) for name, one in oldest.items()}
+        return stored_ms, {name: self._earliest_time_ms(name, *one, now_ms) for name, one in oldest.items()}
+
+    def _earliest_time_ms(self, stream: str, sequence: int, clock_ms: int, now_ms: int) -> int:
+        """The steady clock, or a correction, gives an earlier time if the wall clock was ahead when the event came."""
+        spans = self.stats.clock_spans
+        index = span_of(spans, stream, sequence, clock_ms)
+        correction_ms = 0 if index is None else spans[index].correction_ms or 0
+        return min(clock_ms, clock_ms + correction_ms, now_ms - self._age_ms(stream, sequence, clock_ms))
+
+    async def note_true_time(self) -> None:
+        """Store the corrections that follow from `true_time`, if they have changed.
+
+        Raises:
+            EventLogFailed: the log can't be written.
+            EventLogClosed: it is closed.
+        """
+        clock, spans = self._backlog_clock, self.stats.clock_spans
+        is_settled = all(span.correction_ms == 0 or span.boot_id != clock.boot_id for span in spans)
+        if is_settled or self.true_time is None or self.out_of_space:
+            return
+        wall_ahead_ms, known = clock.wall_ahead_ms(), self.true_time()
+        if known is None or abs(clock.wall_ahead_ms() - wall_ahead_ms) >= JUMP_MS_MIN:
+            return
+        true_ahead_ms = wall_ahead_ms + known.ahead_ms
+        change = NoteTrueTime(boot_id=clock.boot_id, true_ahead_ms=true_ahead_ms, is_confirmed=known.is_confirmed)
+        if (noted := change.spans(spans)) != spans:
+            await self.change(change)
+            if corrections_ms := [new.correction_ms for new in noted if new.correction_ms and new not in spans]:
+                self._corrected.clear()
+                log.info("event_log.clock_repaired", corrections_ms=corrections_ms)
+
+    async def correct_times(self, stream: str, size_bytes: int, batch_bytes_max: int) -> int | None:
+        """Correct the times of about `size_bytes` of events. Call it before building each batch of the stream.
+
+        Returns the last sequence that the batch may contain, or None if no event needs a correction.
+
+        Raises:
+            EventLogFailed: the log can't be written.
+            EventLogClosed: it is closed.
+        """
+        await self.note_true_time()
+        if self.true_time is None or not any(span.correction_ms for span in self.stats.clock_spans):
+            return None
+        last, has_more = self._corrected.get(stream, (0, True))
+        if not has_more or self.out_of_space:
+            return None
+        if not await self.read(stream, self.stats.streams[stream].first_uncut, last, len, rows_max=1, bytes_max=1):
+            change = CorrectTimes(stream, size_bytes, batch_bytes_max, has_space=lambda: not self.out_of_space)
+            last, _ = self._corrected[stream] = await self.change(change)
+        return last
 
     async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:
         """Read tables that changes have made, as of the last commit.
@@ -336,7 +391,7 @@ class EventLog:
 
 
 def _first_arrival(rows: Rows) -> tuple[int, int]:
-    return rows.sequences[0], receive_time_ms(rows.bodies[0])
+    return rows.sequences[0], Times(rows.bodies[0]).clock_ms
 
 
 def _configure_reader(connection: sqlite3.Connection) -> None:

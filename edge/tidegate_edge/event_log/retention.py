@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 from tidegate_edge.event_log import runs
 from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change
-from tidegate_edge.event_log.event import INDEX_BYTES, NO_ROWS, RUN_BYTES, Damage, Incoming, Rows, receive_time_ms
+from tidegate_edge.event_log.corrected_times import Times
+from tidegate_edge.event_log.event import INDEX_BYTES, NO_ROWS, RUN_BYTES, Damage, Incoming, Rows
 from tidegate_edge.event_log.sparkplug import Births, birth_topic
 from tidegate_edge.event_log.state import LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
@@ -217,7 +218,7 @@ class Retention:
 
     def _age_ms(self, position: _Position) -> int:
         drop, rows, at = position
-        received_ms = receive_time_ms(rows.bodies[at])
+        received_ms = Times(rows.bodies[at]).clock_ms
         return self._clock.age_ms(self._transaction.state, drop.name, rows.sequences[at], received_ms, self._now_ms)
 
     # Limits

@@ -181,6 +181,9 @@ class ClockSpan(NamedTuple):
     """Wall clock minus steady clock."""
     first_sequences: Mapping[str, int]
     """The first sequence that each stream stored in it. Streams that were empty at its start are left out."""
+    boot_id: str = ""
+    correction_ms: int | None = None
+    """What has to be added to its wall-clock times (`clock_repair`); None while the true time is unknown."""
 
 
 @dataclass(slots=True)

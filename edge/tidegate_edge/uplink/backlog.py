@@ -71,15 +71,16 @@ class Backlog:
         if not await self._log.drop_expired(wanted.stream):
             return None
         ahead = self._ahead.pop(wanted.stream, None)
+        last = await self._log.correct_times(wanted.stream, wanted.target_bytes, wanted.batch_bytes_max)
         async with self._log.cutting(wanted.stream):
             state = self._log.stats.streams[wanted.stream]
-            if ahead is not None and ahead.fits(wanted, state.first_uncut):
+            if ahead is not None and last is None and ahead.fits(wanted, state.first_uncut):
                 encoded = await ahead.encoding
             else:
-                encoded = await self._encode(wanted, state.first_uncut)
+                encoded = await self._encode(wanted, state.first_uncut, last)
         try:
             if isinstance(encoded, EncodedCut):
-                if _is_followed(wanted, encoded, state.uncut):
+                if last is None and _is_followed(wanted, encoded, state.uncut):
                     self._encode_ahead(wanted, encoded)
                 return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
             if isinstance(encoded, TooLarge):
@@ -122,12 +123,12 @@ class Backlog:
         )
         log.info("uplink.producer_taken", producer_id=take.producer_id, producer_epoch=take.producer_epoch)
 
-    async def _encode(self, wanted: CutWanted, first: int) -> EncodedCut | TooLarge | None:
+    async def _encode(self, wanted: CutWanted, first: int, last: int | None = None) -> EncodedCut | TooLarge | None:
         share = ROWS_PER_PARTITION_SHARE if wanted.by_device and wanted.partitions > 1 else 1
         return await self._log.read(
             wanted.stream,
             first,
-            2**62,
+            2**62 if last is None else last,
             partial(self._encoder.cut, wanted),
             rows_max=min(wanted.rows_max, ROWS_PER_CUT_MAX) * share,
             bytes_max=wanted.target_bytes * share,

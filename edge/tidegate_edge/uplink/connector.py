@@ -48,6 +48,7 @@ class UplinkOptions:
     """By stream."""
     bytes_per_s_max: int | None = None
     metered: bool = False
+    clock_repair: bool = True
     tls: ClientTls | None = None
     """None: plain text."""
     username: str | None = None

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 import structlog
 
+from tidegate_edge.event_log.clock_repair import TrueTime
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.uplink.broker_client import BrokerClient, in_words
 from tidegate_edge.uplink.connector import UplinkOptions
@@ -19,15 +20,15 @@ from tidegate_edge.uplink.link import FlowLimit, Meter
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.errors import ReasonCode
-from tidegate_wire.uplink.event import CLOCK_UNSET
+from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, CLOCK_UNSET
 from tidegate_wire.uplink.messages import TWIN_MS, Welcome
 from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusReport
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
-CLOCK_OFFSET_MS_MAX: Final = 10_000
-"""Beyond it no time service is at work."""
 TIME_S_MIN: Final = 1_735_689_600
 """2025: a clock that shows less was never set."""
+TIME_S_MAX: Final = 4_102_444_800
+"""2100: a clock that shows more is wrong."""
 TIME_SYNCHRONIZED: Final = Path("/run/systemd/timesync/synchronized")
 """systemd-timesyncd has the folder while it runs, and makes the file once it has set the clock."""
 DRAIN_S_MAX: Final = 3_650 * 86_400
@@ -139,8 +140,29 @@ class Condition:
         offset_ms = self.clock_offset_ms
         if offset_ms is not None:
             return str(offset_ms) if abs(offset_ms) > CLOCK_OFFSET_MS_MAX else ""
+        return CLOCK_UNSET if self._is_clock_unset() else ""
+
+    def true_time(self) -> TrueTime | None:
+        """Return the best knowledge of the time; None if neither this clock nor the bridge's can be trusted.
+
+        If the two differ, the bridge is trusted only against a clock that looks like one without a battery.
+        """
+        offset_ms, now_s = self.clock_offset_ms, time.time()
+        if self._bridge_clock_ms is None or offset_ms is None:
+            is_usable = not self._is_clock_unset() and now_s < TIME_S_MAX
+            return TrueTime(0, is_confirmed=TIME_SYNCHRONIZED.exists()) if is_usable else None
+        bridge_s = time.monotonic() + self._bridge_clock_ms[0] / 1000
+        if not TIME_S_MIN <= bridge_s < TIME_S_MAX:
+            return None
+        if abs(offset_ms) <= CLOCK_OFFSET_MS_MAX:
+            return TrueTime(0, is_confirmed=True)
+        if self._is_clock_unset() or (offset_ms < 0 and not TIME_SYNCHRONIZED.exists()):
+            return TrueTime(round(1000 * (bridge_s - now_s)), is_confirmed=True)
+        return None
+
+    def _is_clock_unset(self) -> bool:
         self._awaits_time = self._awaits_time and not TIME_SYNCHRONIZED.exists()
-        return CLOCK_UNSET if self._awaits_time or time.time() < TIME_S_MIN else ""
+        return self._awaits_time or time.time() < TIME_S_MIN
 
     def check_clock(self) -> None:
         """Say when the clock has become wrong, or right."""
@@ -151,7 +173,7 @@ class Condition:
             log.warning(
                 "uplink.clock_off",
                 offset_ms=offset_ms,
-                reason=f"this clock is {abs(offset_ms) / 1000:.0f} s {way} the bridge's, and so are the events' times",
+                reason=f"this clock is {abs(offset_ms) / 1000:.0f} s {way} the bridge's, so event times may be wrong",
                 hint="timedatectl set-ntp true",
             )
         elif was_off and not self._is_clock_off:

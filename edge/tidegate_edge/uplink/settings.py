@@ -52,6 +52,9 @@ class UplinkSettings(BaseModel):
         description="The link is paid by the byte: fewer reports, and unless they are set, "
         + ", ".join(f"{name} = {value:g}" for name, value in METERED.items()),
     )
+    clock_repair: bool = Field(
+        default=True, description="Whether the times of unsent events are corrected when the edge learns the true time"
+    )
     keepalive_s: int = Field(
         default=45, ge=1, le=240, description="MQTT keep-alive: how often an idle uplink finds out whether it is cut"
     )
@@ -101,6 +104,7 @@ class UplinkSettings(BaseModel):
             policies=policies,
             bytes_per_s_max=self.uplink_bytes_per_s_max,
             metered=self.metered,
+            clock_repair=self.clock_repair,
             by_device=by_device,
             linger_ms=self.linger_ms,
             keepalive_s=self.keepalive_s,

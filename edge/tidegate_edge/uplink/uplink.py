@@ -27,6 +27,7 @@ from tidegate_edge.uplink.broker_client import (
 from tidegate_edge.uplink.connector import Connector, UplinkOptions
 from tidegate_edge.uplink.drain import DrainEstimate, backlog_bytes
 from tidegate_edge.uplink.health import NO_BRIDGE, STALLED, Condition, Reporter, StatusSource
+from tidegate_edge.uplink.latest_sender import LatestSender
 from tidegate_edge.uplink.link import MIN_MS, Attention
 from tidegate_edge.uplink.outputs import (
     CutWanted,
@@ -42,6 +43,7 @@ from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_runtime.tasks import begin
 from tidegate_wire.mqtt.errors import ReasonCode
+from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.status_report import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
@@ -55,6 +57,8 @@ STEADY_S: Final = 10.0
 CLOSE_TIMEOUT_S: Final = 2.0
 """For the last presence and DISCONNECT at shutdown."""
 
+CLOCK_LOOK_S: Final = 2.0
+"""How often the edge checks whether its clock was set."""
 
 ROLL_CALL_SPREAD_MS: Final = 5_000.0
 """Edges answer a roll call within so long, not all at once."""
@@ -95,6 +99,8 @@ class Uplink:
         self._options = options
         self.condition = Condition(options.address)
         event_log.clock = self.condition.clock_header
+        if options.clock_repair:
+            event_log.true_time = self.condition.true_time
         self._resumption = Resumption(event_log, options.by_device)
         self.attention = Attention()
         self._connector = Connector(
@@ -115,6 +121,9 @@ class Uplink:
             bytes_per_s_max=options.bytes_per_s_max,
         )
         self._drain = DrainEstimate()
+        self._latest_streams = [name for name, policy in options.policies.items() if policy.latest]
+        self._latest = LatestSender(event_log, self._window, self._latest_streams)
+        self._sending_latest: asyncio.Task[None] | None = None
         self._reporter = Reporter(
             status,
             options,
@@ -144,6 +153,7 @@ class Uplink:
             EventLogFailed, EventLogDamaged: the log can't be read or written.
         """
         failures = unsteady = 0
+        self._work(self._watch_clock())
         try:
             while True:
                 self._session = secrets.token_hex(8)
@@ -199,6 +209,13 @@ class Uplink:
     def _backlog_events(self) -> dict[str, int]:
         return {name: stream.events for name, stream in self._log.stats.streams.items()}
 
+    async def _watch_clock(self) -> None:
+        """A correction must reach the disk before the next power cut, even while the uplink is down."""
+        while True:
+            await asyncio.sleep(CLOCK_LOOK_S)
+            if self._log.stats.events:
+                await self._log.note_true_time()
+
     # Connecting ------------------------------------------------------------------------------------------------------
 
     async def _serve(self, client: BrokerClient) -> bool:
@@ -213,6 +230,9 @@ class Uplink:
         while self._connection_lost is None:
             await self._step()
         reporting.cancel()
+        if self._sending_latest is not None:
+            self._sending_latest.cancel()
+            self._sending_latest = None
         client.abort()
         self._client = None
         if self._commands is not None:
@@ -429,7 +449,7 @@ class Uplink:
         try:
             if name == self._topics[UplinkKind.ACK]:
                 ack = Ack.decode(payload)
-                self._input(lambda now_ms: self._window.ack(now_ms, ack))
+                self._input(partial(self._acknowledged, ack))
             elif name == ROLL_CALL:
                 self._input(lambda now_ms: self._window.hello_by(now_ms + random.uniform(0, ROLL_CALL_SPREAD_MS)))
             elif name == self._topics[UplinkKind.COMMAND] and self._commands is not None:
@@ -444,6 +464,12 @@ class Uplink:
                 self.attention.watched(time.monotonic(), call.watched_for_ms / 1000)
         except UplinkMessageError as error:
             log.warning("uplink.malformed_message", topic=name, reason=str(error))
+
+    def _acknowledged(self, ack: Ack, now_ms: float) -> None:
+        if ack.stream.startswith(LATEST_PREFIX) and ack.stream not in self._log.stats.streams:
+            self._latest.acknowledged(ack)
+        else:
+            self._window.ack(now_ms, ack)
 
     def _welcomed(self, welcome: Welcome, now_ms: float) -> None:
         session, asked_ms = self._hello
@@ -463,9 +489,18 @@ class Uplink:
             self._allow_polls()
         if is_first:
             self._reporter.begin()
+        if self._latest_streams and self._sending_latest is None:
+            self._start_latest(welcome)
         if is_first and Feature.ROLL_CALL in welcome.features and self._may_hear_roll_call and self._client is not None:
             self._may_hear_roll_call = False  # stays so with a broker that hangs up instead of refusing
             self._client.subscribe([ROLL_CALL], self._roll_call_answered)
+
+    def _start_latest(self, welcome: Welcome) -> None:
+        if Feature.LATEST not in welcome.features:
+            self.condition.warn("uplink.latest_unsupported", "the bridge is too old for latest values; upgrade it")
+        elif self._client is not None:
+            publish = partial(self._client.publish, self._topics[UplinkKind.BATCH])
+            self._sending_latest = self._work(self._latest.run(publish))
 
     def _allow_polls(self) -> None:
         if self._commands is not None and self._client is not None:

@@ -291,6 +291,12 @@ class Window:
         """Whether hellos or batches have gone unanswered for long."""
         return self._unanswered_since_ms is not None and now_ms - self._unanswered_since_ms >= UNANSWERED_MS
 
+    def has_due_events(self, name: str, now_ms: float) -> bool:
+        """Whether a stream has events that wait only for their turn on the link, and whose sequences are final."""
+        stream = self._streams[name]
+        is_ready = self.is_welcomed and self._sender.producer is not None and not stream.is_held
+        return is_ready and stream.uncut_rows > 0 and now_ms >= stream.gathered_ms()
+
     @property
     def is_welcomed(self) -> bool:
         """Whether a bridge answered on this connection."""

@@ -12,8 +12,10 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
+from tidegate.latest import Arrival, original_of
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import TEXT_CHARS_MAX, WHOLE_PAYLOAD, Value, measurements, number, payload_fields
+from tidegate_wire.uplink.latest import LATEST_PREFIX
 
 SENSORS_MAX: Final = 50_000
 """About 70 MB with full histories. Beyond it, a new sensor replaces the one that was updated longest ago."""
@@ -59,6 +61,7 @@ class Sensor(NamedTuple):
     time_ms: int
     history: tuple[float, ...]
     """Oldest first, ending with `value` if that is a number."""
+    arrival: Arrival | None = None
 
 
 def reading_time_ms(event: Event) -> int:
@@ -66,8 +69,7 @@ def reading_time_ms(event: Event) -> int:
 
     Device clocks are often wrong by years, so the event's own time is used only for records that no edge wrote.
     """
-    received_ms = event.receive_time_ms
-    return event.event_time_ms if received_ms is None else received_ms - (event.clock_offset_ms or 0)
+    return Arrival.of(event).time_ms
 
 
 class SensorIndex:
@@ -86,14 +88,14 @@ class SensorIndex:
         return list(self._sensors.values())
 
     def add(self, events: Iterable[Event]) -> None:
-        """Record the readings in these events. The events of one device arrive in order, so the last one wins."""
+        """Record the readings in these events. A copy of a latest value outranks the backlog that it has overtaken."""
         for event in events:
             self.events += 1
             if fields := payload_fields(event):
-                self._add(event, fields)
+                self._add(original_of(event) if event.stream.startswith(LATEST_PREFIX) else event, fields)
 
     def _add(self, event: Event, fields: dict[str, Value]) -> None:
-        edge, device, topic, time_ms = event.edge, event.device, sparkplug.sensor_topic(event), reading_time_ms(event)
+        edge, device, topic, arrival = event.edge, event.device, sparkplug.sensor_topic(event), Arrival.of(event)
         message = sparkplug.message_of(event)
         units = {"value": fields.get("unit")} if message is None else sparkplug.units(message)
         field_chars_max = NAME_CHARS_MAX - len(edge) - len(device) - len(topic)
@@ -102,14 +104,17 @@ class SensorIndex:
                 self.is_incomplete = True
                 continue
             key = SensorKey(edge, device, topic, path)
-            before = self._sensors.pop(key, None)
+            before = self._sensors.get(key)
+            if before is not None and before.arrival is not None and not arrival.replaces(before.arrival):
+                continue
+            self._sensors.pop(key, None)
             history = () if before is None else before.history
             if (plotted := number(value)) is not None:
                 history = (*history[1 - HISTORY_VALUES :], plotted)
             unit = units.get(path)
             kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
             unit_text = unit[:TEXT_CHARS_MAX] if isinstance(unit, str) else ""
-            self._sensors[key] = Sensor(key, event.stream, kept, unit_text, time_ms, history)
+            self._sensors[key] = Sensor(key, event.stream, kept, unit_text, arrival.time_ms, history, arrival)
         while len(self._sensors) > self._sensors_max:
             self._sensors.popitem(last=False)
             self.is_incomplete = True

@@ -24,6 +24,7 @@ from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.uplink.latest import latest_stream
 
 STREAMS_MAX: Final = 16
 """How many streams are read at once, the busiest first. Each needs a Kafka client of its own."""
@@ -73,6 +74,8 @@ class SensorsScreen(TableScreen):
         self._listed_ms = 0
         self._marked: dict[SensorKey, Sensor] = {}
         self._reading: set[str] = set()
+        self._reading_latest: set[str] = set()
+        """The side streams with copies of latest values."""
         self._unread_streams = 0
         self._error = ""
         self._unseen: Timer | None = None
@@ -98,9 +101,13 @@ class SensorsScreen(TableScreen):
         streams = sorted((one for one in snapshot.streams if not one.internal), key=lambda one: -one.rate_per_s)
         unread = [stream.name for stream in streams if stream.events and stream.name not in self._reading]
         room = STREAMS_MAX - len(self._reading)
+        filled = {stream.name for stream in snapshot.streams if stream.events}
         self._unread_streams = len(unread[room:])
         for stream in unread[:room]:
             self._reading.add(stream)
+            self.run_worker(self._read(stream), name=f"sensors of {stream}", group="sensors")
+        for stream in (set(map(latest_stream, self._reading)) & filled) - self._reading_latest:
+            self._reading_latest.add(stream)
             self.run_worker(self._read(stream), name=f"sensors of {stream}", group="sensors")
 
     async def _read(self, stream: str) -> None:
@@ -113,6 +120,7 @@ class SensorsScreen(TableScreen):
         """Stop reading. The next read starts in the past again, so it needs an empty index."""
         self.workers.cancel_group(self, "sensors")
         self._reading.clear()
+        self._reading_latest.clear()
         self.index, self._error = SensorIndex(), ""
 
     def _tick(self) -> None:

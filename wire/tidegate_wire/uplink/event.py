@@ -26,6 +26,10 @@ HEADER_CONTENT_TYPE: Final = "content-type"
 HEADER_CLOCK: Final = "edge-clock"
 """Follows `received` while the edge's clock is known to be wrong: the ms that it is ahead, or `CLOCK_UNSET`."""
 CLOCK_UNSET: Final = "unset"
+CLOCK_OFFSET_MS_MAX: Final = 10_000
+"""A clock that differs by more than this from the true time counts as wrong."""
+HEADER_CORRECTED: Final = "edge-clock-corrected"
+"""Replaces `edge-clock` once the edge has corrected `received`: the ms that it added."""
 HEADER_CLIENT: Final = "mqtt-client"
 """The publisher's client id, if the key was taken from the topic."""
 HEADER_RETAIN: Final = "mqtt-retain"
@@ -36,7 +40,7 @@ MQTT_HEADERS: Final = frozenset({HEADER_RETAIN, HEADER_WILL, HEADER_EXPIRY})
 
 USER_PREFIX: Final = "user."
 _TAKEN: Final = re.compile(
-    r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock|mqtt-(client|retain|will|expiry-s))"
+    r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock(-corrected)?|mqtt-(client|retain|will|expiry-s))"
 )
 """Our names, and those that the prefix makes of them: these get it once more, so that it can be undone."""
 

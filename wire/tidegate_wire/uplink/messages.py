@@ -41,6 +41,8 @@ class Feature(StrEnum):
     """The edge may be rung, and may poll (`commands.Poll`)."""
     PARTITION_WINDOW = "partition-window"
     """The edge obeys `Welcome.partition_batches_max`."""
+    LATEST = "latest"
+    """The bridge takes copies of latest values (`latest`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

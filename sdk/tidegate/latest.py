@@ -1,0 +1,57 @@
+"""Merges the copies of latest values, which edges send ahead of a backlog, with a stream's own events. No I/O."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from tidegate.event import Event
+from tidegate_wire.uplink.latest import LATEST_PREFIX, device_of
+
+_NO_POSITION: Final = -1
+_TIME_TOLERANCE_MS: Final = 10_000
+"""Two estimates of a clock's offset may differ by this much."""
+
+
+class Arrival(NamedTuple):
+    """What decides which of two events of one device is the newer one."""
+
+    edge: str
+    sequence: int
+    time_ms: int
+    is_copy: bool
+
+    @classmethod
+    def of(cls, event: Event) -> Arrival:
+        """The time is when the edge received the event, corrected by the known offset of the edge's clock."""
+        received_ms = event.receive_time_ms
+        time_ms = event.event_time_ms if received_ms is None else received_ms - (event.clock_offset_ms or 0)
+        return cls(event.edge, event.sequence or 0, time_ms, is_copy(event))
+
+    def replaces(self, known: Arrival) -> bool:
+        """Whether this event, which was read later, is the one to keep. A stream's own events come in order."""
+        if known.is_copy:
+            return not known.is_ahead_of(self)
+        return not self.is_copy or self.is_ahead_of(known)
+
+    def is_ahead_of(self, other: Arrival) -> bool:
+        """Sequence and time must agree: a new disk can restart the sequences, and a clock can be set back."""
+        if self.edge != other.edge:
+            return self.time_ms > other.time_ms
+        return self.sequence > other.sequence and self.time_ms >= other.time_ms - _TIME_TOLERANCE_MS
+
+
+def original_of(record: Event) -> Event:
+    """Turn a record of a side stream into the event that it is a copy of. Its position in the stream is unknown."""
+    stream, device = record.stream.removeprefix(LATEST_PREFIX), device_of(record.device)
+    return replace(record, stream=stream, device=device, partition=_NO_POSITION, offset=_NO_POSITION)
+
+
+def is_copy(event: Event) -> bool:
+    """Whether the event comes from `original_of`."""
+    return event.offset == _NO_POSITION
+
+
+def replaces(event: Event, known: Event) -> bool:
+    """See `Arrival.replaces`."""
+    return Arrival.of(event).replaces(Arrival.of(known))

@@ -1,0 +1,179 @@
+"""Unsent events get their true time once the edge learns it, and events that are in a batch never change."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from tests.edge.support import burst, event, open_log
+from tests.edge.test_backlog_age import DAY_MS, HOUR_MS, machine  # noqa: F401 # a fixture
+from tests.support.seeds import seeded
+from tidegate_edge.event_log.clock_repair import TrueTime
+from tidegate_edge.uplink import health
+from tidegate_edge.uplink.backlog import Backlog
+from tidegate_edge.uplink.outputs import CutWanted, Settle
+from tidegate_edge.uplink.sender import SizeLimit
+from tidegate_runtime.address import Address
+from tidegate_wire.records import read_records
+from tidegate_wire.uplink.messages import Welcome
+
+WEEKS_MS = 21 * DAY_MS
+
+
+@pytest.fixture
+def pi(machine):  # noqa: F811
+    """A machine that has booted three weeks in the past."""
+    machine.wall_ms -= WEEKS_MS
+    return machine
+
+
+def set_right(log):
+    log.true_time = lambda: TrueTime(0, is_confirmed=True)
+
+
+async def receive(pi, log, **fields):
+    await log.append([event(1, **{"event_time_ms": pi.wall_ms, "receive_time_ms": pi.wall_ms} | fields)])
+    pi.wait(60_000)
+    return pi.wall_ms - 60_000
+
+
+async def cut(backlog, target_bytes=10_000, bytes_max=1_000_000):
+    wanted = CutWanted(
+        stream="events",
+        partitions=1,
+        by_device=False,
+        producer_id=1,
+        producer_epoch=0,
+        base_sequences={},
+        target_bytes=target_bytes,
+        rows_max=10_000,
+        batch_bytes_max=bytes_max,
+    )
+    (batch,), _ = await backlog.cut(wanted, SizeLimit(bytes_max, "the test"))
+    return batch, await backlog.record_batch(batch)
+
+
+async def drain(log, **limits):
+    """Return the event time, the receive time and the correction of each event that is in no batch yet."""
+    backlog, records = Backlog(log, "edge-1"), []
+    while log.stats.streams["events"].uncut:
+        batch, data = await cut(backlog, **limits)
+        records += read_records(data)
+        await backlog.settle(Settle(cut=batch.cut, returned=frozenset(), refused={}, stored_records={}), {})
+    headers = [dict(record.headers) for record in records]
+    assert not any(b"edge-clock" in one and b"edge-clock-corrected" in one for one in headers)
+    return [
+        (record.timestamp_ms, int(one[b"received"]), int(one.get(b"edge-clock-corrected", 0)))
+        for record, one in zip(records, headers, strict=True)
+    ]
+
+
+async def test_every_unsent_event_gets_its_true_time_through_jumps_and_restarts(tmp_path, pi):
+    chance, error_ms, expected = seeded(), WEEKS_MS, []
+    for _ in range(4):
+        async with open_log(tmp_path) as log:
+            log.clock = lambda: chance.choice(["", "unset"])
+            for _ in range(6):
+                if chance.random() < 0.3:
+                    step_ms = chance.choice([-1, 1]) * chance.randrange(1, 50) * DAY_MS
+                    pi.wall_ms, error_ms = pi.wall_ms + step_ms, error_ms - step_ms
+                count, true_ms = chance.choice([1, 3, 600]), pi.wall_ms + error_ms
+                await log.append([burst(range(1, count + 1))._replace(event_time_ms=pi.wall_ms)])
+                expected += [(true_ms, true_ms, error_ms)] * count
+                pi.wait(HOUR_MS)
+    pi.wall_ms += error_ms
+    async with open_log(tmp_path) as log:
+        set_right(log)
+        now_ms = await receive(pi, log)
+        assert await drain(log) == [*expected, (now_ms, now_ms, 0)]
+
+
+async def test_a_time_from_the_device_stays_and_the_age_and_complete_time_are_right(tmp_path, pi):
+    async with open_log(tmp_path) as log:
+        true_ms = await receive(pi, log, event_time_ms=1_700_000_000_000) + WEEKS_MS
+        pi.wall_ms += WEEKS_MS
+        set_right(log)
+        await log.correct_times("events", 1, 1_000_000)
+        assert await log.backlog_age_ms() == 60_000
+        assert (await log.complete_times_ms())[1]["events"] <= true_ms
+        assert await drain(log) == [(1_700_000_000_000, true_ms, WEEKS_MS)]
+
+
+async def test_a_batch_is_the_same_after_the_repair_and_a_restart(tmp_path, pi):
+    async with open_log(tmp_path) as log:
+        backlog = Backlog(log, "edge-1")
+        await receive(pi, log)
+        sent = [await cut(backlog)]
+        true_ms = await receive(pi, log) + WEEKS_MS
+        pi.wall_ms += WEEKS_MS
+        set_right(log)
+        sent.append(await cut(backlog))
+    assert [record.timestamp_ms for _, data in sent for record in read_records(data)][1:] == [true_ms]
+    async with open_log(tmp_path) as log:
+        log.true_time = lambda: TrueTime(HOUR_MS, is_confirmed=True)
+        await log.correct_times("events", 1, 1_000_000)
+        backlog = Backlog(log, "edge-1")
+        assert [await backlog.record_batch(batch) for batch in log.batches] == [data for _, data in sent]
+
+
+async def test_a_correction_outlasts_a_reboot_and_other_boots_are_left_alone(tmp_path, pi):
+    async with open_log(tmp_path) as log:
+        unknown_ms = await receive(pi, log)
+    pi.reboot(pi.wall_ms - 60_000)
+    async with open_log(tmp_path) as log:
+        true_ms = await receive(pi, log) + WEEKS_MS
+        pi.wall_ms += WEEKS_MS
+        log.true_time = lambda: TrueTime(0, is_confirmed=False)
+        await log.note_true_time()
+    pi.reboot(pi.wall_ms + DAY_MS)
+    async with open_log(tmp_path) as log:
+        set_right(log)
+        assert await drain(log) == [(unknown_ms, unknown_ms, 0), (true_ms, true_ms, WEEKS_MS)]
+
+
+@pytest.mark.parametrize(("was_confirmed", "step_ms"), [(True, DAY_MS), (False, -DAY_MS)])
+async def test_a_doubtful_jump_changes_nothing(tmp_path, pi, was_confirmed, step_ms):
+    async with open_log(tmp_path) as log:
+        log.true_time = lambda: TrueTime(0, is_confirmed=was_confirmed)
+        time_ms = await receive(pi, log)
+        await log.note_true_time()
+        pi.wall_ms += step_ms
+        assert await drain(log) == [(time_ms, time_ms, 0)]
+
+
+async def test_an_event_is_not_made_too_large_to_send(tmp_path, pi):
+    async with open_log(tmp_path) as log:
+        time_ms = await receive(pi, log, payload=seeded().randbytes(1_000))
+        (size_bytes,) = await log.read("events", 1, 1, lambda rows: [len(rows.bodies[0])], rows_max=1, bytes_max=1)
+        log.true_time = lambda: TrueTime(WEEKS_MS, is_confirmed=True)
+        assert await drain(log, bytes_max=size_bytes + 80) == [(time_ms, time_ms, 0)]
+
+
+@pytest.mark.parametrize(
+    ("own_s", "bridge_s", "service", "expected"),
+    [
+        (0, None, "none", (0, False)),
+        (0, None, "waiting", None),
+        (0, None, "synchronized", (0, True)),
+        (0, 3, "none", (0, True)),
+        (-3_600, 0, "none", (3_600, True)),
+        (3_600, 0, "waiting", (-3_600, True)),
+        (3_600, 0, "none", None),
+        (0, 3_600, "synchronized", None),
+        (0, 100 * 365 * 86_400, "waiting", None),
+    ],
+)
+def test_which_clock_is_trusted(tmp_path, monkeypatch, *, own_s, bridge_s, service, expected):
+    now_s, flag = time.time(), tmp_path / "timesync" / "synchronized"
+    monkeypatch.setattr(health, "time", SimpleNamespace(time=lambda: now_s + own_s, monotonic=lambda: 0.0))
+    monkeypatch.setattr(health, "TIME_SYNCHRONIZED", flag)
+    if service != "none":
+        flag.parent.mkdir()
+    if service == "synchronized":
+        flag.touch()
+    condition = health.Condition(Address("127.0.0.1", 1))
+    if bridge_s is not None:
+        limits = {"producer_id": 1, "producer_epoch": 0, "batch_bytes_max": 1, "window_batches_max": 1}
+        condition.welcomed(Welcome(session="", streams=(), time_ms=round(1000 * (now_s + bridge_s)), **limits), 0, 0)
+    known = condition.true_time()
+    assert (known and (round(known.ahead_ms / 1000), known.is_confirmed)) == expected
