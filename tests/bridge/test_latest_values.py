@@ -6,7 +6,9 @@ from tests.bridge.batches import TIME_MS
 from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
 from tidegate import Consumer, Table
+from tidegate.kafka_admin import KafkaAdmin
 from tidegate.latest import Arrival
+from tidegate_cli.site_events import delete_events, with_side_streams
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.latest import BATCH_BYTES_MAX, latest_stream
 
@@ -61,6 +63,9 @@ async def check_latest_values(core, port):
 async def test_a_site_sets_only_its_own_latest_values_and_a_table_never_goes_back(stage):
     core = await stage.core()
     await check_latest_values(core, await stage.bridge_port(core))
+    async with KafkaAdmin(str(core)) as admin:
+        streams = await with_side_streams(admin, ["boilers"])
+        assert [await delete_events(admin, "north", name) for name in streams] == [(3, 0, ""), (1, 0, "")]
 
 
 @pytest.mark.parametrize(

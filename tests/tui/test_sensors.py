@@ -129,6 +129,16 @@ async def shows(app, *words):
 
 
 @pytest.mark.slow
+async def test_the_screen_reads_the_side_stream_of_latest_values():
+    picture, side = pictures.healthy_picture(), "tidegate.latest.events"
+    streams = (*picture.streams, replace(picture.streams[0], name=side, internal=True))
+    app = monitor(replace(picture, streams=streams), first="sensors")
+    copy = event({"c": 4711}, number=500, edge="north", device="north/boiler/sensors/boiler", topic="sensors/boiler")
+    feed_of(app).stored += [reading({"c": 5}, age_s=3000), replace(copy, stream=side)]
+    async with app.run_test(size=SMALL):
+        await shows(app, "1 sensor", "711")
+
+
 async def test_a_user_searches_two_boilers_and_plots_them_over_an_hour():
     app = monitor(pictures.healthy_picture(), first="sensors")
     feed = feed_of(app)
