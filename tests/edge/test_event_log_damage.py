@@ -168,7 +168,7 @@ async def test_a_restore_replaces_a_log_only_if_asked_with_a_whole_backup_and_ke
         card = crashed(tmp_path / "running", tmp_path / "card")
     with pytest.raises(ConfigError, match="has an event log"):
         restore(backup, card)
-    with pytest.raises(ConfigError, match="event log's own"):
+    with pytest.raises(ConfigError, match="event log itself uses"):
         back_up(card, card / FILE_NAME)
     restore(backup, card, replace=True)
     flip(backup, 301)

@@ -40,7 +40,7 @@ def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchH
     """
     if len(batch) > config.max_message_bytes:
         raise MessageTooLarge(
-            f"a batch of {len(batch)} bytes, where max.message.bytes is {config.max_message_bytes}",
+            f"the batch has {len(batch)} bytes, but max.message.bytes is {config.max_message_bytes}",
             hint="send smaller batches, or raise max.message.bytes of the topic",
         )
     try:
@@ -50,13 +50,15 @@ def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchH
     except BatchError as error:
         raise InvalidRecord(str(error)) from error
     if header.is_control:
-        raise InvalidRecord("control batches are written by the core alone")
+        raise InvalidRecord("only the core may write control batches")
     if header.is_transactional:
         raise TransactionRefused("transactions are not supported", hint="produce without transactional.id")
     if header.record_count == 0 or header.has_gaps:
-        raise InvalidRecord(f"{header.record_count} records do not fill {header.last_offset_delta + 1} offsets")
+        raise InvalidRecord(
+            f"the batch has {header.record_count} records, but spans {header.last_offset_delta + 1} offsets"
+        )
     if header.producer_id >= 0 and (header.producer_epoch < 0 or header.base_sequence < 0):
-        raise InvalidRecord(f"producer {header.producer_id} sends no epoch or no sequence")
+        raise InvalidRecord(f"the batch of producer {header.producer_id} lacks an epoch or a sequence")
     if config.message_timestamp_type == "CreateTime":
         _check_timestamps(header, config, now_ms)
     if config.compacts:
@@ -66,7 +68,7 @@ def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchH
 
 def _check_timestamps(header: BatchHeader, config: LogConfig, now_ms: int) -> None:
     if header.uses_log_append_time:
-        raise InvalidTimestamp("the batch says LogAppendTime, the topic CreateTime")
+        raise InvalidTimestamp("the batch uses LogAppendTime, but the topic uses CreateTime")
     if header.max_timestamp_ms - now_ms > config.message_timestamp_after_max_ms:
         raise InvalidTimestamp(
             f"timestamp {header.max_timestamp_ms} is more than {config.message_timestamp_after_max_ms} ms from now"
@@ -79,7 +81,7 @@ def _check_keys(batch: memoryview) -> None:
     except BatchError as error:
         raise InvalidRecord(str(error)) from error
     if keyless:
-        raise InvalidRecord("a record without a key, but the topic is compacted", record_indexes=keyless)
+        raise InvalidRecord("a record has no key, but the topic is compacted", record_indexes=keyless)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +129,8 @@ def check_replicated_batches(
                 )
             if header.leader_epoch > last_epoch >= 0 and not (header.is_control and begins_epoch(batch)):
                 raise CorruptBatchRefused(
-                    f"offset {header.base_offset}: epoch {header.leader_epoch} was not begun after {last_epoch}"
+                    f"offset {header.base_offset} has epoch {header.leader_epoch}, which did not start after "
+                    f"epoch {last_epoch}"
                 )
             if header.is_control:
                 controls.append((header.base_offset, read_hidden(batch)))
@@ -142,5 +145,5 @@ def check_replicated_batches(
     except BatchError as error:
         raise CorruptBatchRefused(str(error)) from error
     if epoch > leader_epoch and headers:
-        raise CorruptBatchRefused(f"a batch of epoch {epoch} from a leader of epoch {leader_epoch}")
+        raise CorruptBatchRefused(f"the leader of epoch {leader_epoch} sent a batch of epoch {epoch}")
     return ReplicatedBatches(headers, voter_sets, controls, compacted_to)

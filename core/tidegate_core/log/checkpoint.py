@@ -88,7 +88,7 @@ class Checkpoint:
                 controls=_pairs(fields.get("controls")),
             )
         except (KeyError, TypeError) as error:
-            raise DamagedFile(f"a field is missing or of another type: {error}") from error
+            raise DamagedFile(f"a field is missing or has the wrong type: {error}") from error
 
 
 def _pairs(listed: list[list[int]] | None) -> tuple[tuple[int, int], ...] | None:

@@ -186,7 +186,7 @@ class Rewriter(ABC):
         finally:
             os.close(descriptor)
         if end < segment.size_bytes:
-            raise segment.damaged(end, "the batch there is not whole, or not what was written")
+            raise segment.damaged(end, "the batch is incomplete or corrupted")
 
     def _rest(self) -> None:
         now = time.monotonic()
@@ -310,7 +310,9 @@ def stored_records(batch: memoryview, header: BatchHeader) -> Iterator[StoredRec
         length, position = decode_varint(records, position)
         end = position + length
         if length <= 0 or end > len(records):
-            raise MalformedRecords(f"a record of {length} bytes where {len(records) - position} are left")
+            raise MalformedRecords(
+                f"a record has a length of {length} bytes, but only {len(records) - position} are left"
+            )
         time_delta_ms, position = decode_varint(records, position + 1, VARLONG_BYTES_MAX)
         offset_delta, position = decode_varint(records, position)
         key_bytes, position = decode_varint(records, position)
@@ -320,7 +322,9 @@ def stored_records(batch: memoryview, header: BatchHeader) -> Iterator[StoredRec
             position += key_bytes
         value_bytes, position = decode_varint(records, position)
         if position > end or not 0 <= offset_delta <= header.last_offset_delta:
-            raise MalformedRecords(f"a record at byte {start} is longer than it says, or its offset not in the batch")
+            raise MalformedRecords(
+                f"the record at byte {start} exceeds its declared length, or its offset is outside the batch"
+            )
         yield StoredRecord(
             Offset(header.base_offset + offset_delta),
             header.base_timestamp_ms + time_delta_ms,

@@ -122,7 +122,7 @@ class LogConfig:
             item = by_name.get(name)
             if item is None:
                 raise InvalidLogConfig(
-                    f"unknown topic setting {name!r}", hint=f"known are {', '.join(sorted(by_name))}"
+                    f"unknown topic setting {name!r}", hint=f"the known settings are {', '.join(sorted(by_name))}"
                 )
             if text is not None:
                 values[item.name] = _parse(name, text, item.metadata["low"], item.metadata["high"])
@@ -150,11 +150,11 @@ def _parse(name: str, text: str, low: int, high: int) -> object:
     if name == "cleanup.policy":
         policies = frozenset(part.strip() for part in text.split(","))
         if not policies <= {"delete", "compact"}:
-            raise InvalidLogConfig(f"{name} = {text!r}: allowed are delete, compact, and compact,delete")
+            raise InvalidLogConfig(f"{name} = {text!r}: use delete, compact, or compact,delete")
         return policies
     if name == "message.timestamp.type":
         if text not in ("CreateTime", "LogAppendTime"):
-            raise InvalidLogConfig(f"{name} = {text!r}: allowed are CreateTime and LogAppendTime")
+            raise InvalidLogConfig(f"{name} = {text!r}: use CreateTime or LogAppendTime")
         return text
     is_ratio = name == "min.cleanable.dirty.ratio"
     try:
@@ -164,5 +164,5 @@ def _parse(name: str, text: str, low: int, high: int) -> object:
     if is_ratio:
         high = 1
     if not low <= number <= high:
-        raise InvalidLogConfig(f"{name} = {text!r}: allowed is {low} to {high}")
+        raise InvalidLogConfig(f"{name} = {text!r}: the value must be from {low} to {high}")
     return number

@@ -92,7 +92,7 @@ def read_voters(batch: bytes | memoryview) -> tuple[NodeId, ...] | None:
     except (BatchError, ValueError, KeyError, TypeError, RecursionError, struct.error) as error:
         raise CorruptBatchRefused(f"a control record can't be read: {error!r}") from error
     if not voters or len(set(voters)) < len(voters):
-        raise CorruptBatchRefused(f"a control record sets the voters {voters}")
+        raise CorruptBatchRefused(f"a control record has an invalid list of voters: {voters}")
     return voters
 
 

@@ -172,7 +172,7 @@ def seal(kind: bytes, body: bytes) -> bytes:
 def unseal(kind: bytes, data: bytes) -> bytes:
     """Return the body that `seal` wrapped. Raise DamagedFile if it has another kind, or is truncated or corrupt."""
     if len(data) < _SEAL.size:
-        raise DamagedFile(f"{len(data)} bytes are too few")
+        raise DamagedFile(f"the file is too short: it has {len(data)} bytes")
     found, crc, size_bytes = _SEAL.unpack_from(data)
     if found != kind:
         raise DamagedFile(f"begins with {found!r} instead of {kind!r}")

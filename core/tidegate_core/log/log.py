@@ -211,7 +211,7 @@ class Log:
             try:
                 self._roll(self.log_end_offset, now_ms)
             except OSError as error:
-                raise storage_error(error, f"{self.directory}: no new segment") from error
+                raise storage_error(error, f"{self.directory}: a new segment can't be created") from error
 
     def roll_if_old(self, now_ms: int) -> None:
         """Close the active segment if `segment.ms` or `max.compaction.lag.ms` says so.
@@ -314,7 +314,8 @@ class Log:
         """
         if not self.log_start_offset <= offset <= self.log_end_offset:
             raise OffsetOutOfRange(
-                f"offset {offset} is not in {self.directory.name}: {self.log_start_offset} to {self.log_end_offset}"
+                f"offset {offset} is not in {self.directory.name}, which spans offsets {self.log_start_offset} "
+                f"to {self.log_end_offset}"
             )
         if offset >= end.offset:
             return []
@@ -434,7 +435,10 @@ class Log:
         if offset >= self.log_end_offset:
             return
         if offset < self.log_start_offset:
-            raise OffsetOutOfRange(f"{self.directory.name} can't be cut at {offset}, before {self.log_start_offset}")
+            raise OffsetOutOfRange(
+                f"{self.directory.name} can't be truncated at offset {offset}, because it starts at "
+                f"{self.log_start_offset}"
+            )
         at = bisect_right(self._bases, offset) - 1
         segment = self.segments[at]
         self._checkpoint.void()  # otherwise a pending checkpoint could write a snapshot or index of the truncated part

@@ -141,9 +141,9 @@ class ProducerStates:
             return None
         if header.producer_epoch < producer.epoch:
             raise InvalidProducerEpoch(
-                f"producer {header.producer_id} writes with epoch {header.producer_epoch}, but {producer.epoch} was "
-                "seen",
-                hint="another holder of this producer id took over; take a new epoch (InitProducerId)",
+                f"producer {header.producer_id} uses epoch {header.producer_epoch}, but its current epoch is "
+                f"{producer.epoch}",
+                hint="another client has taken over this producer id; request a new epoch (InitProducerId)",
             )
         if header.producer_epoch > producer.epoch:
             if header.base_sequence == 0:
@@ -166,8 +166,9 @@ class ProducerStates:
         has_waited = gap.tries >= RESUME_TRIES or now_ms - gap.since_ms >= GAP_PATIENCE_MS
         if not (may_resume and has_waited and header.base_sequence == gap.lowest_sequence):
             unknown = UnknownProducer(
-                f"producer {header.producer_id} is not known here and begins at sequence {header.base_sequence}",
-                hint="take a new producer id or epoch (InitProducerId) and send again from sequence 0",
+                f"producer {header.producer_id} is unknown to this partition, and its batch starts at sequence "
+                f"{header.base_sequence}",
+                hint="request a new producer id or epoch (InitProducerId), and resend from sequence 0",
             )
             raise _missing_before(gap, now_ms, unknown)
 
@@ -176,12 +177,13 @@ class ProducerStates:
         last_sequence = producer.batches[-1].last_sequence
         if _is_before(producer, header):
             return DuplicateSequence(
-                f"producer {header.producer_id} repeats sequence {header.base_sequence}, and is at {last_sequence}"
+                f"producer {header.producer_id} sent the duplicate sequence {header.base_sequence}; its last "
+                f"sequence is {last_sequence}"
             )
         out_of_order = OutOfOrderSequence(
             f"producer {header.producer_id} sends sequence {header.base_sequence} of epoch {header.producer_epoch} "
             f"after {last_sequence} of epoch {producer.epoch}",
-            hint="send the batches between first, or take a new epoch (InitProducerId)",
+            hint="send the missing batches first, or request a new epoch (InitProducerId)",
         )
         if not _is_ahead(producer, header):
             return out_of_order  # it overlaps stored batches, so no later arrival can make it valid
@@ -293,7 +295,7 @@ class ProducerStates:
                 states._producers[ProducerId(producer_id)] = Producer(epoch, batches, last_append_ms)
                 at = end
         except struct.error as error:
-            raise ValueError(f"the producer snapshot is cut: {error}") from error
+            raise ValueError(f"the producer snapshot is truncated: {error}") from error
         if at != len(data):
             raise ValueError(f"{len(data) - at} bytes follow the producer snapshot")
         return offset, states
@@ -315,4 +317,4 @@ def _missing_before(gap: _Gap, now_ms: int, lasting: AppendRefused) -> AppendRef
     """Return the error for a batch after a gap: a retriable one at first, and `lasting` once the gap is old."""
     if not 0 <= now_ms - gap.since_ms < GAP_PATIENCE_MS:
         return lasting
-    return EarlierBatchMissing(f"{lasting}; the batches before may come yet", hint="send it again, in order")
+    return EarlierBatchMissing(f"{lasting}; the earlier batches may still arrive", hint="send it again, in order")

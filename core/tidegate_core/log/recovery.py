@@ -300,7 +300,7 @@ def _open_sealed(scan: _Scan, base: Offset, next_base: Offset) -> Segment:
         index = SparseIndex()
         end = _check_batches(scan, index, LogPosition(base, base, 0), next_base)
         if end.byte < size_bytes:
-            scan.mark_damaged(path, f"byte {end.byte}, offset {end.offset}: not a whole batch")
+            scan.mark_damaged(path, f"byte {end.byte}, offset {end.offset}: the batch is incomplete or corrupted")
         elif scan.is_dense and end.offset != next_base:
             scan.mark_damaged(path, f"ends at offset {end.offset}, but the next file begins at {next_base}")
             end_offset = end.offset
@@ -352,11 +352,17 @@ def _judge_tail(scan: _Scan, path: Path, end: LogPosition, size_bytes: int, *, m
         is_followed = file.next_whole(end.byte, range(end.offset + 1, OFFSET_MAX)) < size_bytes
         was_written = file.whole_at(end.byte, size_bytes) is not None or file.offsets_written(end.byte) > 0
     if end.offset < scan.on_disk_to:
-        scan.mark_failed(path, f"byte {end.byte}: offset {end.offset} was on disk, and is not a whole batch any more")
+        scan.mark_failed(
+            path,
+            f"byte {end.byte}: the batch at offset {end.offset} was synced to disk, but is now incomplete or corrupted",
+        )
     elif not may_cut or is_followed:
-        scan.mark_failed(path, f"byte {end.byte}: offset {end.offset} is not a whole batch, but more batches follow it")
+        scan.mark_failed(
+            path,
+            f"byte {end.byte}: the batch at offset {end.offset} is incomplete or corrupted, but more batches follow it",
+        )
     elif was_written:
-        scan.mark_failed(path, f"byte {end.byte}: a batch of offset {end.offset} with another CRC")
+        scan.mark_failed(path, f"byte {end.byte}: the batch at offset {end.offset} has the wrong CRC")
     else:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
@@ -483,4 +489,4 @@ def _epoch_problem(scan: _Scan, header: BatchHeader, batch: memoryview) -> str:
         is_begun = epoch > latest and header.is_control and begins_epoch(batch)
     except CorruptBatchRefused as error:
         return str(error)
-    return "" if is_begun else f"epoch {epoch} was not begun after {latest}"
+    return "" if is_begun else f"epoch {epoch} did not start after epoch {latest}"

@@ -147,7 +147,7 @@ class SparseIndex:
         """
         body = unseal(_INDEX_KIND, data)
         if len(body) < _INDEX_HEAD.size:
-            raise DamagedFile("the index has no head")
+            raise DamagedFile("the index has no header")
         base_offset, end_offset, size_bytes, largest_timestamp_ms, count, is_final = _INDEX_HEAD.unpack_from(body)
         if len(body) != _INDEX_HEAD.size + count * _ENTRY_BYTES:
             raise DamagedFile(f"{count} entries do not fit {len(body)} bytes")
@@ -386,7 +386,7 @@ class Segment:
 
     def _check(self, data: bytes, start: int, offset: Offset, epochs: LeaderEpochs) -> tuple[int, int]:
         """Verify `data`, read at `start` for `offset`. Return the number of valid bytes and the offset after them."""
-        view, size, at, problem = memoryview(data), len(data), 0, "no whole batch stands there"
+        view, size, at, problem = memoryview(data), len(data), 0, "there is no complete batch at that position"
         next_offset: int = offset
         while at + HEADER_BYTES <= size:
             base_offset, length, epoch, magic, crc, last_delta = _HEAD.unpack_from(data, at)
@@ -405,7 +405,7 @@ class Segment:
                 break
             expected = epochs.at(base_offset)
             if epoch != expected and expected is not None:
-                problem = f"a batch of epoch {epoch} at offset {base_offset}, which is of epoch {expected}"
+                problem = f"the batch at offset {base_offset} has epoch {epoch} instead of {expected}"
                 break
             at, next_offset = after, end_offset
         if not at:

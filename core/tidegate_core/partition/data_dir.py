@@ -51,10 +51,11 @@ _REMEDIES: Final = {
         "the kernel makes a disk read-only after errors: check dmesg, run fsck and mount it writable; under "
         "systemd, list the folder in ReadWritePaths="
     ),
-    errno.EACCES: "give the folder and all in it to the user that runs the core (chown -R)",
-    errno.EPERM: "give the folder and all in it to the user that runs the core (chown -R), and look at lsattr",
-    errno.EEXIST: "a file stands in the folder's place: move it away",
-    errno.ENOTDIR: "a file stands in the folder's path: move it away",
+    errno.EACCES: "make the user that runs the core the owner of the folder and its contents (chown -R)",
+    errno.EPERM: "make the user that runs the core the owner of the folder and its contents (chown -R), and check "
+    "lsattr",
+    errno.EEXIST: "a file has the folder's name: move it away",
+    errno.ENOTDIR: "a part of the folder's path is a file: move it away",
 }
 
 _PARTITION_DIRECTORY = re.compile(r"(?P<topic>[a-zA-Z0-9._-]{1,249})-(?P<index>0|[1-9][0-9]{0,9})")
@@ -255,12 +256,12 @@ def read_meta(directory: Path, node_id: NodeId) -> dict[str, Any] | None:
         raise DataDirError(f"{path}: the CRC does not match", hint="restore it from a copy; the logs are intact")
     if version not in {_SINGLE_NODE_VERSION, FORMAT_VERSION}:
         raise DataDirError(
-            f"{path.parent} has format version {version}, this is {FORMAT_VERSION}",
+            f"{path.parent} has format version {version}, but this Tidegate uses format version {FORMAT_VERSION}",
             hint="run the version that wrote it",
         )
     if found_node != node_id:
         raise DataDirError(
-            f"{path.parent} belongs to node {found_node}, this is node {node_id}", hint="check --data-dir"
+            f"{path.parent} belongs to node {found_node}, but this is node {node_id}", hint="check --data-dir"
         )
     return meta
 

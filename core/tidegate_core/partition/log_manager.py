@@ -239,7 +239,9 @@ class LogManager:
             partition.identity = identity
             self._discard_set_aside(partition.log.directory.name)
         except OSError as error:
-            raise storage_error(error, f"{partition.log.directory}: what was set aside can't be removed") from error
+            raise storage_error(
+                error, f"{partition.log.directory}: the files that were set aside can't be removed"
+            ) from error
 
     def _share_out_scan(self) -> None:
         """Divide the scan budget among the partitions, so that more partitions mean more frequent checkpoints."""

@@ -114,7 +114,7 @@ def _recover(
             log.damage = log.failure = error
     first = log.segments[0].base_offset
     if first > replay_from and identity.is_shared:
-        problem = f"{directory}: who wrote the records before offset {first} is not known any more"
+        problem = f"{directory}: the producer state for the records before offset {first} is lost"
         log.damage = log.damage or PartitionDamaged(problem, hint="the partition will be fetched again from its leader")
     if len(log.voter_sets.latest[1]) > 1:  # another node has what is damaged here
         log.failure = log.failure or log.damage

@@ -373,7 +373,7 @@ class Partition:
         PartitionDamaged, the partition refuses appends.
         """
         assert not self.is_leader
-        assert offset >= self._high_watermark.offset, "what is committed is never cut"
+        assert offset >= self._high_watermark.offset, "committed records are never truncated"
         if self.failure is not None:
             raise self.failure.with_traceback(None)
         log = self.log
@@ -386,7 +386,9 @@ class Partition:
         try:
             self.producers = rebuild_producers(log, log.log_end_offset, self._running_ms())
         except (OSError, StorageError) as error:
-            raise self._failed(StorageFailed(f"{log.directory} can't be read after it was cut: {error}")) from error
+            raise self._failed(
+                StorageFailed(f"{log.directory} can't be read after it was truncated: {error}")
+            ) from error
         self._high_watermark.truncated()
         self._syncing.cut(min(self.synced_offset, log.log_end_offset))
 
@@ -536,7 +538,9 @@ class Partition:
     def close(self) -> None:
         """Answer everyone who waits, and close the files; what was not synced stays unacknowledged."""
         self.is_closed = True
-        self._fail(PartitionClosed(f"{self.topic}-{self.index} is closed", hint="ask for the partition's leader again"))
+        self._fail(
+            PartitionClosed(f"{self.topic}-{self.index} is closed", hint="refresh the metadata to find the leader")
+        )
         self.log.close()
 
     def swap_in(self, new: Segment, bases: Sequence[Offset]) -> bool:

@@ -28,7 +28,9 @@ def read_for_client(partition: Partition, offset: Offset, bytes_max: int) -> Rea
     offsets, high_watermark = partition.client_offsets, partition.high_watermark
     start, end = partition.client_span
     if offset < start and offset < offsets.end_at(partition.log_start_offset):
-        raise OffsetOutOfRange(f"offset {offset} is not in {partition.topic}-{partition.index}: {start} to {end}")
+        raise OffsetOutOfRange(
+            f"offset {offset} is not in {partition.topic}-{partition.index}, which spans offsets {start} to {end}"
+        )
     first = offsets.to_log(offset)
     if first >= high_watermark and partition.log.failure is not None:  # the real end of the log is unknown
         raise partition.log.failure.with_traceback(None)

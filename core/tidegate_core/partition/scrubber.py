@@ -252,7 +252,7 @@ class SegmentCheck:
             raise self._damaged(position, "the batch's CRC does not match")
         expected = self.epochs.at(base_offset)
         if expected is not None and header.leader_epoch != expected:
-            raise self._damaged(position, f"a batch of epoch {header.leader_epoch}, not of {expected}")
+            raise self._damaged(position, f"a batch has epoch {header.leader_epoch} instead of {expected}")
 
     def _damaged(self, position: int, what: str) -> PartitionDamaged:
         return damaged_at(self.path, position, what)

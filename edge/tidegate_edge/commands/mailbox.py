@@ -285,7 +285,9 @@ class Mailbox:
         if entry is None or not entry.attempts or entry.last.status is Status.ANSWERED:
             return
         if len(answer) > min(PAYLOAD_BYTES_MAX, 2 * self._bytes_max - self._bytes):
-            self._step(entry, Status.ANSWERED, reason=f"the answer is left out: {len(answer)} bytes are too many")
+            self._step(
+                entry, Status.ANSWERED, reason=f"the answer was omitted because {len(answer)} bytes is too large"
+            )
         else:
             self._step(entry, Status.ANSWERED, answer=answer)
 
@@ -341,7 +343,9 @@ class Mailbox:
             return f"{WAITING_MAX // 2} commands wait for this device"
         size_bytes = sum(len(one.payload) + _bare_bytes(one) for one in (command, *members))
         if self._waiting + len(members) >= WAITING_MAX or self._bytes + size_bytes > self._bytes_max:
-            return f"the edge keeps {WAITING_MAX} commands or {self._bytes_max} bytes, and has no room for it"
+            return (
+                f"the edge's command queue is full: it holds at most {WAITING_MAX} commands or {self._bytes_max} bytes"
+            )
         return ""
 
     def _add(self, command: Command) -> _Entry:
@@ -399,7 +403,7 @@ class Mailbox:
         elif entry.attempts:
             reason = "the device did not acknowledge it"
         else:
-            reason = self._site.obstacle(entry.command) or "it waited for the uplink, or behind other commands"
+            reason = self._site.obstacle(entry.command) or "it waited for the uplink or for earlier commands"
         self._step(entry, Status.EXPIRED, reason=reason, in_doubt=self._is_in_doubt(entry))
 
     def _learn(self, entry: _Entry, status: Status) -> None:

@@ -100,7 +100,7 @@ def mistake_in(name: str, value: Any) -> str:
         return "can only be set at the site"
     if name not in TODAYS_NAMES:
         near = difflib.get_close_matches(name.replace("-", "_").lower(), EdgeSettings.model_fields, 1)
-        return "is no setting of an edge" + (f"; did you mean {near[0]}?" if near else "")
+        return "is not an edge setting" + (f"; did you mean {near[0]}?" if near else "")
     try:
         EdgeSettings.model_validate({name: value})
     except ValidationError as error:
@@ -261,7 +261,9 @@ class DesiredConfiguration:
             stored = Stored.read(self.path)
             self._kept_settings, self.stored = overlaid(own, stored.kept.settings), stored
         except Exception as error:  # no content of the file may keep the edge from starting
-            self.unusable = _reportable(f"{FILE_NAME} can't be used, so its own settings hold: {_describe(error)}")
+            self.unusable = _reportable(
+                f"{FILE_NAME} can't be used, so the edge uses its local settings: {_describe(error)}"
+            )
             self._kept_settings = self._own_without_drops()
 
     @property

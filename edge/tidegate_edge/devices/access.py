@@ -91,7 +91,7 @@ def read_access_file(setting: str, path: Path) -> str:
 def _unreadable(setting: str, path: Path, error: OSError) -> ConfigError:
     return ConfigError(
         f"{setting}: {path} can't be read: {error.strerror}",
-        hint="the user that the edge runs as has to be allowed to read it",
+        hint="allow the user that runs the edge to read it",
     )
 
 

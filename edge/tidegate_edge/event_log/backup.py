@@ -48,7 +48,9 @@ def back_up(data_dir: Path, target: Path) -> Backup:
         if not path.is_file():
             raise ConfigError(f"{data_dir} has no event log", hint="give the edge's --data-dir")
         if target.resolve().parent == data_dir.resolve() and target.name.startswith(f"{path.stem}."):
-            raise ConfigError(f"{target} is a name of the event log's own", hint="name a file on another disk")
+            raise ConfigError(
+                f"{target} is a file name that the event log itself uses", hint="name a file on another disk"
+            )
         create_private_file(partial)
         with closing(read_only(path)) as source, closing(sqlite3.connect(partial)) as copy:
             source.backup(copy)
@@ -77,7 +79,7 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
     path = data_dir / FILE_NAME
     with _copying(source, path) as partial:
         if not source.is_file():
-            raise ConfigError(f"{source} is no file", hint="name one that `tidegate edge backup` made")
+            raise ConfigError(f"{source} is not a file", hint="give a file that `tidegate edge backup` created")
         backup = _examine(source, source)
         prepare_directory(data_dir)
         lock = DirectoryLock(data_dir)
@@ -121,10 +123,11 @@ def _copying(source: Path, target: Path) -> Iterator[Path]:
             partial.unlink(missing_ok=True)
     except (OSError, sqlite3.OperationalError) as error:
         raise EventLogFailed(
-            f"{source} can't be copied to {target}: {error}", hint="look at the permissions and the free space of both"
+            f"{source} can't be copied to {target}: {error}",
+            hint="check the permissions and the free space of both locations",
         ) from error
     except sqlite3.DatabaseError as error:
-        raise EventLogDamaged(f"{source} is no healthy event log: {error}", hint="nothing was changed") from error
+        raise EventLogDamaged(f"{source} is not a valid event log: {error}", hint="nothing was changed") from error
 
 
 def _examine(path: Path, shown_as: Path) -> Backup:

@@ -340,8 +340,8 @@ def failure(error: Exception, directory: Path) -> EventLogFailed:
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     return EventLogFailed(
         f"the event log in {directory} can't be used: {error} ({name})",
-        hint=f"look at the disk of {directory} (dmesg, df) and start again: the edge checks the log, and keeps all that"
-        " can be read",
+        hint=f"check the disk of {directory} (dmesg, df), then restart the edge; it checks the log and keeps "
+        "everything that it can read",
     )
 
 

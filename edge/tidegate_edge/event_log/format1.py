@@ -117,7 +117,7 @@ def encode(encoder: EventEncoder, rows: Iterable[Sequence[Any]]) -> Rows:
         }
         return encoder.encode(events, list(events.values()))
     except (ValueError, TypeError) as error:
-        raise Damage(f"a row of format 1 is no event: {error}") from error
+        raise Damage(f"a row of format 1 is not a valid event: {error}") from error
 
 
 def stored_bytes(connection: sqlite3.Connection, queue: int, first: int, last: int) -> int:

@@ -273,7 +273,7 @@ def _load(connection: sqlite3.Connection) -> LogState:
     state.streams = {row[1]: StreamState.of(*row) for row in execute("SELECT id, stream, state, crc FROM queues")}
     for queue, name, text, crc, data in execute("SELECT * FROM head").fetchall():
         if not isinstance(data, bytes) or (queue == 0 and crc != crc32c(data)):
-            raise Damage("a row of the head is not as it was written")
+            raise Damage("a row of the table head is corrupted")
         if queue == 0:
             state.notes = data
             continue

@@ -104,7 +104,7 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
         value = value << 7 | data[position] & 0x7F
         if data[position] < 0x80:
             return value, position + 1
-    raise ValueError("a number larger than any of an event log")
+    raise ValueError("a number is too large for an event log")
 
 
 def _columns(record: bytes) -> list[Any]:

@@ -153,7 +153,7 @@ def verify(connection: sqlite3.Connection, stream: StreamState) -> None:
     for last, events, run in connection.execute(f"SELECT last_sequence, events, run FROM runs_{stream.queue}"):
         first, found, _ = check_run(stream.name, run)
         if (first + found - 1, found) != (last, events):
-            raise Damage(f"the run of {stream.name} from {first} is out of its place")
+            raise Damage(f"the run of {stream.name} from sequence {first} is out of order")
         count += max(0, last + 1 - max(first, kept))
     if count != stream.events:
         raise Damage(f"{stream.name} has {count} of its {stream.events} events")

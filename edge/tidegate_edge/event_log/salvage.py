@@ -62,7 +62,8 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
             if remains is None:
                 raise EventLogDamaged(
                     f"{path} is damaged, and no event is found in it: {finding}",
-                    hint="nothing was changed. To go on with an empty log, move the directory away and start again",
+                    hint="nothing was changed. To continue with an empty log, move the directory away and restart "
+                    "the edge",
                 )
             create_private_file(partial)
             new = stack.enter_context(closing(sqlite3.connect(partial, isolation_level=None)))

@@ -401,6 +401,6 @@ class Writer:
 
 
 _HINTS: Final = {
-    "backlog_full": "devices get no acknowledgement until the uplink made room; see backlog_bytes_max and when_full",
+    "backlog_full": "devices get no acknowledgements until the uplink frees space; see backlog_bytes_max and when_full",
     "disk_full": "devices get no acknowledgement until there is space again; see disk_free_bytes_min",
 }

@@ -238,7 +238,7 @@ class BrokerClient(asyncio.BufferedProtocol):
                 self.may_have_refused_size = packet.reason_code is ReasonCode.PACKET_TOO_LARGE
                 self._fail(f"the other side ended the connection: {_reason(packet)}")
             case _:
-                self._fail(f"it sends {type(packet).__name__.upper()}, which nothing asked for")
+                self._fail(f"it sent an unexpected {type(packet).__name__.upper()} packet")
 
     def _connected(self, connack: Connack) -> None:
         code = connack.reason_code
@@ -349,7 +349,7 @@ def in_words(code: ReasonCode | ConnectReturnCode) -> str:
 async def _dial(address: Address) -> socket.socket:
     """A connection to the first of a name's addresses that takes one."""
     loop = asyncio.get_running_loop()
-    failure = OSError("its name has no address")
+    failure = OSError("its host name has no address")
     for family, kind, protocol, _, place in await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
         try:
             with socket.socket(family, kind, protocol) as sock:
@@ -379,7 +379,7 @@ def _reason(packet: Connack | Disconnect) -> str:
 
 def _cause(error: Exception) -> str:
     if isinstance(error, socket.gaierror | UnicodeError):
-        return f"its name can't be resolved: {error}"
+        return f"its host name can't be resolved: {error}"
     if isinstance(error, TimeoutError):
         return "no answer: the link is down, or a firewall drops what is sent"
     return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)

@@ -410,7 +410,9 @@ class Sender:
             if flight.strikes >= (STRIKES_MAX if self._can_probe else STRIKES_COSTLY_MAX):
                 self.flow.does_not_pass(now_ms, size_bytes)
         elif flight.size_strikes >= STRIKES_COSTLY_MAX and size_bytes > self.flow.passed_bytes_max:
-            self._refused_for_size(flight, f"the broker hangs up at {size_bytes} bytes: raise its maximum packet size")
+            self._refused_for_size(
+                flight, f"the broker disconnects at batches of {size_bytes} bytes: raise its maximum packet size"
+            )
 
     def _fit(self, now_ms: float, chain: Chain, limit: SizeLimit) -> None:
         """Hold back what is known not to pass, and decide on the chain's first batch if it is held."""

@@ -442,7 +442,7 @@ async def test_replica_that_begins_anew_has_what_the_snapshot_says(tmp_path: Pat
         again = partition.append_as_leader(memoryview(make_batch(values(1, 400), producer=(7, 0, 9))), NOW_MS)
         assert again.is_duplicate
         assert again.base_offset == 9
-        with pytest.raises(EarlierBatchMissing, match="producer 1 is not known here"):
+        with pytest.raises(EarlierBatchMissing, match="producer 1 is unknown to this partition"):
             partition.append_as_leader(memoryview(make_batch(values(1), producer=(1, 0, 6))), NOW_MS)
 
 
