@@ -1,4 +1,4 @@
-"""The settings of an edge."""
+"""Defines and validates the settings of an edge."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ from tidegate_wire.uplink.status_report import WATCHES_STREAM
 PartitionBy = Literal["edge", "device"]
 
 MESSAGE_BYTES_DEFAULT: Final = 1_000_000
-"""What a bridge takes as one record batch by default, and a Kafka broker does."""
+"""The default limit for one record batch, both in a bridge and in a Kafka broker."""
 _PACKET_SPARE_BYTES: Final = 48_576
-"""For topic and properties beside a payload; with the default that makes packets of 1 MiB."""
+"""Room for the topic and properties. With the default payload limit, a packet may have 1 MiB."""
 _MIB: Final = 1024 * 1024
 
 _PATH_LENGTH_MAX: Final = 256
@@ -42,7 +42,7 @@ _FieldPath = Annotated[str, Field(min_length=1, max_length=_PATH_LENGTH_MAX)]
 _Threshold = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 _STREAM_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,248}")
-"""What may be a Kafka topic, but for `.` and `..`."""
+"""A valid Kafka topic name that does not begin with `.` or `-`."""
 
 _OWN_STREAMS: Final = frozenset(
     {LOSS_STREAM, PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, WATCHES_STREAM, OUTCOMES_STREAM}
@@ -82,11 +82,11 @@ class StreamSettings(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
-    name: str = Field(description="The stream's name; the topic's name in the core")
-    topics: tuple[str, ...] = Field(min_length=1, description="MQTT topic filters; the first stream that matches wins")
-    partition_by: PartitionBy = Field(
-        default="edge", description="What an event's partition follows from: all of an edge in one, or by device"
+    name: str = Field(description="The stream's name, which is its Kafka topic in the core")
+    topics: tuple[str, ...] = Field(
+        min_length=1, description="MQTT topic filters. An event goes to the first stream that matches"
     )
+    partition_by: PartitionBy = Field(default="edge", description="Whether events are partitioned by edge or by device")
     priority: int = Field(
         default=PRIORITY_DEFAULT,
         ge=0,
@@ -98,26 +98,28 @@ class StreamSettings(BaseModel):
         ge=0,
         le=86_400_000,
         examples=[0],
-        description="How long this stream's events wait to be sent together; unset: the edge's uplink_linger_ms",
+        description="How long this stream's events are delayed for batching. The default is the edge's "
+        "uplink_linger_ms",
     )
     age_s_max: int | None = Field(
         default=None,
         ge=1,
         le=2**32,
         examples=[604_800],
-        description="Events that have waited at the edge for longer are dropped, with a loss record; unset: never",
+        description="Events that have waited at the edge for longer are dropped, with a loss record. No limit if unset",
     )
     backlog_bytes_max: int | None = Field(
         default=None,
         ge=1_024,
         le=2**62,
         examples=[1_073_741_824],
-        description="Bytes that this stream's events may take in the event log; unset: only the edge's limits apply",
+        description="The most bytes that this stream may use in the event log. If unset, only the edge's limits apply",
     )
     when_full: WhenFull | None = Field(
         default=None,
         examples=["drop_oldest"],
-        description="What happens to this stream at its own limit or at one of the edge's; unset: the edge's when_full",
+        description="What happens to this stream at its own limit or at the edge's. The default is the edge's "
+        "when_full",
     )
     latest: bool = Field(
         default=False,
@@ -127,7 +129,7 @@ class StreamSettings(BaseModel):
         default=None,
         max_length=1_024,
         examples=["zigbee2mqtt/{device}"],
-        description="Takes the device's name from the topic; unset: the device is the MQTT client id",
+        description="A pattern that takes the device's name from the topic. If unset, the name is the MQTT client id",
     )
     time_field: str | None = Field(
         default=None,
@@ -168,7 +170,7 @@ class StreamSettings(BaseModel):
         gt=0,
         le=2**62,
         examples=[10_000],
-        description="The same for the bytes of payloads, topics and properties",
+        description="The average rate at which one device may add bytes of payloads, topics and properties",
     )
     device_burst_s: float = Field(
         default=60.0, gt=0, le=2**32, description="A device may send this many seconds' worth of its rate at once"
@@ -238,24 +240,40 @@ class StreamSettings(BaseModel):
 
 
 class ListenerSettings(BaseModel):
-    """A further address for devices."""
+    """An additional address at which devices connect."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     listen: str = Field(description="HOST:PORT")
-    protocol: Literal["mqtt", "websocket"] = Field(default="mqtt", description="What clients speak there")
-    tls: bool = Field(default=False, description="Whether they speak it in TLS")
-    require_certificate: bool = Field(default=False, description="With tls: a client has to show a certificate")
-    tls_certificate: Path | None = Field(default=None, description="The certificate shown there; unset: the edge's")
-    tls_key: Path | None = Field(default=None, description="The key of this listener's tls_certificate")
-    tls_authorities: Path | None = Field(default=None, description="Who signs clients' certificates; unset: the edge's")
-    own_rules: bool = Field(default=False, description="The five settings below hold there, in place of the edge's")
-    password_file: Path | None = Field(default=None, description="With own_rules: accounts; unset: nobody logs in")
-    acl_file: Path | None = Field(default=None, description="With own_rules: topic rules; unset: everything")
-    allow_anonymous: bool = Field(default=False, description="With own_rules: clients without a user name are let in")
-    use_username_as_clientid: bool = Field(default=False, description="With own_rules: as the edge's setting")
+    protocol: Literal["mqtt", "websocket"] = Field(
+        default="mqtt", description="The protocol that clients use on this listener"
+    )
+    tls: bool = Field(default=False, description="Whether this listener uses TLS")
+    require_certificate: bool = Field(default=False, description="With tls: whether clients must present a certificate")
+    tls_certificate: Path | None = Field(
+        default=None, description="This listener's certificate. The default is the edge's"
+    )
+    tls_key: Path | None = Field(default=None, description="The private key of this listener's tls_certificate")
+    tls_authorities: Path | None = Field(
+        default=None, description="The CAs that sign client certificates. The default is the edge's"
+    )
+    own_rules: bool = Field(
+        default=False, description="Whether the five settings below replace the edge's on this listener"
+    )
+    password_file: Path | None = Field(
+        default=None, description="With own_rules: the accounts. If unset, no client can log in with a password"
+    )
+    acl_file: Path | None = Field(
+        default=None, description="With own_rules: the topic ACLs. If unset, every topic is allowed"
+    )
+    allow_anonymous: bool = Field(
+        default=False, description="With own_rules: whether clients may connect without a user name"
+    )
+    use_username_as_clientid: bool = Field(
+        default=False, description="With own_rules: whether the user name replaces the client id"
+    )
     use_identity_as_username: bool = Field(
-        default=True, description="With own_rules, false: a client with a certificate also has to log in"
+        default=True, description="With own_rules: if false, a client with a certificate must also log in"
     )
 
     @field_validator("listen")
@@ -281,20 +299,21 @@ class ListenerSettings(BaseModel):
 
 
 class CommandRule(BaseModel):
-    """Whom the commands of one channel may reach."""
+    """Defines which targets the commands of one channel may reach."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
-    channel: str = Field(
-        default="", description="The channel whose commands this rule lets in; empty: tidegate.commands itself"
-    )
+    channel: str = Field(default="", description="The channel that this rule applies to. Empty means tidegate.commands")
     devices: tuple[str, ...] = Field(
-        default=("*",), description="Client ids that it may command, as patterns with * and ?"
+        default=("*",), description="The client ids that the channel may send commands to, as patterns with * and ?"
     )
     topics: tuple[str, ...] = Field(
-        default=(), description="Topic filters: what a command may name in place of the device's command topic"
+        default=(), description="Filters for the topics that a command may use instead of the device's command topic"
     )
-    edge: bool = Field(default=False, description="Whether it may command the edge itself, as wanted settings do")
+    edge: bool = Field(
+        default=False,
+        description="Whether the channel may send commands to the edge itself, such as desired configuration",
+    )
 
     @field_validator("topics")
     @classmethod
@@ -303,45 +322,52 @@ class CommandRule(BaseModel):
 
 
 class EdgeSettings(LogSettings, UplinkSettings):
-    """Everything that can be set of an edge."""
+    """All settings of an edge."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
-    listen: str = Field(default="127.0.0.1:1883", description="HOST:PORT for devices; port 0 asks for a free one")
+    listen: str = Field(
+        default="127.0.0.1:1883", description="HOST:PORT at which devices connect. Port 0 picks a free port"
+    )
     tls_listen: str | None = Field(
-        default=None, description="HOST:PORT for devices that speak TLS and have certificates, beside listen"
+        default=None, description="An additional HOST:PORT at which devices connect with TLS and client certificates"
     )
     tls_require_certificate: bool = Field(
-        default=True, description="Off: at tls_listen devices show no certificate, and log in as at listen"
+        default=True, description="If false, devices at tls_listen need no certificate, and log in as they do at listen"
     )
-    listen_ws: str | None = Field(default=None, description="HOST:PORT for MQTT over WebSocket, as browsers speak it")
+    listen_ws: str | None = Field(default=None, description="HOST:PORT for MQTT over WebSocket, which browsers use")
     listen_wss: str | None = Field(
-        default=None, description="The same in TLS, with tls_certificate; clients show none, and log in as at listen"
+        default=None,
+        description="HOST:PORT for MQTT over WebSocket with TLS, using tls_certificate. Clients log in as they do at "
+        "listen",
     )
     listeners: tuple[ListenerSettings, ...] = Field(
         default=(),
         max_length=32,
         examples=[[{"listen": "127.0.0.1:1884", "own_rules": True}]],
-        description="Further addresses, with certificates and rules of their own",
+        description="Additional listeners, each of which can have its own certificate and access rules",
     )
     join: str | None = Field(
         default=None,
-        description="HOST:PORT of a bridge's join_listen, which renews this edge's certificate and says who is revoked",
+        description="HOST:PORT of a bridge's join_listen, where the edge renews its certificate and fetches "
+        "revocations",
     )
     allow_anonymous: bool = Field(
-        default=False, description="With password_file: clients that give no user name are let in too"
+        default=False, description="With password_file: whether clients may also connect without a user name"
     )
     password_file: Path | None = Field(
         default=None,
-        description="Accounts of devices, in mosquitto's format (`tidegate passwd`); at listen they have to log in",
+        description="Device accounts in mosquitto's format (see `tidegate passwd`). If set, devices at listen must "
+        "log in",
     )
     acl_file: Path | None = Field(
         default=None,
-        description="What devices may publish and subscribe to, in mosquitto's format; unset: everything",
+        description="The topics that devices may publish and subscribe to, in mosquitto's format. If unset, all are "
+        "allowed",
     )
     use_username_as_clientid: bool = Field(
         default=False,
-        description="A device's name in events is its user name, or its certificate's, whatever client id it gives",
+        description="Whether a device's user name or certificate name replaces its client id, also in its events",
     )
     trust_usernames: bool = Field(
         default=False, description="Without a password_file, accept any user name unchecked, as mosquitto does"
@@ -349,29 +375,36 @@ class EdgeSettings(LogSettings, UplinkSettings):
     client_id_prefix: str = Field(default="", description="Only clients whose id begins with this text may connect")
     access_dialect: Dialect = Field(
         default="tidegate",
-        description="Read password_file and acl_file as this mosquitto does: skip wrong accounts, fill in %u and %c",
+        description="Read password_file and acl_file as this mosquitto version does: skip invalid accounts, expand "
+        "%u and "
+        "%c",
     )
     commands: tuple[CommandRule, ...] = Field(
         default=(CommandRule(edge=True),),
         max_length=100,
         examples=[[{"channel": "heating", "devices": ["valve-*"]}]],
-        description="Who may command whom; what no rule lets in is refused",
+        description="Rules for which channels may send commands to which devices. Other commands are refused",
     )
-    forward: tuple[str, ...] = Field(default=("#",), description="Topic filters: what goes up to the core as events")
+    forward: tuple[str, ...] = Field(
+        default=("#",), description="Filters for the topics that are stored as events and forwarded to the core"
+    )
     local: tuple[str, ...] = Field(
         default=(),
         examples=[["zigbee2mqtt/bridge/#"]],
-        description="Topic filters: what stays at the site, whatever forward says",
+        description="Filters for the topics that stay at the site, even if they match forward",
     )
     streams: tuple[StreamSettings, ...] = Field(
         default=(), max_length=STREAMS_MAX - 2, description="Streams, and which topics go to them"
     )
-    default_stream: str = Field(default="events", description="The stream for topics that no stream names")
+    default_stream: str = Field(default="events", description="The stream for topics that match no other stream")
     default_partition_by: PartitionBy = Field(
-        default="edge", description="What an event's partition in the default stream follows from"
+        default="edge", description="Whether the default stream is partitioned by edge or by device"
     )
     connections_max: int = Field(
-        default=1_000, ge=1, le=100_000, description="Devices connected at once; more hear that the server is busy"
+        default=1_000,
+        ge=1,
+        le=100_000,
+        description="The most devices that may be connected at once. Further ones are refused as server busy",
     )
     user_connections_max: int | None = Field(
         default=None, ge=1, description="The most connections of one user name. By default there is no such limit"
@@ -380,78 +413,96 @@ class EdgeSettings(LogSettings, UplinkSettings):
         default=100,
         ge=1,
         le=100,
-        description="The part of all subscriptions and retained messages that one user name may hold",
+        description="The percentage of the subscription and retained message limits that one user name may use",
     )
     message_bytes_max: int = Field(
         default=MESSAGE_BYTES_DEFAULT,
         ge=1,
         le=64 * _MIB,
-        description="The largest payload; an event has to fit the bridge's batch_bytes_max too",
+        description="The largest payload. An event must also fit in the bridge's batch_bytes_max",
     )
     sessions_max: int = Field(
-        default=10_000, ge=1, description="Sessions kept, connections_max at least; the one left longest ago goes first"
+        default=10_000,
+        ge=1,
+        description="The most sessions to keep, never fewer than connections_max. The one that has been offline "
+        "longest is "
+        "dropped first",
     )
     session_expiry_s_max: int = Field(
         default=604_800,
         ge=0,
         le=0xFFFF_FFFF,
         validation_alias=AliasChoices("session_expiry_s_max", "session_expiry_max_s"),
-        description="How long a session outlives its connection at most",
+        description="The longest time that a session is kept after its client disconnects",
     )
     device_keepalive_s_max: int = Field(
         default=3_600,
         ge=1,
         le=65_535,
         validation_alias=AliasChoices("device_keepalive_s_max", "device_keepalive_max_s"),
-        description="The keep-alive of MQTT 5 clients that ask for more, or for none",
+        description="The keep-alive assigned to MQTT 5 clients that ask for a longer one, or for none",
     )
     in_flight_messages_max: int = Field(
         default=100,
         ge=1,
         le=10_000,
         validation_alias=AliasChoices("in_flight_messages_max", "inflight_messages_max"),
-        description="QoS 1 and 2 messages sent to one subscriber and not acknowledged",
+        description="The most unacknowledged QoS 1 and 2 messages sent to one subscriber",
     )
     queue_messages_max: int = Field(
-        default=10_000, ge=1, description="QoS 1 and 2 messages that wait for one subscriber; newer ones are dropped"
+        default=10_000,
+        ge=1,
+        description="The most QoS 1 and 2 messages queued for one subscriber. Newer ones are dropped",
     )
     queue_bytes_max: int = Field(
-        default=4 * _MIB, ge=1, description="Their bytes, with 300 more for each; one message always fits"
+        default=4 * _MIB,
+        ge=1,
+        description="The most bytes queued for one subscriber, counting 300 extra per message. One message always fits",
     )
     queue_total_bytes_max: int = Field(
         default=32 * _MIB,
         ge=1,
         validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
-        description="The same, of all subscribers together",
+        description="The most bytes queued for all subscribers together",
     )
     queue_qos0_messages: bool = Field(
         default=False, description="Whether QoS 0 messages are also queued for a session whose client is offline"
     )
     allow_control_characters: bool = Field(
-        default=True, description="False closes a client that sends one in a topic, name or property, as mosquitto does"
+        default=True,
+        description="If false, a client that sends a control character in a topic, name or property is disconnected, "
+        "as in "
+        "mosquitto",
     )
     retain_available: bool = Field(default=True, description="Whether messages are retained for later subscribers")
     retained_messages_max: int = Field(
-        default=100_000, ge=0, description="Topics with a retained message; a further one is named in the log"
+        default=100_000,
+        ge=0,
+        description="The most topics with a retained message. Further messages are not retained, and the edge logs "
+        "that",
     )
-    retained_bytes_max: int = Field(default=24 * _MIB, ge=0, description="Topics and payloads of all retained messages")
+    retained_bytes_max: int = Field(
+        default=24 * _MIB, ge=0, description="The most bytes of topics and payloads in all retained messages"
+    )
     sys_interval_s: float = Field(
-        default=10.0, ge=0, le=86_400, description="How often $SYS/broker/# is renewed; 0: never"
+        default=10.0, ge=0, le=86_400, description="How often the $SYS/broker/# topics are updated. 0 turns them off"
     )
-    ready_file: Path | None = Field(default=None, description="Written once the edge serves: where it listens")
+    ready_file: Path | None = Field(
+        default=None, description="A file in which the edge writes its listening addresses once it is ready"
+    )
     metrics_listen: str | None = Field(
         default=None,
-        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, in clear text; unset: not served",
+        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, without TLS. Off if unset",
     )
 
     @property
     def stream_policies(self) -> dict[str, StreamPolicy]:
-        """By stream."""
+        """The policy of each stream, by stream name."""
         return {stream.name: stream.policy for stream in self.streams}
 
     @property
     def endpoint_limits(self) -> EndpointLimits:
-        """What the MQTT endpoint keeps to."""
+        """The limits of the edge's MQTT broker."""
         usual = EndpointLimits.for_connections(self.connections_max)
         return replace(
             usual,
@@ -497,7 +548,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         return any(listener.require_certificate for listener in self.all_listeners.values())
 
     def tls_of(self, listener: ListenerSettings) -> ServerTls | None:
-        """What a listener shows and believes; None without TLS, or where a file is not named."""
+        """Return a listener's certificate and trusted CAs, or None if it has no TLS or a file is not set."""
         certificate, key = listener.tls_certificate or self.tls_certificate, listener.tls_key or self.tls_key
         authorities = listener.tls_authorities or self.tls_authorities
         if not listener.tls or certificate is None or key is None:

@@ -1,4 +1,4 @@
-"""The policy of a stream, as the event log and the uplink apply it. No I/O."""
+"""Defines the policy of a stream, as the event log and the uplink apply it. No I/O."""
 
 from __future__ import annotations
 

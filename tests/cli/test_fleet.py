@@ -46,7 +46,7 @@ def test_a_site_wins_over_its_groups_and_they_over_all(tmp_path):
     [
         ("", "is empty"),
         ("linger_ms = 1", ":1: linger_ms is outside"),
-        ("[all]\nlingerms = 1", ":2: all.lingerms: is no setting of an edge; did you mean linger_ms"),
+        ("[all]\nlingerms = 1", ":2: all.lingerms: is not an edge setting; did you mean linger_ms"),
         ("[groups.g]\nsites = 'a'", ":1: groups.g needs a list of sites"),
         ("sites = ['a']", ":1: sites is not a table"),
         ("[sites.'truck-*']", "put patterns in a group"),

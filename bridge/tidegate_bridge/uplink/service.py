@@ -59,13 +59,13 @@ NAME_LENGTH_MAX: Final = 128
 """Of what an edge calls its process and its address."""
 
 WINDOW_EXCEEDED: Final = "window_exceeded"
-"""The edge has more in flight than it was told it may; it is to send this batch again later."""
+"""The edge has exceeded its in-flight limit, and must send this batch again later."""
 
 SHUTDOWN_MS: Final = 5_000
 """How long a bridge that stops waits for batches that are with the core."""
 
 GOODBYE_S: Final = 1.0
-"""How long a bridge that stops tries to say so; whoever watches it finds out by its silence otherwise."""
+"""How long a stopping bridge tries to report that it stops. Otherwise monitors notice its silence."""
 
 LOGGED_REFUSALS_MAX: Final = 10_000
 """Kinds of refusal (edge and code) that were logged once; beyond it the memory of them starts again."""
@@ -83,7 +83,7 @@ def _nothing() -> None:
 
 
 class BridgeStopping(TidegateError):  # noqa: N818  # says what happens
-    """The bridge takes nothing more."""
+    """The bridge is stopping and accepts no more messages."""
 
 
 @dataclass(slots=True)
@@ -99,7 +99,7 @@ class UplinkStats:
     unreadable: int = 0
     """Messages that are no uplink message, or of an edge that they do not name."""
     passed_over: int = 0
-    """Hellos, presences and polls beyond a limit."""
+    """Handshakes, status reports and polls that were dropped at a limit."""
 
     def to_log(self) -> dict[str, object]:
         """The counters as fields of a log line."""
@@ -107,7 +107,7 @@ class UplinkStats:
 
 
 class UplinkService:
-    """One bridge's work; `async with` starts and stops it."""
+    """Handles the messages of all edges. `async with` starts and stops it."""
 
     def __init__(self, settings: BridgeSettings, publish: Publish, *, chance: Chance) -> None:
         self.shut_out: Container[str] = ()
@@ -323,7 +323,11 @@ class UplinkService:
             return
         size_bytes = len(payload)
         if not self._window.take(edge, size_bytes):
-            error = AckError(code=WINDOW_EXCEEDED, reason="more in flight than the welcome allowed", retriable=True)
+            error = AckError(
+                code=WINDOW_EXCEEDED,
+                reason="the edge has more batches in flight than the handshake allowed",
+                retriable=True,
+            )
             self._send_ack(edge, checked.ack(error=error))
             done()
             return
@@ -388,7 +392,7 @@ class UplinkService:
             before = now
 
     async def _say_goodbye(self) -> None:
-        """Write what edges said last, and that this bridge stops, if anybody knows that it ran."""
+        """Flush the edges' last status reports, and report that this bridge stops if it has ever reported."""
         now = self.produce_seconds
         if self._has_reported:
             self._reports.put(self._name, self._own_report(online=False, before=now, now=now).encode())

@@ -1,4 +1,4 @@
-"""An event as the log takes it, and as it gives it back: the body of its Kafka record."""
+"""Defines events as they enter the log, and as they leave it: encoded as the bodies of Kafka records."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from tidegate_wire.records.varint import SMALL_VARINTS, decode_varint, encode_va
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC, partition_for
 
 RUN_BYTES: Final = 32 * 1024
-"""Of the bodies of a run, unless one alone is larger: what a damaged page costs, and a small cut has to read."""
+"""The most bytes of bodies in a run, unless a single one is larger.
+
+It bounds what a damaged page loses, and what a small batch must read.
+"""
 
 _RUN_OVERHEAD_BYTES: Final = 20
 INDEX_BYTES: Final = 14
@@ -57,7 +60,7 @@ class Event(NamedTuple):
 
 
 class EventBurst(NamedTuple):
-    """Events that came together from one device, without headers or a time of their own; by column."""
+    """Events that one device sent together, without headers or their own time, stored by column."""
 
     stream: str
     device: str
@@ -88,12 +91,12 @@ def count_events(events: Iterable[Incoming]) -> int:
 
 
 class Damage(sqlite3.DatabaseError):
-    """What was read is not what was written, by our checksums; SQLite has none."""
+    """The log's own checksums show that the data has changed. SQLite has no checksums."""
 
 
 @dataclass(slots=True)
 class Rows:
-    """Events of a stream by column, the oldest first. Never changed once it is handed on."""
+    """Events of one stream by column, oldest first. An instance is never changed after it is passed on."""
 
     sequences: list[int]
     event_times_ms: list[int]
@@ -215,7 +218,7 @@ NO_ROWS: Final = Rows([], [], array("H"), [])
 
 
 class EventEncoder:
-    """Makes record bodies of one edge's events, as `tidegate_wire.uplink.event` lays them out."""
+    """Encodes one edge's events as record bodies, in the layout of `tidegate_wire.uplink.event`."""
 
     def __init__(self, edge: str) -> None:
         self.edge = edge
@@ -262,7 +265,7 @@ class EventEncoder:
             middles += look_up({topic: lead + thousands for topic, lead in leads.items()}, topics)
             rests += some
         if len(fronts) == len(leads) == 1 and len(middles[0] + rests[0]) == len(middles[-1] + rests[-1]):
-            front = fronts[sizes[0]]  # all are of one size: one join for all, and they are cut apart
+            front = fronts[sizes[0]]  # all have the same size, so join once and then split
             parts = [tail + front] * (4 * len(sizes) + 1)
             parts[0], parts[1::4], parts[2::4], parts[3::4], parts[-1] = front, burst.payloads, middles, rests, tail
             joined = b"".join(parts)

@@ -1,4 +1,4 @@
-"""The event log: what the agent appends to and the uplink reads from."""
+"""Provides the event log's interface: the agent appends to it, and the uplink reads from it."""
 
 from __future__ import annotations
 
@@ -41,16 +41,17 @@ log = structlog.get_logger()
 
 
 class EventLog:
-    """Events on disk, from when they are acknowledged to a device until the core has them.
+    """Keeps events on disk from their acknowledgement to the device until the core has them.
 
-    One connection writes, another reads for the uplink. Close it: its threads would keep the process alive.
+    One connection writes, and another reads for the uplink. Always close the log, or its threads keep the process
+    alive.
     """
 
     def __init__(
         self, directory: Path, edge: str, lock: DirectoryLock, database: Database, committer: Committer
     ) -> None:
         self.batches: tuple[CutBatch, ...] = tuple(sorted(committer.state.batches, key=lambda batch: batch.number))
-        """What may have been on its way when the log was opened, in the order of cutting."""
+        """The batches that may have been in flight when the log was opened, in the order in which they were built."""
         self.stats: LogStats = committer.state
         """As of the last commit or change."""
         self.clock: Callable[[], str] = str
@@ -211,7 +212,7 @@ class EventLog:
 
     @property
     def wear(self) -> Wear:
-        """What the log costs its card."""
+        """The wear that the log causes on the SD card."""
         now_s = time.monotonic()
         self._writer.count_wear(now_s)
         return self._writer.budget.wear(now_s)
@@ -227,10 +228,10 @@ class EventLog:
         return await self._writer.change(change)
 
     def cutting(self, stream: str) -> AbstractAsyncContextManager[None]:
-        """Within it, read the rows of a cut; right after it, make the change.
+        """Read the rows of a batch set inside this context, and submit the change right after it.
 
-        While the uncut rows are few, it waits for the commit that runs and holds the next one back. So the cut is the
-        one that the disk implies, and waits for no commit of its own, however closely events follow each other.
+        While there are few unbatched rows, it waits for the running commit and delays the next one. The batch set is
+        then the one that the stored plan implies, and needs no commit of its own, however quickly events arrive.
         """
         return self._writer.turn if self.stats.streams[stream].is_cut_implied else nullcontext()
 

@@ -103,7 +103,7 @@ class _Drop:
                 yield _Position(self, rows, at)
             first = rows.sequences[-1] + 1
         if stream.uncut and first == stream.first_uncut:
-            raise Damage(f"{stream.name} has none of its {stream.uncut} uncut events")
+            raise Damage(f"{stream.name} has none of its {stream.uncut} unbatched events")
 
     def add(self, rows: Rows, at: int) -> Sequence[bytes]:
         """Take the next event. Returns the bodies that are dropped because of it."""

@@ -1,4 +1,4 @@
-"""What the event log knows about itself, and its limits."""
+"""Defines the event log's in-memory state, statistics and limits."""
 
 from __future__ import annotations
 
@@ -26,11 +26,12 @@ _FIRST: Final = EventSequence(1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogLimits:
-    """What the log may take. A limit may be passed by one group of events."""
+    """The event log's limits. One group of events may exceed a limit."""
 
     backlog_bytes_max: int = 8 * 1024 * _MIB
-    """Pages in use in the database file: what events take on disk, without the host's tables. 8 GiB is weeks of a
-    busy site, on the smallest card in use (16 GB)."""
+    """The bytes of the database pages that events use, without the broker's tables. 8 GiB holds weeks of a busy site,
+    and fits the smallest common SD card (16 GB).
+    """
     backlog_events_max: int | None = None
     when_full: WhenFull = "refuse"
     """`refuse`: appends wait, so that devices see no acknowledgement. `drop_oldest`: the oldest events that are not
@@ -45,9 +46,12 @@ class LogLimits:
     refused_bytes_max: int = 16 * _MIB
     """Refused batches kept for the operator; the oldest go first."""
     write_bytes_per_day: int = 4_000_000_000
-    """The wear budget (`wear`); 0 for none. A consumer card of 32 GB lasts five and a half years with this."""
+    """The write budget (see `wear`), or 0 for none.
+
+    At this rate a 32 GB consumer SD card lasts five and a half years.
+    """
     commit_interval_ms_max: int = 200
-    """How long a group may gather for the budget's sake."""
+    """The longest that a commit may be delayed for the write budget."""
     wal_bytes_max: int = 64 * _MIB
     """The write-ahead log beyond which the writer waits for readers, so that it can begin again at its start."""
 
@@ -62,26 +66,26 @@ class LogLimits:
 
 @dataclass(slots=True)
 class StreamState:
-    """One stream. Copied by a transaction before it changes, so that a snapshot of it stays as it is."""
+    """The state of one stream. A transaction copies it before changing it, so that snapshots stay unchanged."""
 
     queue: int
     name: str
     next_sequence: EventSequence = _FIRST
     first_uncut: EventSequence = _FIRST
-    """Events from here on are in no cut; all cut ones lie below."""
+    """The first unbatched event. All batched events precede it."""
     events: int = 0
     """In the log."""
     batches: tuple[CutBatch, ...] = ()
-    """Those that are not settled, in the order of cutting."""
+    """The unsettled batches, in the order in which they were built."""
     plan: CutPlan | None = None
     is_cut_implied: bool = False
-    """The disk has the plan, for just the events that are uncut now."""
+    """Whether the stored plan covers exactly the events that are unbatched now."""
     last_cuts: tuple[int, ...] = ()
     """The numbers of the last `CUTS_RECOGNISED - 1`, settled or not."""
     head: Rows = field(default_factory=lambda: NO_ROWS)
     """The newest events, up to `next_sequence`, as far as they are in no table of runs."""
     planned: Rows = field(default_factory=lambda: NO_ROWS)
-    """The events appended under the plan, while they are few: their cut need not read them from the file."""
+    """The events appended under the plan, while they are few, so that batching need not read them from the file."""
     settled: tuple[tuple[int, int], ...] = ()
     """Ranges whose events have left since the last transaction, which takes them out if they lie above `first_kept`."""
     swept: int = 0
@@ -147,7 +151,7 @@ class StreamState:
         return self.next_sequence - len(self.head.bodies)
 
     def may_imply_cut(self) -> bool:
-        """Whether a start could take the uncut events for the next cut."""
+        """Whether a restart could treat the unbatched events as the next batch set."""
         if self.plan is None or not self.plan.is_open or not self.uncut:
             return False
         return not self.batches or self.batches[0].cut in self.last_cuts
@@ -188,7 +192,7 @@ class ClockSpan(NamedTuple):
 
 @dataclass(slots=True)
 class LogStats:
-    """The log as others see it. A snapshot: nobody changes one that was handed out."""
+    """An immutable snapshot of the log's state, for other components."""
 
     streams: dict[str, StreamState] = field(default_factory=dict)
     file_bytes: int = 0
@@ -221,7 +225,7 @@ class LogStats:
 
 @dataclass(slots=True)
 class LogState(LogStats):
-    """All that the writer knows without reading."""
+    """Everything that the writer knows without reading the file."""
 
     page_bytes: int = 0
     free_bytes: int = 0
@@ -232,7 +236,7 @@ class LogState(LogStats):
     head: Mapping[str, tuple[int, str, str, int]] = field(default_factory=dict)
     """The rows of the streams that are in the table `head`."""
     notes: bytes = b""
-    """Those in the head, each behind its length."""
+    """The notes in the head, each preceded by its length."""
     unwritten: frozenset[str] = frozenset()
     """Streams that have changed since the last transaction."""
     unwritten_meta: Mapping[str, str] = field(default_factory=dict)

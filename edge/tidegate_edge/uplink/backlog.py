@@ -1,4 +1,4 @@
-"""The event log as the uplink works on it: catching up with the core, and cutting, encoding and settling batches."""
+"""Performs the uplink's work on the event log: catches up with the core, and builds and settles batches."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ from tidegate_wire.uplink.messages import Welcome
 from tidegate_wire.uplink.resumption import EPOCHS_MAX, Behind, StreamLog
 
 ROWS_PER_CUT_MAX: Final = 20_000
-"""Rows read for one cut, whatever their size: smaller ones than 50 bytes would make batches of more."""
+"""The most rows read for one batch set. Only events under 50 bytes reach this limit before a batch is full."""
 
 ROWS_PER_PARTITION_SHARE: Final = 4
-"""A cut by device reads up to so many batches' worth of rows, since they go to several partitions."""
+"""When partitioning by device, read up to this many batches' worth of rows, since they go to several partitions."""
 
 
 log = structlog.get_logger()
 
 
 class _Ahead(NamedTuple):
-    """A cut that is encoded before the window asks for it."""
+    """A batch set that is encoded before the window asks for it."""
 
     wanted: CutWanted
     read_from: int
@@ -56,18 +56,21 @@ class _Ahead(NamedTuple):
 
 
 class Backlog:
-    """Carries out what the window asks of the log; each method raises `EventLogFailed` if that can't be used."""
+    """Executes the window's requests on the event log. Each method raises `EventLogFailed` if the log has failed."""
 
     def __init__(self, event_log: EventLog, edge: str) -> None:
         self.batches = {batch.number: batch for batch in event_log.batches}
-        """Those that are cut and not settled."""
+        """The batches that are built and not settled."""
         self._log = event_log
         self._encoder = BatchEncoder(edge)
         self._encoded: dict[int, bytes] = {}
         self._ahead: dict[str, _Ahead] = {}
 
     async def cut(self, wanted: CutWanted, limit: SizeLimit) -> tuple[tuple[CutBatch, ...], int] | None:
-        """The batches, written down, and their bytes before compression; None if there is nothing to send of it."""
+        """Build and record a batch set.
+
+        Return its batches and uncompressed size, or None if there is nothing to send.
+        """
         if not await self._log.drop_expired(wanted.stream):
             return None
         ahead = self._ahead.pop(wanted.stream, None)
@@ -107,7 +110,7 @@ class Backlog:
         }
 
     async def settle(self, settle: Settle, refused: Mapping[int, Refusal]) -> None:
-        """Free a cut's rows, or have them cut again."""
+        """Free the rows of a batch set, or return them to be batched again."""
         numbers = [number for number, batch in self.batches.items() if batch.cut == settle.cut]
         await self._log.change(
             SettleCut(cut=settle.cut, returned=settle.returned, refused=refused, stored_records=settle.stored_records)
@@ -135,7 +138,7 @@ class Backlog:
         )
 
     def _encode_ahead(self, wanted: CutWanted, cut: EncodedCut) -> None:
-        """While a cut is synced and sent, encode the next."""
+        """Encode the next batch set while the current one is synced and sent."""
         bases = {
             one.partition: BatchSequence((one.base_sequence + one.record_count) & SEQUENCE_MAX) for one in cut.batches
         }
@@ -201,7 +204,7 @@ def _is_followed(wanted: CutWanted, cut: EncodedCut, uncut_rows: int) -> bool:
 
 
 class Resumption:
-    """Before a stream's first producer id an edge asks whether its log is an older copy, and catches up if it is."""
+    """Before a stream's first producer id, asks whether the log was restored from a backup, and catches up if so."""
 
     def __init__(self, event_log: EventLog, by_device: Mapping[str, bool]) -> None:
         self.is_busy = False
@@ -234,7 +237,7 @@ class Resumption:
         return behind
 
     async def catch_up(self, streams: Mapping[str, Behind]) -> None:
-        """Take out what the core has, and number the rest behind it.
+        """Remove the events that the core has, and renumber the rest to follow them.
 
         Raises:
             EventLogFailed: the log can't be written.
@@ -257,6 +260,7 @@ class Resumption:
                     behind_sequence=behind.reached,
                     already_delivered=dropped,
                     renumbered=renumbered,
-                    reason="this id had got further than this log: a backup was put back, or the card is new or a copy",
+                    reason="the core has later events from this edge id than this log: a backup was restored, or the "
+                    "SD card is new or a copy",
                 )
         self.is_busy = False

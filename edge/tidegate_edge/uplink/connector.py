@@ -1,4 +1,4 @@
-"""Where an uplink goes, and how it gets a connection there."""
+"""Opens the uplink's connections, and defines its options."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ WITHOUT_V5_S: Final = 3_600.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UplinkOptions:
-    """How an uplink behaves."""
+    """The uplink's configuration."""
 
     edge: str
     address: Address
@@ -57,7 +57,7 @@ class UplinkOptions:
 
 
 class Connector:
-    """Opens one connection after the other; the callbacks are each `BrokerClient`'s."""
+    """Opens one connection at a time, and passes its callbacks to each `BrokerClient`."""
 
     def __init__(
         self,
@@ -76,10 +76,10 @@ class Connector:
         self._without_v5_until_s = 0.0
 
     async def open(self, will: bytes) -> BrokerClient:
-        """A connection that has subscribed, and has this presence for its will.
+        """Return a subscribed connection whose last will is the given status report.
 
         Raises:
-            BrokerUnreachable: none came about.
+            BrokerUnreachable: the connection failed.
         """
         try:
             return await self._open(will)

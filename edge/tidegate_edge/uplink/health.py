@@ -1,4 +1,4 @@
-"""What an operator should know of an uplink: kept for metrics and `/readyz`, logged, and reported to the core."""
+"""Tracks the uplink's health for metrics, `/readyz`, the log and status reports."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ REASONS_MAX: Final = 100
 """That are remembered as logged."""
 
 NO_BRIDGE: Final = "connected, but no bridge answers: is one running, does it reach the core, does the broker let it?"
-STALLED: Final = "the link seems to be cut: what was sent is not answered"
+STALLED: Final = "the link seems to be down: what was sent is not answered"
 
 log = structlog.get_logger()
 
 
 class Condition:
-    """One uplink, since the edge started."""
+    """The health and traffic of the uplink since the edge started."""
 
     def __init__(self, address: Address) -> None:
         self.trouble = "not connected yet"
@@ -131,7 +131,7 @@ class Condition:
                 reason="another edge has this id",
                 address=self.address,
                 twin_address=twin_address,
-                hint="a copied card? Give one of the two another id and an empty data directory",
+                hint="if an SD card was copied, give one of the two edges another id and an empty data directory",
             )
         self._twin, self._twin_until_s = twin_address, time.monotonic() + TWIN_MS / 1000
 
@@ -181,7 +181,7 @@ class Condition:
 
 
 class StatusSource(Protocol):
-    """Who knows what the edge says of itself."""
+    """Provides the contents of the edge's status report."""
 
     async def online(self, session: str) -> StatusReport:
         """How it does now, but for what the uplink knows.
@@ -198,7 +198,7 @@ class StatusSource(Protocol):
 
 
 class Reporter:
-    """Sends the edge's presence as its `schedule` says. `has_batches()`: whether any are on their way."""
+    """Sends status reports according to `schedule`. `has_batches()` returns whether batches are in flight."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The settings of an edge that are about its uplink."""
+"""Defines the edge's settings for its uplink."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, clie
 from tidegate_wire.uplink.topics import is_edge_id
 
 METERED: Final = {"uplink_linger_ms": 300_000, "keepalive_s": 240, "reconnect_delay_s_max": 300.0}
-"""What `metered` stands for. Carriers' address translators forget a silent connection after five minutes or more."""
+"""The defaults that `metered` implies. Carriers' NATs drop an idle connection after five minutes or more."""
 
 
 class UplinkSettings(BaseModel):
@@ -23,40 +23,47 @@ class UplinkSettings(BaseModel):
 
     id: str = Field(description="The edge's name: a letter or digit, then letters, digits, `.`, `_` and `-`")
     uplink: str = Field(
-        description="mqtt://HOST:PORT of the bridge, or of the broker before it; mqtts:// with TLS, "
+        description="mqtt://HOST:PORT of the bridge, or of a broker between edge and bridge. Use mqtts:// for TLS, and "
         "USER:PASSWORD@HOST:PORT to log in"
     )
     tls_certificate: Path | None = Field(
         default=None,
-        description="This edge's certificate (PEM), of the name in id, for an uplink with TLS and for tls_listen",
+        description="This edge's certificate (PEM), issued to its id. It is used for a TLS uplink and for tls_listen",
     )
-    tls_key: Path | None = Field(default=None, description="The key of tls_certificate (PEM, no passphrase)")
+    tls_key: Path | None = Field(default=None, description="The private key of tls_certificate (PEM, no passphrase)")
     tls_authorities: Path | None = Field(
-        default=None, description="The authorities (PEM) whose certificates this edge believes; unset: the system's"
+        default=None,
+        description="The certificate authorities (CAs) that this edge trusts (PEM). The default is the system's",
     )
     linger_ms: int = Field(
-        default=50, ge=0, le=60_000, description="How long events wait for a full batch while another is on its way"
+        default=50,
+        ge=0,
+        le=60_000,
+        description="How long events wait for a batch to fill while another batch is in flight",
     )
     uplink_linger_ms: int = Field(
-        default=0, ge=0, le=86_400_000, description="How long events wait to travel together, which takes fewer bytes"
+        default=0, ge=0, le=86_400_000, description="How long events are delayed for batching, which reduces traffic"
     )
     uplink_bytes_per_s_max: int | None = Field(
         default=None,
         ge=100,
         le=2**40,
         examples=[20_000],
-        description="The average rate at which the uplink may send, after compression; unset: as fast as the link is",
+        description="The average rate at which the uplink may send, after compression. No limit if unset",
     )
     metered: bool = Field(
         default=False,
-        description="The link is paid by the byte: fewer reports, and unless they are set, "
-        + ", ".join(f"{name} = {value:g}" for name, value in METERED.items()),
+        description="For links that are billed by the byte. The edge sends fewer status reports, and the defaults "
+        "become " + ", ".join(f"{name} = {value:g}" for name, value in METERED.items()),
     )
     clock_repair: bool = Field(
         default=True, description="Whether the times of unsent events are corrected when the edge learns the true time"
     )
     keepalive_s: int = Field(
-        default=45, ge=1, le=240, description="MQTT keep-alive: how often an idle uplink finds out whether it is cut"
+        default=45,
+        ge=1,
+        le=240,
+        description="The uplink's MQTT keep-alive, which determines how soon an idle uplink detects a link failure",
     )
     reconnect_delay_s_max: float = Field(
         default=30.0,
@@ -70,7 +77,8 @@ class UplinkSettings(BaseModel):
         examples=[5.0],
         gt=0,
         le=3600,
-        description="The edge says how it does so often (1 to 20 kB); unset: on change, and while a monitor looks",
+        description="The interval between status reports (1 to 20 kB each). If unset, the edge reports on changes and "
+        "while a monitor is open",
     )
 
     # Former names.
@@ -78,13 +86,13 @@ class UplinkSettings(BaseModel):
 
     @property
     def tls_identity(self) -> TlsIdentity | None:
-        """Who this edge is in TLS; None unless all three files are named."""
+        """The edge's certificate, key and CAs, or None unless all three are set."""
         files = (self.tls_certificate, self.tls_key, self.tls_authorities)
         return TlsIdentity.of(*files) if all(files) else None
 
     @property
     def uplink_tls(self) -> ClientTls | None:
-        """What the uplink shows and believes; None: it speaks plain text."""
+        """The uplink's TLS configuration, or None for plain text."""
         if not MqttUrl.parse(self.uplink).is_tls:
             return None
         return client_tls(self.tls_certificate, self.tls_key, self.tls_authorities)
@@ -132,7 +140,7 @@ class UplinkSettings(BaseModel):
         if settings.metered and isinstance(given, dict):
             implied = {name: value for name, value in METERED.items() if name not in settings.model_fields_set}
             settings = validate(implied | given)
-            settings.model_fields_set.difference_update(implied)  # so they go when wanted settings end `metered`
+            settings.model_fields_set.difference_update(implied)  # so they revert when `metered` is turned off
         return settings
 
     @model_validator(mode="after")

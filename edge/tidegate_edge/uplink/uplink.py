@@ -1,4 +1,4 @@
-"""The uplink's shell: it reads clock, log and broker for the window, and carries out what the window asks for."""
+"""Performs the uplink's I/O: feeds the window from the clock, the log and the broker, and executes its actions."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ RECONNECT_FIRST_S: Final = 0.5
 STEADY_S: Final = 10.0
 """After a connection that a bridge answered on, but that did not last so long, the pause grows too."""
 CLOSE_TIMEOUT_S: Final = 2.0
-"""For the last presence and DISCONNECT at shutdown."""
+"""The time allowed for the last status report and DISCONNECT at shutdown."""
 
 CLOCK_LOOK_S: Final = 2.0
 """How often the edge checks whether its clock was set."""
@@ -71,7 +71,7 @@ log = structlog.get_logger()
 
 
 class CommandTaker(Protocol):
-    """Who speaks with bridges of commands."""
+    """Handles the command messages that bridges send."""
 
     def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
         """A bridge is there that takes polls; an older one would hang up. `send` calls back at the PUBACK."""
@@ -80,7 +80,7 @@ class CommandTaker(Protocol):
         """The connection is gone."""
 
     def received(self, payload: bytes) -> None:
-        """A ring or a reply.
+        """Handle a notification or a reply.
 
         Raises:
             UplinkMessageError: it is neither.
@@ -88,7 +88,7 @@ class CommandTaker(Protocol):
 
 
 class Uplink:
-    """Carries the log's events, and what the edge says of itself, to a bridge until cancelled."""
+    """Forwards the log's events and the edge's status reports to a bridge, until it is cancelled."""
 
     def __init__(
         self, event_log: EventLog, status: StatusSource, options: UplinkOptions, commands: CommandTaker | None = None
@@ -190,7 +190,7 @@ class Uplink:
 
     @property
     def in_flight(self) -> tuple[int, int]:
-        """Batches that were cut and have no final answer yet, and their bytes."""
+        """The number and bytes of the batches that are built and have no final answer yet."""
         return len(self._backlog.batches), sum(batch.size_bytes for batch in self._backlog.batches.values())
 
     @property
@@ -223,7 +223,7 @@ class Uplink:
         log.info("uplink.connected", address=str(self._options.address), session=self._session)
         self._client = client
         self.condition.connects += 1
-        self.condition.trouble = "connected, and waiting for a bridge's welcome"
+        self.condition.trouble = "connected, and waiting for a bridge to answer the handshake"
         limit = self._broker_limit(client)
         self._window.connected(_now_ms(), self._session, limit)
         reporting = self._work(self._reporter.run(client, self._session, None if limit is None else limit.size_bytes))

@@ -1,10 +1,9 @@
-"""The uplink's window: when to say hello, which producer id holds, and what to cut. No I/O; time comes in as ms.
+"""Decides when to start a handshake, which producer id to use, and which batches to build. No I/O; times are in ms.
 
-What is cut goes to its `Sender`, until the log has settled it.
-
-A Kafka cluster recognises a producer's last five batches only, and takes an older one that is sent again for one that
-is out of order. So no batch is cut that is further than that from the stream's oldest unsettled one, even if those
-between are settled, and however large the bridge's window is, which all streams share.
+The `Sender` manages each batch until the log has settled it. Kafka recognises duplicates of only a producer's last five
+batches, and answers an older one as out of order. So the window never builds a batch that is further than that from the
+stream's oldest unsettled one. That holds even if the batches between are settled, and however large the bridge's window
+is, which all streams share.
 """
 
 from __future__ import annotations
@@ -44,20 +43,23 @@ SPAN_BATCHES_MAX: Final = 5
 
 ROWS_MIN: Final = 64
 ROWS_MARGIN: Final = 1.25
-"""How many rows are read for a cut: a quarter more than fill it, by the size of the last one's, and a few."""
+"""Read a quarter more rows than should fill a batch, judging by the last batch, and a few extra."""
 
 PRODUCERS_REMEMBERED: Final = 64
 
 
 class PendingHello(NamedTuple):
-    """A hello without a welcome."""
+    """A `Hello` that has no answer yet."""
 
     session: str
     wants_producer_id: bool
 
 
 class Greeting:
-    """Hello and welcome on one connection, whose random word is `session`: when to ask, and which answer counts."""
+    """Runs the handshake on one connection: when to send a `Hello`, and which `Welcome` counts.
+
+    `session` is a random token that identifies the connection.
+    """
 
     def __init__(self, session: str) -> None:
         self.pending: PendingHello | None = None
@@ -97,7 +99,7 @@ class Greeting:
 
 
 class Window:
-    """One edge's window over all its streams. Call inputs, then carry out `take_outputs()`."""
+    """One edge's send window over all its streams. Call the input methods, then execute `take_outputs()`."""
 
     def __init__(
         self,
@@ -111,8 +113,11 @@ class Window:
         policies: Mapping[str, StreamPolicy] | None = None,
         bytes_per_s_max: int | None = None,
     ) -> None:
-        """`streams` are names, each with whether it is partitioned by device; `in_flight` is what the log had, cut for
-        producer ids of `cluster`. Rows wait `gather_ms` for company, and `linger_ms` while a batch is on its way.
+        """Create the window.
+
+        `streams` says for each stream whether it is partitioned by device. `in_flight` is the log's unsettled batches,
+        built for producer ids of `cluster`. Rows are delayed for batching by `gather_ms`, and by `linger_ms` while a
+        batch is in flight.
         """
         self.limit: SizeLimit | None = None
         """The least of the bridge's and the broker's, as of the last welcome."""
@@ -163,7 +168,7 @@ class Window:
         self._now_ms = now_ms
 
     def welcome(self, now_ms: float, welcome: Welcome) -> None:
-        """A bridge answered; a welcome to another hello than the last is passed over."""
+        """Handle a bridge's `Welcome`. It is ignored unless it answers the latest `Hello`."""
         greeting = self._greeting
         if greeting is None or greeting.pending is None or greeting.pending.session != welcome.session:
             return
@@ -197,7 +202,7 @@ class Window:
             self._greeting.again_by(time_ms)
 
     def producer_taken(self, now_ms: float) -> None:
-        """The producer id is written down; it may be used."""
+        """Note that the producer id is recorded and may be used."""
         assert self._taking is not None
         self._sender.producer, self._taking = self._taking, None
         self._next_base.clear()
@@ -216,7 +221,7 @@ class Window:
         self._now_ms = now_ms
 
     def ack(self, now_ms: float, ack: Ack) -> None:
-        """A bridge's answer to a batch; one for a batch that has its final answer is passed over."""
+        """Handle a bridge's answer to a batch. It is ignored if the batch already has a final answer."""
         self._unanswered_since_ms = None
         self._sender.ack(now_ms, ack)
         if ack.error is not None and ack.error.code == STREAM_NOT_ALLOWED:
@@ -224,12 +229,12 @@ class Window:
         self._now_ms = now_ms
 
     def rows_available(self, now_ms: float, stream: str, count: int) -> None:
-        """How many uncut rows a stream has now."""
+        """Set a stream's number of unbatched rows."""
         self._streams[stream].count_rows(now_ms, count)
         self._now_ms = now_ms
 
     def cut_made(self, now_ms: float, stream: str, batches: Sequence[CutBatch], encoded_bytes: int) -> None:
-        """The batches asked for are written down; they took `encoded_bytes` before compression."""
+        """Note that the requested batches are recorded. Their uncompressed size is `encoded_bytes`."""
         assert self._cutting == stream
         self._cutting = None
         state = self._streams[stream]
@@ -245,13 +250,13 @@ class Window:
         self._now_ms = now_ms
 
     def cut_failed(self, now_ms: float, stream: str) -> None:
-        """Nothing was cut: the rows were dropped meanwhile, or the only one was too large."""
+        """Note that no batch was built, because the rows were dropped meanwhile or the only one was too large."""
         assert self._cutting == stream
         self._cutting = None
         self._now_ms = now_ms
 
     def settled(self, now_ms: float, cut: int) -> None:
-        """The log has settled a cut."""
+        """Note that the log has settled a batch set."""
         self._sender.settled(cut)
         self._now_ms = now_ms
 
@@ -323,7 +328,7 @@ class Window:
             self._outputs.append(output)
 
     def _has_open_cuts(self) -> bool:
-        """Whether a cut waits for its answer or to be settled, in a stream that the bridge takes."""
+        """Whether a stream that the bridge accepts has an unanswered or unsettled batch set."""
         return self._cutting is not None or any(stream.cuts and not stream.is_held for stream in self._streams.values())
 
     def _enter(self, cluster: str) -> None:
@@ -357,7 +362,7 @@ class Window:
         )
         return True
 
-    # Cuts ------------------------------------------------------------------------------------------------------------
+    # Building batches -------------------------------------------------------------------------------------------------
 
     def _ask_for_cut(self, welcome: Welcome) -> None:
         producer, rank = self._sender.producer, self._sender.priorities.rank
@@ -414,7 +419,7 @@ class Window:
         return min(self.limit.size_bytes, ceiling_bytes, stream.target_bytes(self.flow.batch_bytes))
 
     def _may_cut(self, stream: StreamWindow, producer_id: ProducerId, welcome: Welcome) -> bool:
-        """Whether a further cut of the stream fits: none of another producer is open, and others keep room."""
+        """Whether the stream may build another batch set: none of another producer is open, and others keep room."""
         if stream.is_held or any(cut.producer_id != producer_id for cut in stream.cuts.values()):
             return False
         if stream.has_unsent:

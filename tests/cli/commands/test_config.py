@@ -130,7 +130,7 @@ def test_each_value_comes_with_where_it_is_from(tmp_path: Path) -> None:
         "missing": False,
         "origin": "default",
         "source": "its default",
-        "description": "MQTT keep-alive: how often an idle uplink finds out whether it is cut.",
+        "description": "The uplink's MQTT keep-alive, which determines how soon an idle uplink detects a link failure.",
         "unit": "seconds",
         "allowed": "an integer of at least 1 and of at most 240",
         "option": "--keepalive-s",
@@ -153,7 +153,7 @@ def test_for_people_each_setting_is_four_lines_without_colour_in_a_pipe(tmp_path
     assert blocks["linger_ms"].splitlines() == [
         "linger_ms = 20  milliseconds",
         "    from file edge.toml:4: linger_ms",
-        "    How long events wait for a full batch while another is on its way.",
+        "    How long events wait for a batch to fill while another batch is in flight.",
         "    may be an integer of at least 0 and of at most 60000; --linger-ms, TIDEGATE_EDGE_LINGER_MS",
     ]
     assert set(blocks) == set(settings_model(COMPONENTS[2]).model_fields)
@@ -166,7 +166,8 @@ def test_mistakes_come_with_file_and_line_beside_what_is_right(tmp_path: Path) -
     lines = [
         "edge.toml:5: lingerms is not a setting of edge; did you mean linger_ms?",
         (
-            "edge: data_dir is missing: Where the event log is kept; give --data-dir, TIDEGATE_EDGE_DATA_DIR,"
+            "edge: data_dir is missing: The directory that holds the event log; give --data-dir, "
+            "TIDEGATE_EDGE_DATA_DIR,"
             " or data_dir in a --config file"
         ),
         "edge.toml:6: keepalive_s: 'often' is not an integer of at least 1 and of at most 240",

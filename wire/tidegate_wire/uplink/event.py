@@ -56,13 +56,13 @@ PRODUCERS_STREAM: Final = "tidegate.producers"
 """Compacted; producer id (decimal) -> {"edge": ...}. How any bridge knows whose batches are whose."""
 
 EDGES_STREAM: Final = "tidegate.edges"
-"""Compacted; edge id -> its last presence (`uplink.presence`)."""
+"""A compacted stream with each edge's last status report (`uplink.status_report`), keyed by edge id."""
 
 BRIDGES_STREAM: Final = "tidegate.bridges"
 """Compacted; bridge id -> its last report."""
 
 BATCHES_STREAM: Final = "tidegate.batches"
-"""Journeys of batches through bridges, kept for an hour: one JSON object for each batch, or for some of them."""
+"""Batch traces, kept for an hour: one JSON object for each batch, or for a sample of them."""
 
 
 def partition_for(key: str, partitions: int) -> int:

@@ -1,7 +1,7 @@
-"""What edge and bridge say to each other, encoded and decoded without I/O.
+"""Encodes and decodes the handshake, batches and acknowledgements between edge and bridge. No I/O.
 
-All but `Batch` are JSON objects, so that `mosquitto_sub -t 'tidegate/v1/#'` shows them to a person. Unknown keys are
-passed over, so that an older side understands a newer one.
+All messages but `Batch` are JSON objects, so that `mosquitto_sub -t 'tidegate/v1/#'` shows them readably. Unknown keys
+are ignored, so that an older version understands a newer one.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ _BATCH_LAYOUT: Final = 2
 
 
 class Feature(StrEnum):
-    """What a hello offers; the welcome names those that the bridge knows too, and only those are used."""
+    """An optional feature. A `Hello` offers features, and the `Welcome` names those that both sides will use."""
 
     PROBE = "probe"
     """An ack says how many records it is about, so that a batch and its first record alone can be told apart."""
     WATCH = "watch"
-    """The bridge tells the edge when somebody looks (`presence.Call`)."""
+    """The bridge tells the edge when a monitor is watching (`status_report.Call`)."""
     ROLL_CALL = "roll-call"
-    """A bridge behind a broker says on `topics.ROLL_CALL` when it comes or goes."""
+    """A bridge that uses a broker publishes on `topics.ROLL_CALL` when it starts or stops."""
     COMMANDS = "commands"
     """The edge may be rung, and may poll (`commands.Poll`)."""
     PARTITION_WINDOW = "partition-window"
@@ -47,7 +47,7 @@ class Feature(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamInfo:
-    """What an edge must know of a stream to cut its batches."""
+    """What an edge must know about a stream to build its batches."""
 
     name: str
     partitions: int
@@ -56,21 +56,21 @@ class StreamInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """An edge introduces itself after connecting, and again when it needs a new producer id."""
+    """Starts the handshake. An edge sends it after connecting, and again when it needs a new producer id."""
 
     edge: str
     session: str
     """A random word of this connection; the welcome repeats it, so that an old welcome is not taken for a new one."""
     streams: tuple[str, ...]
     wants_producer_id: bool
-    """False while batches cut under an earlier producer id still wait for their acks."""
+    """False while batches of an earlier producer id still wait for their acks."""
     software: str = ""
     protocol_version: int = PROTOCOL_VERSION
     features: tuple[str, ...] = ()
     instance: str = ""
     """A random word of the edge's process: where two take turns, two edges have one id."""
     address: str = ""
-    """The edge's own, as it knows it; behind a broker a bridge sees none."""
+    """The edge's address as the edge sees it. A bridge can't see it through a broker."""
     logs: dict[str, StreamLog] = field(default_factory=dict)
     """By stream, where a producer id is wanted."""
 
@@ -102,7 +102,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """A bridge's answer to a hello: the producer id if one was wanted, the streams, the limits."""
+    """Completes the handshake with the streams, the limits and, if requested, a producer id."""
 
     session: str
     producer_id: int | None
@@ -166,7 +166,7 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Batch:
-    """A record batch on its way: the bytes that the core will store, and where they go."""
+    """A record batch in transit: the bytes that the core will store, and their destination."""
 
     stream: str
     partition: int
@@ -218,7 +218,7 @@ class AckError:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ack:
-    """A bridge's answer to one batch; named by what stands in the batch's header."""
+    """A bridge's answer to one batch, which it identifies by fields of the batch's header."""
 
     stream: str
     partition: int
