@@ -67,6 +67,7 @@ async def test_two_bridges_that_both_take_every_batch_store_each_once(
         assert await _send_and_count(stage, port, bridges=2, shared_subscription=False) == EXPECTED
 
 
+@pytest.mark.slow
 async def test_through_a_broker_without_mqtt_5_and_without_shared_subscriptions(stage: Stage) -> None:
     async with amqtt_broker() as port:
         assert await _send_and_count(stage, port, bridges=1) == EXPECTED

@@ -264,6 +264,7 @@ async def test_partition_that_lost_the_word_whose_it_is_is_not_opened_and_nothin
     assert (tmp_path / "events-0" / "00000000000000000000.log").stat().st_size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["partition.metadata", "checkpoint"])
 async def test_a_flipped_byte_in_what_says_who_votes_changes_nothing(tmp_path: Path, name: str) -> None:
     async with manager_at(tmp_path) as manager:

@@ -224,6 +224,7 @@ BATCHES = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(BATCHES, st.integers(0, 2**62))
 def test_snapshot_round_trip(batches: list[tuple[int, int, int, int, int]], offset: int) -> None:
     states = ProducerStates()

@@ -93,6 +93,7 @@ async def test_what_was_saved_is_there_after_a_restart(tmp_path: Path) -> None:
     await again.close()
 
 
+@pytest.mark.slow
 @given(
     groups=st.lists(
         st.dictionaries(

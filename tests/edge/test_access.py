@@ -116,6 +116,7 @@ async def test_an_unknown_user_costs_what_a_known_one_does_and_a_known_password_
     assert len(hashed) == 1 + 3
 
 
+@pytest.mark.slow
 async def test_the_loop_goes_on_while_a_slow_password_is_looked_at(tmp_path: Path) -> None:
     slow = PasswordHash(SALT, bytes(64), ITERATIONS_MAX)
     (tmp_path / "passwords").write_text(with_password("", "ann", slow))

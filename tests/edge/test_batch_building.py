@@ -27,6 +27,7 @@ async def never_idle(log):
         await asyncio.wait([appending])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 3])
 async def test_cuts_between_busy_commits_are_implied_and_a_crash_repeats_none(tmp_path, monkeypatch, partitions):
     monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 3_600)  # a cut behind a flush rides with it

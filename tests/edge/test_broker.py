@@ -18,6 +18,7 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.mqtt.packets import Puback
 
 
+@pytest.mark.slow
 def test_sessions_retained_messages_wills_and_the_names_of_devices_survive_a_kill_9(tmp_path):
     with Site(tmp_path) as site:
         site.start()
@@ -49,6 +50,7 @@ def test_below_the_disks_minimum_the_site_goes_on_and_no_event_is_acknowledged(t
         assert site.client("later").listen("#").hear() == ("lamp/set", "on")
 
 
+@pytest.mark.slow
 def test_a_stop_without_room_writes_down_what_nobody_sends_again_and_calls_nobody_dead(tmp_path):
     with Site(tmp_path) as site:
         site.start("--disk-free-bytes-min", str(1 << 60))

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ def bursts(draw):
     return Burst(draw(st.sampled_from(["pump", "fan"])), *map(list, columns))
 
 
+@pytest.mark.slow
 @given(st.lists(bursts(), max_size=3), st.sampled_from([1, 8, 98, 998, 1_998, 9_999, 10**12 - 2]))
 def test_they_become_the_same_records(arrivals, first):
     def stored(arrivals, stream):
@@ -46,6 +48,7 @@ def test_long_runs_of_plain_messages_become_bursts_and_nothing_else_changes(runs
     assert sum(len(one) for one in arrivals if isinstance(one, Burst)) >= sum(long)
 
 
+@pytest.mark.slow
 @given(bursts(), st.integers(0, 12), st.integers(0, 12), st.integers(0, 1_000))
 def test_a_part_of_their_rows_knows_its_size(burst, start, end, room_bytes):
     events = Router([], "events").events([burst], NOW_MS)

@@ -229,6 +229,7 @@ async def test_a_stream_that_is_no_longer_configured_keeps_its_events(tmp_path: 
         assert log.stats.streams["old"].events == 1
 
 
+@pytest.mark.slow
 async def test_disk_space_is_given_back_after_a_drain(tmp_path: Path) -> None:
     path = tmp_path / FILE_NAME
     async with open_log(tmp_path) as log:
@@ -245,6 +246,7 @@ async def test_disk_space_is_given_back_after_a_drain(tmp_path: Path) -> None:
         assert log.stats.used_bytes < 200_000
 
 
+@pytest.mark.slow
 async def test_the_write_ahead_log_stays_bounded_while_a_reader_reads(tmp_path: Path) -> None:
     wal = tmp_path / f"{FILE_NAME}-wal"
     sizes: list[int] = []

@@ -39,6 +39,7 @@ def unpacked(runs):
     return unpack_runs("events", b"".join(run.data for run in runs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [1, 95, 990, 1_999, 9_990, 10**12 - 5])
 def test_it_gives_the_same_records(first):
     chance = seeded()
@@ -49,6 +50,7 @@ def test_it_gives_the_same_records(first):
         assert all(run.events == 1 or len(run.data) < 1.2 * RUN_BYTES for run in runs)
 
 
+@pytest.mark.slow
 def test_rows_that_are_put_back_are_the_same_whatever_lies_among_them():
     chance = seeded()
     for _ in range(60):
@@ -61,6 +63,7 @@ def test_rows_that_are_put_back_are_the_same_whatever_lies_among_them():
         assert unpacked(pack_again("events", rows)) == rows
 
 
+@pytest.mark.slow
 async def test_the_view_shows_every_field_of_bursts_and_of_what_came_between(tmp_path):
     chance = seeded()
     groups = [[chance.choice([odd_burst(chance), event(1)]) for _ in range(3)] for _ in range(8)]
@@ -100,6 +103,7 @@ async def test_a_read_is_bounded_by_what_the_records_take_and_not_by_the_runs(tm
     assert 100_000 <= size_bytes < 100_000 + 3 * RUN_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit_bytes", [200_000, 6_000_000])
 async def test_the_backlogs_limit_holds_though_sizes_are_estimated_far_from_it(tmp_path, limit_bytes):
     one = burst(range(1, 601))
@@ -143,6 +147,7 @@ def format_2(tmp_path):
     return tmp_path / "log", (tmp_path / "sent").read_bytes()
 
 
+@pytest.mark.slow
 async def test_format_2_opens_whole_and_its_batch_in_flight_is_the_same(format_2):
     (directory, sent), core = format_2, Core()
     core.produce("events", query(directory, "SELECT partition FROM batches")[0][0], sent)

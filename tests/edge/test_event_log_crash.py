@@ -65,6 +65,7 @@ async def test_writes_that_fail_for_want_of_room_are_waited_out_and_others_are_n
     assert child.returncode == code, child.stderr
 
 
+@pytest.mark.slow
 async def test_a_copy_of_the_files_at_any_instant_is_a_whole_log(tmp_path: Path) -> None:
     """What a power cut leaves, but for the sectors that were not flushed: the files as they are in the middle."""
     data = tmp_path / "data"

@@ -47,6 +47,7 @@ async def lost_from(directory, core=None):
     return len(lost)
 
 
+@pytest.mark.slow
 async def test_whichever_page_is_destroyed_no_more_than_its_events_are_lost(tmp_path):
     chance = seeded()
     async with open_log(tmp_path) as log:
@@ -142,6 +143,7 @@ async def test_a_file_with_nothing_of_an_event_log_is_refused_and_left_as_it_is(
     assert (tmp_path / FILE_NAME).read_bytes() == content
 
 
+@pytest.mark.slow
 async def test_a_backup_ends_while_commits_follow_each_other_and_has_all_that_was_acknowledged(tmp_path):
     async with open_log(tmp_path / "card") as log:
         await log.append([event(number, payload=bytes(4000)) for number in range(3000)])

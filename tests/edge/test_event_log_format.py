@@ -42,6 +42,7 @@ def odd_events():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [0, 15])
 async def test_the_view_and_the_records_show_every_field_as_it_came(tmp_path, old):
     events = [*odd_events(), event(99)]
@@ -159,6 +160,7 @@ async def live(courier, chance, appended):
             await courier.take_producer()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("old", [0, 500])
 async def test_through_any_crash_each_event_is_in_the_core_once_or_in_a_loss_record(
@@ -204,6 +206,7 @@ async def test_format_1_keeps_its_batches_in_flight_and_leaves_nothing_behind_on
     assert query(tmp_path, "SELECT * FROM pragma_page_size, pragma_user_version") == [(2048, 4)]
 
 
+@pytest.mark.slow
 async def test_format_1_opens_and_drains_on_a_disk_with_no_room_but_its_reserve(tmp_path):
     with tmpfs.small_disk(tmp_path, 24 * MIB) as disk:
         write_format1(disk.path, [event(n, payload=bytes(3000)) for n in range(2500)], cuts=[(1, 10)])

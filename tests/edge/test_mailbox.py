@@ -189,6 +189,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", FAULTS, ids="+".join)
 def test_every_command_ends_truthfully_in_order_and_is_not_doubled_where_it_must_not(faults):
     for seed in (*range(8), 16, 52):

@@ -104,6 +104,7 @@ class World:
         await log.change(SettleCut(cut=cut[0].cut, returned=returned))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("restores", [1, 5])
 async def test_no_event_of_the_card_is_lost_and_no_sequence_means_two_events(tmp_path, monkeypatch, seed, restores):

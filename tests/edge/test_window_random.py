@@ -44,6 +44,7 @@ def drain(world: World) -> None:
     world.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_number", range(20))
 @pytest.mark.parametrize(
     ("crash_share", "forget_share", "refuse_share"),
@@ -70,6 +71,7 @@ def test_every_event_arrives_once_and_in_order(
     assert len(world.appended) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_number", range(20))
 @pytest.mark.parametrize("faults", [False, True], ids=["peace", "faults"])
 def test_batches_that_are_too_large_for_the_core_come_again_in_smaller_ones(round_number: int, faults: bool) -> None:
@@ -99,6 +101,7 @@ def test_batches_that_are_too_large_for_the_core_come_again_in_smaller_ones(roun
     world.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_number", range(10))
 def test_a_kafka_that_takes_any_first_sequence_gets_every_event_in_order(round_number: int) -> None:
     chance = random.Random(f"{seeded().random()} {round_number}")
@@ -108,6 +111,7 @@ def test_a_kafka_that_takes_any_first_sequence_gets_every_event_in_order(round_n
     assert world.log.lost == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_number", range(40))
 def test_limits_that_change_under_batches_on_their_way_lose_and_double_nothing(round_number: int) -> None:
     """What was cut smaller is too large again, limits come back, and the edge dies between any two steps."""

@@ -51,6 +51,7 @@ def scraped(observed: ObservedGateway) -> dict[str, dict[str, ScrapedMetric]]:
     return {part: metrics_in(text) for part, text in observed.scrapes().items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", list(DESCRIBED))
 def test_the_documentation_names_every_metric_of_a_part_and_no_other(observed: ObservedGateway, part: str) -> None:
     pages = documented()

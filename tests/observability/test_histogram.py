@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ from tidegate_runtime.observability.metric import LATENCY_BOUNDS_S, Histogram, g
 SECONDS = histogram("tidegate_test_seconds", "Of a test.")
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(min_value=0, max_value=100)))
 def test_buckets_count_what_lies_at_or_below_their_bound(values: list[float]) -> None:
     counted = Histogram()

@@ -32,6 +32,7 @@ def traces_of(marker: bytes) -> set[str]:
     return {marker.decode(), marker.hex(), encoded[4:-4], str(list(marker))[1:-1]}
 
 
+@pytest.mark.slow
 def test_no_part_logs_a_payload_at_any_level(tmp_path: Path) -> None:
     marker = b"secret-" + secrets.token_hex(12).encode()
     options = {**DEBUG, "bridge": [*DEBUG["bridge"], "--batch-bytes-max", "20000"]}
@@ -107,6 +108,7 @@ def _until_closed(device: Device) -> None:
     device.drop()
 
 
+@pytest.mark.slow
 def test_every_line_of_a_log_in_a_file_is_one_json_object(tmp_path: Path) -> None:
     with Gateway(tmp_path, Wiring(options=DEBUG)) as gateway:
         gateway.start(*PARTS)
@@ -161,10 +163,12 @@ def test_no_color_is_honoured() -> None:
     assert re.search(r"\[warning +\] something_happened +count=3", text)
 
 
+@pytest.mark.slow
 def test_an_empty_no_color_does_not_count() -> None:
     assert "\x1b[" in written(SAY, terminal=True, env={"NO_COLOR": ""})
 
 
+@pytest.mark.slow
 def test_json_can_be_had_on_a_terminal() -> None:
     program = SAY.replace("LogSettings()", "LogSettings(log_format='json')")
     assert json.loads(written(program, terminal=True))["count"] == 3
@@ -182,6 +186,7 @@ except ValueError:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_format", ["console", "json"])
 @pytest.mark.parametrize("terminal", [True, False])
 def test_a_traceback_shows_code_and_no_values(log_format: str, *, terminal: bool) -> None:
@@ -194,6 +199,7 @@ def test_a_traceback_shows_code_and_no_values(log_format: str, *, terminal: bool
 HOSTILE = "configure_logs(LogSettings(log_format='{}')); reason = 'a' + chr(27) + ']0;title' + chr(7) + chr(10) + 'b'\n"
 
 
+@pytest.mark.slow
 def test_names_from_peers_give_no_orders_to_a_terminal() -> None:
     program = HOSTILE.format("console") + "structlog.get_logger().warning('refused', reason=reason)"
     text = written(program, terminal=True, env={"NO_COLOR": "1"})
@@ -217,6 +223,7 @@ def test_warnings_and_libraries_write_json_too() -> None:
     assert lines[1]["event"] == "task failed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("level", "count"), [("debug", 4), ("info", 3), ("warning", 2), ("error", 1)])
 def test_a_level_leaves_out_what_is_less_important(level: str, count: int) -> None:
     calls = "; ".join(f"structlog.get_logger().{name}('said')" for name in ("debug", "info", "warning", "error"))

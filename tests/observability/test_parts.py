@@ -131,6 +131,7 @@ def test_a_path_that_is_not_there_and_a_method_that_is_not_answered_are_told_apa
     assert (head.status, head.body, head.headers["content-length"]) == (200, b"", "3")
 
 
+@pytest.mark.slow
 def test_a_bridge_without_a_core_is_alive_and_not_ready(tmp_path: Path) -> None:
     at = f"127.0.0.1:{free_port()}"
     arguments = ["bridge", "--listen", "127.0.0.1:0", "--core", f"127.0.0.1:{free_port()}", "--metrics-listen", at]
@@ -154,6 +155,7 @@ def test_a_bridge_without_its_broker_says_that_there_is_no_way_in(observed: Obse
         assert value_of(scrape(at), "tidegate_bridge_transport_up") == 0
 
 
+@pytest.mark.slow
 def test_an_edge_without_an_uplink_is_ready_and_shows_it(tmp_path: Path) -> None:
     at = f"127.0.0.1:{free_port()}"
     uplink = f"mqtt://127.0.0.1:{free_port()}"
@@ -165,6 +167,7 @@ def test_an_edge_without_an_uplink_is_ready_and_shows_it(tmp_path: Path) -> None
         assert value_of(scrape(at), "tidegate_edge_uplink_up") == 0
 
 
+@pytest.mark.slow
 def test_a_full_edge_is_not_ready_and_says_which_limit(tmp_path: Path) -> None:
     at = f"127.0.0.1:{free_port()}"
     options = ["--metrics-listen", at, "--backlog-events-max", "20"]
@@ -180,6 +183,7 @@ def test_a_full_edge_is_not_ready_and_says_which_limit(tmp_path: Path) -> None:
             assert value_of(text, "tidegate_edge_backlog_oldest_age_seconds") > 0
 
 
+@pytest.mark.slow
 def test_what_a_full_edge_drops_is_counted_by_reason(tmp_path: Path) -> None:
     at = f"127.0.0.1:{free_port()}"
     options = ["--metrics-listen", at, "--backlog-events-max", "50", "--when-full", "drop_oldest"]
@@ -192,6 +196,7 @@ def test_what_a_full_edge_drops_is_counted_by_reason(tmp_path: Path) -> None:
             assert value_of(scrape(at), "tidegate_edge_lost_events_total", reason="refused") == 0
 
 
+@pytest.mark.slow
 def test_a_voter_without_its_majority_is_alive_and_not_ready(tmp_path: Path) -> None:
     at, own, other = f"127.0.0.1:{free_port()}", free_port(), free_port()
     voters = f"1@127.0.0.1:{own},2@127.0.0.1:{other}"
@@ -205,6 +210,7 @@ def test_a_voter_without_its_majority_is_alive_and_not_ready(tmp_path: Path) -> 
         assert value_of(scrape(at), "tidegate_core_disk_free_bytes") > 0
 
 
+@pytest.mark.slow
 def test_an_address_that_is_taken_is_an_error_that_names_the_setting(observed: ObservedGateway, tmp_path: Path) -> None:
     arguments = ["bridge", "--listen", "127.0.0.1:0", "--core", observed.gateway.address("core")]
     with TidegatePart([*arguments, "--metrics-listen", observed.metrics["bridge"]], tmp_path, name="second") as bridge:
@@ -213,6 +219,7 @@ def test_an_address_that_is_taken_is_an_error_that_names_the_setting(observed: O
         assert "--metrics-listen" in bridge.output()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_a_part_without_metrics_does_not_load_what_they_need(part: str) -> None:
     program = (

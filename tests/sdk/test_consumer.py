@@ -370,6 +370,7 @@ async def test_a_core_that_is_killed_and_comes_back_costs_no_event(tmp_path: Pat
     assert_in_order(events)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grouped", [False, True])
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 async def test_a_consumer_may_start_before_its_streams(core: Core, grouped: bool, start: Any) -> None:

@@ -337,6 +337,7 @@ async def test_members_that_begin_together_at_latest_get_all_that_comes_and_noth
 IMPATIENT = {"max.poll.interval.ms": 4000, "session.timeout.ms": 4000, "heartbeat.interval.ms": 200}
 
 
+@pytest.mark.slow
 async def test_a_handler_that_blocks_beyond_the_groups_patience_stays_a_member_and_is_named(
     core: Core, stream: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -370,6 +371,7 @@ async def test_beyond_its_timeout_a_stuck_handler_loses_its_partitions(core: Cor
                 await stuck.commit(event)
 
 
+@pytest.mark.slow
 async def test_a_member_that_commits_all_the_time_keeps_its_partitions_while_others_come_and_go(core: Core) -> None:
     stream, quick = core.new_stream(partitions=1), {"heartbeat.interval.ms": 50}
     core.produce(stream, 50_000, partitions=1)

@@ -73,6 +73,7 @@ class _Member:
             self.consumer.poll(0.1)
 
 
+@pytest.mark.slow
 async def test_a_core_tells_its_nodes_streams_and_where_they_end(core: Core, admin: KafkaAdmin) -> None:
     stream = core.new_stream(PARTITIONS)
     core.produce(stream, 10)

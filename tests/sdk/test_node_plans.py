@@ -16,6 +16,7 @@ placements = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(placements)
 def test_a_drained_node_has_nothing_left_and_no_other_replica_moves(placement):
     for place, replicas in (placement | plan_drain(placement, 1, (2, 3, 4))).items():

@@ -199,6 +199,7 @@ def test_the_json_names_the_six_counts_and_the_examples() -> None:
     assert fields["duplicated_examples"][0]["offset"] == 9
 
 
+@pytest.mark.slow
 def test_a_million_events_fit_in_a_few_megabytes() -> None:
     tracemalloc.start()
     try:

@@ -243,6 +243,7 @@ class World:
 STEPS = ("sample", "connect", "disconnect", "commit", "lose_power", "commit_and_lose_power", "packet_arrives")
 
 
+@pytest.mark.slow
 @given(
     qos=st.sampled_from((1, 2)),
     steps=st.lists(

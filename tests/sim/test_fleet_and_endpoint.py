@@ -35,6 +35,7 @@ class FleetOnly:
         return client.client_id in topic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["3.1.1", "5"])
 @pytest.mark.parametrize("qos", [1, 2])
 async def test_the_endpoint_gets_every_event_in_order_and_once_in_qos_2(tmp_path: Path, qos: int, version: str) -> None:

@@ -19,6 +19,7 @@ SEEDS_OF_A_TEST = 20
 MUTANT_SEEDS_MAX = 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_OF_A_TEST))
 def test_raft_keeps_its_promises(first: int) -> None:
     for seed in range(first, first + SEEDS_OF_A_TEST):
@@ -34,6 +35,7 @@ def test_the_same_seed_does_the_same_again() -> None:
     assert run_raft_seed(7).digest != run_raft_seed(8).digest
 
 
+@pytest.mark.slow
 def test_seeds_are_worth_their_time() -> None:
     """A simulation in which nothing happens would find nothing."""
     runs = [run_raft_seed(seed) for seed in range(30)]
@@ -41,6 +43,7 @@ def test_seeds_are_worth_their_time() -> None:
     assert sum(run.epochs for run in runs) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, VOTERS_SEEDS, SEEDS_OF_A_TEST))
 def test_raft_keeps_its_promises_while_voters_change_and_lose_their_disks(first: int) -> None:
     for seed in range(first, first + SEEDS_OF_A_TEST):
@@ -51,6 +54,7 @@ def test_raft_keeps_its_promises_while_voters_change_and_lose_their_disks(first:
             raise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", mutants.RAFT_MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_planted_bug_is_found(mutant: Callable[[], AbstractContextManager[None]]) -> None:
     with mutant():

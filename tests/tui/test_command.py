@@ -28,6 +28,7 @@ def tidegate_tui(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, stdin=subprocess.DEVNULL, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -47,6 +48,7 @@ def test_what_is_wrong_is_said_with_what_to_type_next(arguments: list[str], said
     assert ended.stdout == ""
 
 
+@pytest.mark.slow
 def test_a_picture_of_a_core_that_does_not_answer_is_refused_with_exit_code_3(tmp_path: Path) -> None:
     file = tmp_path / "monitor.svg"
     ended = tidegate_tui("--core", f"127.0.0.1:{free_port()}", "--screenshot", str(file), "--seconds", "1")
@@ -61,6 +63,7 @@ def test_help_shows_examples_first() -> None:
     assert ended.stdout.index("tidegate tui --core 127.0.0.1:9092") < ended.stdout.index("Options:")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_the_web_server_ends_cleanly_on_a_signal(number: signal.Signals) -> None:
     port = free_port()

@@ -55,6 +55,7 @@ def test_what_ended_long_ago_does_not_seem_to_wait():
     assert (book.on_their_way, len(book.views()), book.views()[0].id) == (0, SHOWN_MAX, commands[-1].id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [ROOMY, SMALL], ids=["roomy", "small"])
 def test_an_operator_sees_where_each_command_waits(snap_compare, size):
     sent = [replace(OPEN, id=str(n), device=f"valve-{n}", time_ms=pictures.NOW_MS - 90_000 * (6 - n)) for n in range(5)]
@@ -70,6 +71,7 @@ def test_an_operator_sees_where_each_command_waits(snap_compare, size):
     assert snap_compare(monitor(picture), terminal_size=size, press=["9"])
 
 
+@pytest.mark.slow
 async def test_broken_json_is_not_sent():
     app = monitor(pictures.healthy_picture(), write=True)
     async with app.run_test(size=SMALL) as pilot:
@@ -89,6 +91,7 @@ async def test_without_write_nothing_is_asked():
         assert "Send a command" not in screen_text(app)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_a_command_is_sent_only_after_asking_and_is_followed_to_its_end(tmp_path):
     with Gateway(tmp_path) as gateway, Device(gateway.ports["edge"], "v") as valve:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections import Counter
 
+import pytest
 from textual.app import App
 from textual.pilot import Pilot
 from textual.widget import Widget
@@ -19,6 +20,7 @@ def _bar(app: App[None]) -> KeyBar:
     return app.screen.query_one(KeyBar)
 
 
+@pytest.mark.slow
 async def test_it_names_the_keys_of_the_screen_that_is_looked_at() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -46,6 +48,7 @@ async def test_a_click_on_a_key_presses_it() -> None:
         assert "FROZEN" in screen_text(app), "there is no key"
 
 
+@pytest.mark.slow
 async def test_the_pointer_on_a_key_says_more_of_it() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -58,6 +61,7 @@ async def test_the_pointer_on_a_key_says_more_of_it() -> None:
         assert _bar(app).tooltip is None
 
 
+@pytest.mark.slow
 async def test_a_walk_through_the_screens_leaves_no_widget_behind() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:

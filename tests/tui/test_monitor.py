@@ -39,6 +39,7 @@ async def test_each_digit_opens_its_screen_and_marks_its_tab() -> None:
             assert app.screen.query_one(f"#tab-{place.name}").has_class("-active")
 
 
+@pytest.mark.slow
 async def test_a_new_theme_is_seen_on_screens_that_were_left_before_it() -> None:
     shown = []
     for first, later in (("tide", "ebb"), ("ebb", "ebb")):
@@ -54,6 +55,7 @@ async def test_a_new_theme_is_seen_on_screens_that_were_left_before_it() -> None
     assert shown[0] == shown[1]
 
 
+@pytest.mark.slow
 async def test_a_click_on_a_tab_opens_its_screen() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -62,6 +64,7 @@ async def test_a_click_on_a_tab_opens_its_screen() -> None:
         assert "3 groups" in screen_text(app)
 
 
+@pytest.mark.slow
 async def test_enter_drills_down_and_escape_comes_back_to_the_same_row() -> None:
     app = monitor(pictures.outage_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -75,6 +78,7 @@ async def test_enter_drills_down_and_escape_comes_back_to_the_same_row() -> None
         assert selected.key == "hamar-1"
 
 
+@pytest.mark.slow
 async def test_the_screens_own_key_leads_back_from_a_closer_look() -> None:
     app = monitor(pictures.outage_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -83,6 +87,7 @@ async def test_the_screens_own_key_leads_back_from_a_closer_look() -> None:
         assert isinstance(app.screen, EdgesScreen)
 
 
+@pytest.mark.slow
 async def test_a_filter_works_with_each_letter_and_escape_clears_it() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -100,6 +105,7 @@ async def test_a_filter_works_with_each_letter_and_escape_clears_it() -> None:
         assert app.focused is table(app)
 
 
+@pytest.mark.slow
 async def test_a_filter_that_nothing_matches_says_how_to_clear_it() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -109,6 +115,7 @@ async def test_a_filter_that_nothing_matches_says_how_to_clear_it() -> None:
         assert "Nothing matches 'zzz' (Esc clears the filter)." in screen_text(app)
 
 
+@pytest.mark.slow
 async def test_a_click_on_a_title_sorts_and_another_turns_the_order_round() -> None:
     app = monitor(pictures.outage_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -123,6 +130,7 @@ async def test_a_click_on_a_title_sorts_and_another_turns_the_order_round() -> N
         assert [row.key for row in table(app).shown_rows] == sorted(names, reverse=True)
 
 
+@pytest.mark.slow
 async def test_the_cursor_stays_on_its_row_while_rows_come_and_change_places() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -137,6 +145,7 @@ async def test_the_cursor_stays_on_its_row_while_rows_come_and_change_places() -
         assert before.key == after.key
 
 
+@pytest.mark.slow
 async def test_a_new_picture_repaints_only_the_cells_that_changed() -> None:
     app = monitor(pictures.large_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -173,6 +182,7 @@ async def test_what_was_copied_is_told_by_its_first_line() -> None:
         assert told(app) == ["first  cell and 2 more lines"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "command"),
     [

@@ -16,6 +16,7 @@ from tidegate_tui.widgets.bars import KeyBar
 CLOSER = ("2 enter", "3 enter", "4 enter")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [*(place.key for place in SCREENS), *CLOSER])
 async def test_the_key_bar_fits_its_line(keys: str) -> None:
     app = monitor(pictures.outage_picture())
@@ -46,6 +47,7 @@ async def test_an_alert_that_does_not_fit_its_line_is_shown_whole_below() -> Non
         assert text in " ".join(screen_text(app).split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "titles"),
     [

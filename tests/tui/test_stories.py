@@ -29,6 +29,7 @@ def test_an_operator_goes_from_an_alert_to_the_edge_that_it_is_about(snap_compar
     assert snap_compare(monitor(pictures.outage_picture()), terminal_size=ROOMY, press=["down", "enter"])
 
 
+@pytest.mark.slow
 def test_an_operator_looks_closer_at_an_edge_and_its_devices(snap_compare: Snap) -> None:
     assert snap_compare(monitor(pictures.outage_picture()), terminal_size=ROOMY, press=["2", "enter"])
 

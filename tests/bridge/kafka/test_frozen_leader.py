@@ -15,6 +15,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_runtime.address import Address
 
 
+@pytest.mark.slow
 def test_a_bridge_leaves_a_frozen_leader_and_the_operator_is_told_of_it(tmp_path, monkeypatch):
     monkeypatch.setenv("TIDEGATE_CORE_WATCHDOG", "false")
 

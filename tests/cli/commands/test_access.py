@@ -58,7 +58,7 @@ def test_the_page_is_true(run, tmp_path, monkeypatch):
         ("acl add ben --allow read", 2, "with --stream"),
         ("acl add ben --allow write --group g", 2, "use one of: read, delete, describe, all"),
         ("acl add ben --allow read --stream a*b", 2, "end of a name"),
-        ("acl add ben --allow read --stream a --host office", 4, "no IP address"),
+        ("acl add ben --allow read --stream a --host office", 4, "must be an IP address"),
         ("acl remove ben --all --stream a", 2, "leave out"),
         ("acl remove ben --deny read --stream a", 4, "no such ACL"),
         ("user list --sasl-username ben", 2, "TIDEGATE_SASL_PASSWORD"),
@@ -71,6 +71,7 @@ def test_a_mistake_is_named(run, line, exit_code, words):
     assert words in result.output
 
 
+@pytest.mark.slow
 def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_path, monkeypatch):
     monkeypatch.setenv("TIDEGATE_SASL_PASSWORD", "the same")
     login = "--security-protocol SASL_PLAINTEXT --sasl-username"

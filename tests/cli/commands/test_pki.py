@@ -96,6 +96,7 @@ def test_it_shows_whose_a_certificate_is_by_whom_and_until_when(pki: Path) -> No
     assert facts["is_authority"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.cli.commands.tidegate import tidegate
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
@@ -14,6 +16,7 @@ UNREACHABLE = 3
 REFUSED = 4
 
 
+@pytest.mark.slow
 def test_a_second_node_votes_and_votes_no_more(tmp_path: Path, core: Core) -> None:
     told = ["--voters", f"1@{core.address}", "--log-level", "warning"]
     where = ["--listen", f"127.0.0.1:{free_port()}", "--data-dir", str(tmp_path / "data")]

@@ -144,6 +144,7 @@ async def test_leader_that_is_to_hand_over_takes_no_more(tmp_path: Path) -> None
         assert partition.append_as_leader(memoryview(make_batch(values(1))), NOW_MS).base_offset == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_hostile_bytes_are_refused_as_a_whole_or_were_whole_batches(tmp_path: Path, data: st.DataObject) -> None:

@@ -408,6 +408,7 @@ async def run(names: Sequence[str], seed: int) -> None:
         shutil.rmtree(directory)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(names=st.lists(st.sampled_from(STEPS), min_size=5, max_size=50), seed=st.integers(0, 2**32))
 def test_replica_is_what_its_model_is_after_every_step(names: list[str], seed: int) -> None:

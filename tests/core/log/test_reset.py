@@ -96,6 +96,7 @@ def die_after(monkeypatch: pytest.MonkeyPatch, calls: int) -> None:
         monkeypatch.setattr(os, name, limited(getattr(os, name)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [3, 20, 50])
 async def test_a_crash_at_any_step_leaves_the_old_log_or_the_new(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, offset: int

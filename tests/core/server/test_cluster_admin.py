@@ -128,6 +128,7 @@ async def test_every_node_names_all_nodes_and_the_controller(admin: Admin) -> No
             assert told == {address.port for address in admin.nodes.addresses.values()}
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_gone_is_named_no_more_unless_fenced_ones_are_asked_for(admin: Admin) -> None:
     await admin.create("alone", (2,), (3,))
     await admin.everywhere("alone")

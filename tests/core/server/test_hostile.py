@@ -134,6 +134,7 @@ async def test_any_bytes_leave_the_node_serving(core: Address, sent: bytes) -> N
     assert await is_serving(core)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.sampled_from(sorted(VERSIONS)), st.data(), st.binary(max_size=100))
 async def test_any_body_behind_a_real_header_is_answered_or_closes_the_connection(
@@ -149,6 +150,7 @@ async def test_any_body_behind_a_real_header_is_answered_or_closes_the_connectio
     assert await is_serving(core)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32 - 1))
 async def test_real_requests_with_wrong_bytes_leave_the_node_serving(core: Address, seed: int) -> None:
@@ -319,6 +321,7 @@ async def test_a_client_that_does_not_take_its_answers_is_held_back_and_closed(t
                 sock.close()
 
 
+@pytest.mark.slow
 async def test_a_client_that_sends_without_end_and_reads_nothing_is_held_back(tmp_path: Path) -> None:
     limits = {"requests_in_flight_max": 10, "connection_bytes_max": 100_000, "connection_stall_s": 60.0}
     async with running_core(tmp_path, **limits) as address, RawClient.connect(address) as client:
@@ -372,6 +375,7 @@ async def test_when_memory_is_short_everybody_waits_and_is_served(tmp_path: Path
             await asyncio.gather(*(produce(number % 4) for number in range(8)))
 
 
+@pytest.mark.slow
 async def test_when_memory_is_short_pipelined_requests_of_every_kind_are_answered(tmp_path: Path) -> None:
     async with running_core(tmp_path, memory_bytes_max=MIB, fetch_bytes_max=MIB) as address:
         async with RawClient.connect(address) as admin:

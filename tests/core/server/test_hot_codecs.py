@@ -154,6 +154,7 @@ fetched_partitions = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(FETCH_VERSIONS, st.lists(st.tuples(NAMES, fetched_partitions), max_size=4))
 def test_kio_reads_the_fetch_response_that_was_written(
     version: int, topics: list[tuple[str, list[FetchedPartition]]]

@@ -92,6 +92,7 @@ def first_word_of_librdkafka(address, login):
     return heard[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 async def test_clients_log_in_and_are_held_to_their_acls(core, office, mechanism):
     login = replace(ANNA, mechanism=mechanism)

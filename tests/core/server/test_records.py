@@ -159,6 +159,7 @@ async def test_an_idempotent_batch_sent_twice_is_stored_once(client: RawClient) 
     assert (await client.fetch("t", 0)).high_watermark == 1
 
 
+@pytest.mark.slow
 async def test_each_producer_id_is_given_out_once_also_over_restarts(tmp_path: Path) -> None:
     given: list[int] = []
     for _ in range(2):
@@ -349,6 +350,7 @@ async def test_what_was_acknowledged_is_there_after_a_restart(tmp_path: Path) ->
         assert (await client.produce("t", batch_of(b"more"))).base_offset == 1
 
 
+@pytest.mark.slow
 async def test_produce_and_fetch_at_once_by_many_clients(tmp_path: Path) -> None:
     async with running_core(tmp_path) as address:
         async with RawClient.connect(address) as admin:

@@ -103,6 +103,7 @@ async def test_a_stop_ends_what_clients_wait_for(tmp_path: Path) -> None:
         assert (await again.produce("t", batch_of(b"c"))).error_code is ErrorCode.none
 
 
+@pytest.mark.slow
 def test_a_process_stops_cleanly_and_starts_without_recovery(tmp_path: Path) -> None:
     arguments = ["core", "--node-id", "3", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
     for number in range(2):

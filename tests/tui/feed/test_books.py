@@ -235,6 +235,7 @@ def instructions(work: Callable[[], object]) -> int:
     return count
 
 
+@pytest.mark.slow
 def test_a_picture_of_500_edges_and_10_groups_on_200_partitions_costs_the_event_loop_little() -> None:
     world = busy_world(edges=500, partitions=200, groups=10)
     assert instructions(partial(world.snapshot, NOW_MS + 2_000, NOW_S + 2)) < PICTURE_INSTRUCTIONS_MAX
@@ -243,6 +244,7 @@ def test_a_picture_of_500_edges_and_10_groups_on_200_partitions_costs_the_event_
     assert sum(len(stream.partitions) for stream in picture.streams) == 200
 
 
+@pytest.mark.slow
 def test_a_picture_costs_the_same_however_much_was_seen_before() -> None:
     world = busy_world(edges=5, devices=2, partitions=20, groups=2)
     costs: list[int] = []

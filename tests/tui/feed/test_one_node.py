@@ -75,6 +75,7 @@ async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gatewa
         await see(feed, lambda seen: not any(seen.freshness[source].is_stale(seen.now_ms) for source in sources))
 
 
+@pytest.mark.slow
 async def test_pictures_come_at_most_four_times_a_second_and_end_with_the_subscription(gateway: Gateway) -> None:
     loop = asyncio.get_running_loop()
     async with watching(gateway.address("core")) as feed:
@@ -91,6 +92,7 @@ async def test_pictures_come_at_most_four_times_a_second_and_end_with_the_subscr
         assert len(times) == seen
 
 
+@pytest.mark.slow
 async def test_an_edge_that_dies_is_an_alert_and_its_way_back_ends_it(gateway: Gateway) -> None:
     async with watching(gateway.address("core")) as feed:
         await see(feed, lambda seen: bool(seen.edges) and seen.edges[0].online)
@@ -130,6 +132,7 @@ async def test_a_core_that_is_gone_leaves_the_last_values_and_is_found_again(gat
         await see(feed, lambda seen: not seen.freshness[Source.EDGES].is_stale(seen.now_ms))
 
 
+@pytest.mark.slow
 async def test_a_monitor_that_is_started_before_the_core_waits_for_it(tmp_path: Path) -> None:
     with Gateway(tmp_path) as gateway:
         async with watching(gateway.address("core")) as feed:
@@ -223,6 +226,7 @@ async def test_a_tail_waits_for_its_reader_and_goes_on_over_a_restart_of_the_cor
                 pass
 
 
+@pytest.mark.slow
 async def test_an_event_is_traced_from_its_device_to_the_groups(gateway: Gateway) -> None:
     core = gateway.address("core")
     fleet = gateway.start_fleet(devices=1, rate_hz=20, seconds=2)

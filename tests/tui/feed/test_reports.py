@@ -40,6 +40,7 @@ def _only(book: EdgeTracker, now_ms: int = NOW_MS) -> EdgeView:
     return view
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(FIELDS) | st.text(max_size=8), JSON, max_size=8) | JSON)
 def test_no_json_whatsoever_breaks_a_reader(value: object) -> None:
     payload = json.dumps(value).encode()
@@ -147,6 +148,7 @@ def test_views_of_edges_without_news_are_the_same_objects() -> None:
     assert [view.name for view in book.views(NOW_MS)] == ["b"]
 
 
+@pytest.mark.slow
 def test_edges_and_bridges_are_only_so_many() -> None:
     book, bridges = EdgeTracker(), BridgeTracker()
     for number in range(EDGES_MAX + 5):

@@ -212,6 +212,7 @@ def test_devices_of_one_name_at_two_sites_are_neither_plotted_nor_compared_toget
     assert [one.before for one in state.followed.copy()] == [None, None, b'{"pressure": {"bar": 21}}']
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ascii_only", [True, False])
 @given(
     times=st.lists(st.integers(0, 10**12), min_size=1, max_size=50, unique=True).map(sorted),

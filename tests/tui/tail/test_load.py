@@ -42,6 +42,7 @@ def lines_drawn(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return drawn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", ["", "temperature > 75 and /ok|alarm/"])
 async def test_at_full_rate_buffers_and_drawing_are_bounded(lines_drawn: list[int], wanted: str) -> None:
     async with stage(size=(120, 40)) as on:
@@ -79,6 +80,7 @@ async def test_a_line_costs_the_same_however_much_is_kept(lines_drawn: list[int]
         assert len(lines_drawn) <= few + 2 * on.tail.query_one(EventList).size.height
 
 
+@pytest.mark.slow
 async def test_a_flood_in_one_piece_leaves_turns_to_the_keyboard() -> None:
     async with stage() as on:
         seen_between: list[int] = []
@@ -106,6 +108,7 @@ async def test_large_payloads_are_held_by_their_bytes() -> None:
         assert len(on.tail.state.followed) * (1_000_000 + ROW_BYTES) <= BYTES_MAX
 
 
+@pytest.mark.slow
 async def test_holding_a_full_list_and_letting_it_go_lays_nothing_out_anew() -> None:
     async with stage() as on:
         await on.give(*readings(EVENTS_MAX + 1))

@@ -113,6 +113,7 @@ JSON_VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(JSON_VALUES)
 def test_laid_out_json_says_what_was_sent(value: Any) -> None:
     text = json.dumps(value)

@@ -59,15 +59,18 @@ def test_the_tail_follows(snap_compare: Snap) -> None:
     assert looked_at(snap_compare, events=readings(60))
 
 
+@pytest.mark.slow
 def test_the_tail_on_a_wide_terminal_with_a_plot_and_the_difference(snap_compare: Snap) -> None:
     keys = ("up", "up", "up", "d", "p", "enter")
     assert looked_at(snap_compare, *keys, events=readings(160), size=(150, 40))
 
 
+@pytest.mark.slow
 def test_the_tail_in_ascii_with_a_plot(snap_compare: Snap) -> None:
     assert looked_at(snap_compare, "up", "up", "up", "p", "enter", events=readings(160), ascii_only=True)
 
 
+@pytest.mark.slow
 def test_hostile_payloads_in_the_tail(snap_compare: Snap) -> None:
     hostile = [event(payload, number=number, device=f"hostile-{number}") for number, payload in enumerate(HOSTILE)]
     assert looked_at(snap_compare, "up", "up", "up", "up", "up", "up", "up", "up", events=hostile, size=(100, 30))
@@ -82,10 +85,12 @@ def test_choosing_a_stream(snap_compare: Snap) -> None:
     assert looked_at(snap_compare, "space", "s", events=readings(60))
 
 
+@pytest.mark.slow
 def test_a_cluster_without_streams(snap_compare: Snap) -> None:
     assert looked_at(snap_compare, picture=replace(healthy_picture(), streams=()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [(80, 24), (120, 36)], ids=["80x24", "120x36"])
 def test_a_trace_with_a_step_that_is_outstanding(snap_compare: Snap, size: tuple[int, int]) -> None:
     assert looked_at(snap_compare, "t", events=readings(60), size=size)

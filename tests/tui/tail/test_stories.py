@@ -100,6 +100,7 @@ async def test_follows_the_busiest_stream_and_shows_what_comes() -> None:
         await on.until("newest-device")
 
 
+@pytest.mark.slow
 async def test_space_freezes_and_lets_go_on() -> None:
     async with stage() as on:
         await on.give(*readings(100))
@@ -114,6 +115,7 @@ async def test_space_freezes_and_lets_go_on() -> None:
         assert "400 seen" in on.text
 
 
+@pytest.mark.slow
 async def test_moving_up_freezes_by_itself_and_selects() -> None:
     async with stage() as on:
         await on.give(*readings(100))
@@ -131,6 +133,7 @@ async def test_moving_up_freezes_by_itself_and_selects() -> None:
         assert selected.event.offset == 1_800_099
 
 
+@pytest.mark.slow
 async def test_a_filter_by_field_shows_what_passes_and_escape_takes_it_away() -> None:
     async with stage() as on:
         await on.give(*readings(200))
@@ -146,6 +149,7 @@ async def test_a_filter_by_field_shows_what_passes_and_escape_takes_it_away() ->
         assert "match" not in on.text
 
 
+@pytest.mark.slow
 async def test_a_wrong_filter_is_refused_with_a_caret_below_the_place() -> None:
     async with stage() as on:
         await on.give(*readings(20))
@@ -177,6 +181,7 @@ async def test_the_difference_to_the_payload_before_is_seen() -> None:
         await on.until('"t": 21.0')
 
 
+@pytest.mark.slow
 async def test_a_field_is_plotted_for_the_device_and_p_ends_it() -> None:
     async with stage() as on:
         await on.give(*readings(200))
@@ -200,6 +205,7 @@ async def test_an_event_without_numbers_can_not_be_plotted_and_says_so() -> None
         await on.told("no numeric field to plot")
 
 
+@pytest.mark.slow
 async def test_the_selected_event_is_traced_until_nothing_is_outstanding() -> None:
     async with stage() as on:
         await on.give(*readings(20))
@@ -216,6 +222,7 @@ async def test_the_selected_event_is_traced_until_nothing_is_outstanding() -> No
         assert on.feed.traced == traced
 
 
+@pytest.mark.slow
 async def test_a_trace_that_is_refused_says_why_and_tries_again() -> None:
     async with stage(size=(120, 40)) as on:
         await on.give(*readings(4))
@@ -232,6 +239,7 @@ async def test_the_trace_screen_without_an_event_says_how_to_choose_one() -> Non
         await on.until("No event is traced yet")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ascii_only", [False, True])
 async def test_hostile_payloads_are_shown_and_never_obeyed(ascii_only: bool) -> None:
     async with stage(size=(120, 40), ascii_only=ascii_only) as on:
@@ -277,6 +285,7 @@ async def test_a_cluster_without_streams_says_so_and_follows_the_first_that_is_m
         await on.give(*readings(3))
 
 
+@pytest.mark.slow
 async def test_a_stream_that_is_gone_names_those_that_are_there() -> None:
     well = healthy_picture()
     async with stage(picture=well) as on:
@@ -291,6 +300,7 @@ async def test_a_stream_that_is_gone_names_those_that_are_there() -> None:
         await on.until("waiting for the first event")
 
 
+@pytest.mark.slow
 async def test_another_stream_is_followed_from_its_beginning() -> None:
     async with stage() as on:
         await on.give(*readings(10))
@@ -316,6 +326,7 @@ async def test_while_the_core_is_lost_the_events_stay_and_it_says_so() -> None:
         await on.until("40 seen")
 
 
+@pytest.mark.slow
 async def test_a_full_buffer_says_how_many_it_let_go() -> None:
     async with stage() as on:
         await on.give(*readings(EVENTS_MAX + 500))
@@ -345,6 +356,7 @@ async def test_what_passes_the_filter_is_exported_whole() -> None:
         assert rows[-1]["payload_base64"] == "//4="
 
 
+@pytest.mark.slow
 async def test_the_selected_event_alone_and_back() -> None:
     async with stage() as on:
         await on.give(*readings(20))
@@ -354,6 +366,7 @@ async def test_the_selected_event_alone_and_back() -> None:
         await on.until("Time (UTC)")
 
 
+@pytest.mark.slow
 async def test_a_wide_terminal_has_list_detail_and_plot_side_by_side() -> None:
     async with stage(size=(150, 40)) as on:
         await on.give(*readings(60))
@@ -363,6 +376,7 @@ async def test_a_wide_terminal_has_list_detail_and_plot_side_by_side() -> None:
         assert "Payload" in first
 
 
+@pytest.mark.slow
 async def test_a_tail_that_nobody_looks_at_goes_on_for_a_while_and_ends_with_the_monitor() -> None:
     async with stage() as on:
         await on.give(*readings(10))
@@ -385,6 +399,7 @@ async def test_integrity_says_that_every_event_is_accounted_for() -> None:
         await on.until("bergen-2/events")
 
 
+@pytest.mark.slow
 async def test_enter_on_an_edge_in_integrity_shows_its_events() -> None:
     async with stage("integrity") as on:
         await on.until("bergen-1")
