@@ -422,7 +422,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         description="The largest payload. An event must also fit in the bridge's batch_bytes_max",
     )
     sessions_max: int = Field(
-        default=10_000,
+        default=20_000,
         ge=1,
         description="The most sessions to keep, never fewer than connections_max. The one that has been offline "
         "longest is "
@@ -460,7 +460,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         description="The most bytes queued for one subscriber, counting 300 extra per message. One message always fits",
     )
     queue_total_bytes_max: int = Field(
-        default=32 * _MIB,
+        default=64 * _MIB,
         ge=1,
         validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
         description="The most bytes queued for all subscribers together",
@@ -482,7 +482,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         "that",
     )
     retained_bytes_max: int = Field(
-        default=24 * _MIB, ge=0, description="The most bytes of topics and payloads in all retained messages"
+        default=32 * _MIB, ge=0, description="The most bytes of topics and payloads in all retained messages"
     )
     sys_interval_s: float = Field(
         default=10.0, ge=0, le=86_400, description="How often the $SYS/broker/# topics are updated. 0 turns them off"
