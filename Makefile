@@ -30,7 +30,7 @@ demo: $(VENV)/installed
 demo-lowest: $(VENV)/installed
 	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/lowest
 	env -u UV_CONSTRAINT $(BIN)/uv pip install --quiet --compile-bytecode --python build/lowest/bin/python \
-	  --resolution lowest-direct --only-binary :all: '.[all]'
+	  --resolution lowest-direct --only-binary :all: --no-binary tidegate '.[all]'
 	build/lowest/bin/python -m tests.support.import_all
 	build/lowest/bin/tidegate demo
 

@@ -120,7 +120,7 @@ async def test_a_part_that_ends_by_itself_is_started_again_and_that_is_said(tmp_
     try:
         await asyncio.to_thread(wait_until, lambda: len(told.lines) == 2, 20, "it is up a second time")
         first, second = told.lines
-        assert "child ended by itself (exit code 7" in first
+        assert "child exited (exit code 7" in first
         assert "child.log" in first
         assert second == "child is up again"
         assert told.changes == 2
@@ -148,7 +148,7 @@ async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_coun
         assert told.keeper.part.pid != pid
         assert told.keeper.restarts == 0
         assert told.lines == [
-            "child is killed with kill -9, as asked; it is started again in 0.1 s",
+            "child was killed with kill -9, as requested; restarting in 0.1 s",
             "child is up again",
         ]
     finally:
