@@ -1,6 +1,6 @@
 """Measurements of the real processes, beside other projects' on the same machine in the same run.
 
 `python -m bench` runs all of them, `python -m bench puback latency` only some; each prints its rows and writes
-`bench/results/NAME.json` with the machine's facts beside the numbers, from which `python -m bench.page` makes
-docs/reference/performance.md. A peer that is not installed (nats-server) is left out.
+`bench/results/NAME.json` with the machine's facts beside the numbers. docs/reference/performance.md is a
+summary of them. A peer that is not installed (nats-server) is left out.
 """

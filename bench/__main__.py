@@ -69,6 +69,8 @@ def _measure(name: str, run_count: int, commit: str | None, source: str | None) 
                 source, theirs = None, []
     rows = medians(ours)
     print_table(name, rows, time.monotonic() - started_s)
+    if limit := getattr(BENCHMARKS[name], "LIMIT", None):
+        print(f"\n{limit}", flush=True)
     if theirs:
         print(f"\n{side_by_side(rows, medians(theirs), commit)}", flush=True)
     return rows

@@ -46,11 +46,6 @@ def sentence(facts: dict[str, Any]) -> str:
     )
 
 
-def peers(facts: dict[str, Any]) -> str:
-    """The other projects' programs that were there, with their versions."""
-    return ", ".join(f"{name} {facts[name]}" for name in ("mosquitto", "nats-server", "librdkafka") if facts[name])
-
-
 def fdatasync_p50_us(directory: Path) -> float:
     """The median time of an fdatasync after 4 KiB were appended."""
     times_us: list[float] = []
