@@ -88,8 +88,8 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
     for bad, words in (
         (foreign, "a different CA"),
         (gateway.office.token("late", hosts=[], hours=0), "the token expired"),
-        (token[:-9], "not signed|no token"),
-        (token[:99], "no token"),
+        (token[:-9], "not signed|not a token"),
+        (token[:99], "not a token"),
     ):
         with pytest.raises(RefusedError, match=words):
             enrol(bad, tmp_path / "bad")

@@ -236,7 +236,7 @@ def test_one_file_takes_a_gateway_and_its_commands_there(hosted, tmp_path, monke
         for command, words in (
             (f"verify --ledger {tmp_path}/ledger-d.jsonl --stream events", "lost"),
             ("tail events --from earliest --count 1", " edge-1 "),
-            ("doctor", "all led"),
+            ("doctor", "all with a leader"),
             ("config explain bridge --listen 127.0.0.1:0", str(address)),
         ):
             result = tidegate(*command.split(), *file)

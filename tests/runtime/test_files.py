@@ -26,7 +26,7 @@ def test_a_code_page_is_not_guessed_where_it_would_change_a_name():
     [
         (b"PK\x03\x04abc", "office document"),
         (b"user a\n\0\0\0\0", ":2: holds a zero byte"),
-        ("user".encode("utf-16")[:-1], "begins as UTF-16"),
+        ("user".encode("utf-16")[:-1], "starts as UTF-16"),
         (b"x" * 101, "is larger"),
     ],
 )

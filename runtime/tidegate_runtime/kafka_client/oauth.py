@@ -75,8 +75,8 @@ def _fetch(login: Login) -> tuple[str, float]:
     if status == 429 or status >= 500:
         raise CoreUnreachable(f"{login.token_url} can't issue a token at the moment: {said}")
     raise LoginRefused(
-        f"{login.token_url} refuses {login.username} a token ({said}): check the URL, the client id, its secret and "
-        "oauth_scope"
+        f"{login.token_url} issued no token for {login.username} ({said}): check the URL, the client id, its secret "
+        "and oauth_scope"
     )
 
 

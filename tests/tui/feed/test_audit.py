@@ -75,13 +75,14 @@ async def test_an_outage_of_a_stream_spread_by_device_leaves_nothing_missing_dou
             await see(feed, lambda seen: _has_read(seen, 500))
             relay.cut()
             picture = await see(
-                feed, lambda seen: any("has been away" in alert.text and "holds" in alert.text for alert in seen.alerts)
+                feed,
+                lambda seen: any("has been offline" in alert.text and "holds" in alert.text for alert in seen.alerts),
             )
             text = next(
-                alert.text for alert in picture.alerts if "has been away" in alert.text and "holds" in alert.text
+                alert.text for alert in picture.alerts if "has been offline" in alert.text and "holds" in alert.text
             )
             assert re.fullmatch(
-                r"edge edge-1 has been away since .+, holds about [\d,]+ events?, its disk lasts .+", text
+                r"Edge edge-1 has been offline since .+ It holds about [\d,]+ events?\. Its disk has room .+", text
             )
             assert picture.hops[1].buffered_events > 0
             await see(feed, lambda seen: seen.hops[1].buffered_events > 500)

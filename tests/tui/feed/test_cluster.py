@@ -83,8 +83,8 @@ async def test_a_leaders_death_is_an_election_and_a_node_down_and_nothing_that_i
         assert election.before == victim
         assert election.leader in set(cluster.node_ids) - {victim}
         texts = [alert.text for alert in picture.alerts]
-        assert any(text.startswith(f"node {victim} at ") and "can't be reached" in text for text in texts), texts
-        assert any(f"stream {STREAM}: replicas of" in text for text in texts), texts
+        assert any(text.startswith(f"Node {victim} at ") and "can't be reached" in text for text in texts), texts
+        assert any(f"Stream {STREAM} has lagging replicas" in text for text in texts), texts
         assert picture.hops[3].count_ok == 2
         await asyncio.to_thread(_produce, cluster, 501, 500, 0)
         picture = await see(feed, lambda seen: seen.integrity[0].read == 1_000)
