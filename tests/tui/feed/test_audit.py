@@ -141,7 +141,7 @@ async def test_events_that_are_missing_double_or_out_of_order_are_found_and_told
             assert (row.read, row.gaps, row.doubles, row.out_of_order) == (97, 3, 1, 1)
             assert row.health is Health.DOWN
             assert [alert.text for alert in picture.alerts if alert.subject == "edge:oslo-1"] == [
-                "edge oslo-1, stream telemetry: events 3 missing, 1 read twice, 1 out of order"
+                "Events of edge oslo-1 in stream telemetry: 3 missing, 1 duplicated, 1 out of order."
             ]
 
 
