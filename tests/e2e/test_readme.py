@@ -70,6 +70,6 @@ def test_the_tutorial_plots_readings_that_were_taken_during_an_outage(tmp_path):
 
 def test_the_commands_for_make_are_targets_of_the_makefile():
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
-    targets = set(re.findall(r"(?: {4}|`)make (\w+)", TEXT + (ROOT / "docs" / "contributing.md").read_text()))
+    targets = set(re.findall(r"(?: {4}|`)make ([\w-]+)", TEXT + (ROOT / "docs" / "contributing.md").read_text()))
     assert {"demo", "test", "check", "bench"} <= targets
     assert all(re.search(rf"^{target}:", makefile, re.MULTILINE) for target in targets)
