@@ -48,7 +48,7 @@ def test_what_the_page_shows_is_what_happens(tmp_path: Path) -> None:
 def test_reasons_that_the_page_explains_are_those_that_are_logged() -> None:
     files = (
         "runtime/tidegate_runtime/tls/identity.py",
-        "wire/tidegate_wire/mqtt/topics.py",
+        "broker/tidegate_broker/connections/publisher.py",
         "edge/tidegate_edge/devices/access.py",
         "bridge/tidegate_bridge/uplink/endpoint_transport.py",
     )
