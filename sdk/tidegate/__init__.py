@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from tidegate.completeness import CompletenessTracker
     from tidegate.consumer import Consumer
     from tidegate.event import DeviceId, Event, StreamPartition
-    from tidegate.frames import to_arrow, to_pandas
     from tidegate.gateway import Gateway
     from tidegate.kafka_settings import ConsumerLimits
     from tidegate.table import Table
@@ -31,8 +30,6 @@ __all__ = [
     "Outcome",
     "StreamPartition",
     "Table",
-    "to_arrow",
-    "to_pandas",
 ]
 
 _MODULES = {
@@ -47,8 +44,6 @@ _MODULES = {
     "Outcome": "tidegate_wire.uplink.commands",
     "StreamPartition": "tidegate.event",
     "Table": "tidegate.table",
-    "to_arrow": "tidegate.frames",
-    "to_pandas": "tidegate.frames",
 }
 
 

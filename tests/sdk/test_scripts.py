@@ -8,7 +8,8 @@ from dataclasses import replace
 import pytest
 
 from tests.sdk.streams import Core, numbers
-from tidegate import BlockingConsumer, Event, Table, to_arrow, to_pandas
+from tidegate import BlockingConsumer, Event, Table
+from tidegate.frames import to_arrow, to_pandas
 
 
 def reading(edge=b"north", sequence=b"1", received=b"5", **fields):
