@@ -283,7 +283,7 @@ def sites_get_into_trouble(operator):
     for machine, other in (("plant-2", "pump"), ("pump", "plant-2"), ("bridge-1", "pump")):
         operator.logs(machine, "another edge has this id", MACHINES[other])
     fleet.must("systemctl stop tidegate-edge", "pump")
-    operator.doctor("if an SD card was cloned", "tidegate doctor edge", "plant-2")
+    operator.doctor("a cloned card", "tidegate doctor edge", "plant-2")
 
     clock = JumpingClock(fleet.directory / "clock")
     clock.jump(3_600)
