@@ -20,7 +20,7 @@ from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Publish, Subscribe, Subscription
 
 RSS_GROWTH_BYTES_MAX: Final = 96 * 1024 * 1024
-"""What the attacks together may cost the edge: its `held_bytes_max` (32 MiB), a packet of 1 MiB half read for each of
+"""What the attacks together may cost the edge: its `held_bytes_max` (8 MiB), a packet of 1 MiB half read for each of
 the few who send one, some 20 KiB for each of 800 connections, and what Python's allocator keeps of it."""
 
 IDLE_CONNECTIONS: Final = 500
