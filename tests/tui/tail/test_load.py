@@ -15,7 +15,7 @@ from textual.strip import Strip
 
 from tests.tui.tail.scripted import readings
 from tests.tui.tail.test_stories import stage
-from tidegate_tui.events.fields import REMEMBERED_BYTES_MAX
+from tidegate_tui.events.difference import REMEMBERED_BYTES_MAX
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.plot import SLOTS_MAX, FieldSeries
 from tidegate_tui.events.tail_state import BYTES_MAX, EVENTS_MAX, ROW_BYTES
