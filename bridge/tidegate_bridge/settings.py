@@ -21,6 +21,12 @@ class BridgeSettings(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     listen: str | None = Field(default=None, description="HOST:PORT at which edges connect. Port 0 picks a free port.")
+    advertise: str | None = Field(
+        default=None,
+        examples=["bridge-2.example:8883"],
+        description="With listen: HOST:PORT at which edges reach this bridge. Edges learn the addresses of all bridges "
+        "that set it, and fail over between them.",
+    )
     broker: str | None = Field(
         default=None,
         description="mqtt://HOST:PORT of an MQTT broker that carries the edges' uplinks. Set it instead of listen. Use "
@@ -221,7 +227,21 @@ class BridgeSettings(BaseModel):
         """The bridge's name, which stays the same across restarts."""
         return self.bridge_id or f"{socket.gethostname()}-{self.listen or MqttUrl.parse(self.broker or '').address}"
 
-    @field_validator("listen", "metrics_listen", "join_listen")
+    @property
+    def advertised_join(self) -> str:
+        """The address at which edges reach `join_listen`, or empty if it is not known."""
+        if self.advertise is None or self.join_listen is None or not (port := Address.parse(self.join_listen).port):
+            return ""
+        return str(Address(Address.parse(self.advertise).host, port))
+
+    @field_validator("advertise")
+    @classmethod
+    def _check_advertise(cls, value: str | None) -> str | None:
+        if value is not None and ((address := Address.parse(value)).host in ("0.0.0.0", "::") or not address.port):
+            raise ValueError(f"edges can't connect to {address}: give this machine's DNS name or address, and a port")
+        return value
+
+    @field_validator("listen", "advertise", "metrics_listen", "join_listen")
     @classmethod
     def _check_listen(cls, value: str | None) -> str | None:
         return None if value is None else str(Address.parse(value))
@@ -272,6 +292,8 @@ class BridgeSettings(BaseModel):
     def _check_together(self) -> Self:
         if (self.listen is None) == (self.broker is None):
             raise ValueError("a bridge either listens itself or subscribes at a broker: set one of listen and broker")
+        if self.advertise is not None and self.listen is None:
+            raise ValueError("advertise needs listen: edges don't connect to a bridge that subscribes at a broker")
         _ = self.tls_identity  # raises where one of its three settings is missing
         if self.in_flight_bytes_max < self.batch_bytes_max:
             raise ValueError("in_flight_bytes_max is less than batch_bytes_max: the largest batch would never fit")

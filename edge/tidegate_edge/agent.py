@@ -186,7 +186,8 @@ class Agent:
         by_device = {stream.name: stream.partition_by == "device" for stream in settings.streams}
         by_device.setdefault(settings.default_stream, False)
         by_device[settings.default_stream] |= settings.default_partition_by == "device"
-        return settings.uplink_options(by_device, settings.stream_policies, SOFTWARE)
+        options = settings.uplink_options(by_device, settings.stream_policies, SOFTWARE)
+        return replace(options, data_dir=settings.data_dir)
 
 
 def _rules_name(listener: ListenerSettings) -> str:

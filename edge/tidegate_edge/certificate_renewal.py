@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.uplink.known_bridges import KnownBridges
+from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.enrolment.renewal import asking, keep_renewed
 from tidegate_runtime.tls.certificates import REVOKED
 from tidegate_wire.errors import ConfigError
@@ -28,7 +30,8 @@ async def credentials_kept(settings: EdgeSettings) -> AsyncIterator[None]:
     if identity is None:
         raise ConfigError("join is set without tls_certificate, tls_key and tls_authorities", hint="tidegate edge join")
     revoked_in = settings.data_dir if settings.asks_for_certificates else None
-    bridge, version_file = asking(settings.join, identity), settings.data_dir / "site-list.version"
+    uplink, version_file = MqttUrl.parse(settings.uplink).address, settings.data_dir / "site-list.version"
+    bridge = asking(settings.join, identity, lambda: KnownBridges(settings.data_dir, uplink).joins)
     keeper = asyncio.create_task(keep_renewed(identity, bridge, revoked_in=revoked_in, version_file=version_file))
     try:
         yield

@@ -200,7 +200,7 @@ async def test_through_a_broker_with_small_packets_only_an_event_that_is_larger_
     site, monkeypatch, setting, version
 ):
     connect = connector.Connector._connect
-    monkeypatch.setattr(connector.Connector, "_connect", lambda self, _, will: connect(self, version, will))
+    monkeypatch.setattr(connector.Connector, "_connect", lambda self, at, _, will: connect(self, at, version, will))
     with mosquitto(site, f"{setting} 10000") as broker:
         await site.bridge(broker)
         async with site.edge(broker) as edge:

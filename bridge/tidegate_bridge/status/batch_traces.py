@@ -152,6 +152,10 @@ class BridgeReport:
     produce_p50_ms: float | None
     """Of the Produce requests since the last report, to the width of a histogram's bucket; None: there were none."""
     produce_p99_ms: float | None
+    uplink_address: str = ""
+    """The setting `advertise`, or empty if it is unset."""
+    join_address: str = ""
+    """The host of `advertise` with the port of `join_listen`, or empty unless both are set."""
 
     def encode(self) -> bytes:
         """The JSON value of the record."""

@@ -29,6 +29,7 @@ from tidegate_bridge.kafka.dispatcher import Dispatcher
 from tidegate_bridge.kafka.internal_streams import CompactedWriter
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, BatchTraces, BridgeReport, quantile_ms
+from tidegate_bridge.status.bridge_directory import BridgeDirectory
 from tidegate_bridge.status.edge_reports import EdgeReports
 from tidegate_bridge.uplink.authorization import Admission
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
@@ -143,6 +144,12 @@ class UplinkService:
         self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS, Feature.PARTITION_WINDOW, Feature.LATEST} | (
             {Feature.ROLL_CALL} if is_behind_broker else set()
         )
+        if settings.listen and (settings.advertise or settings.site_authority):  # other bridges need no right to read
+            self._features.add(Feature.BRIDGES)
+        self._advertised = settings.advertise or "", settings.advertised_join
+        self._directory = BridgeDirectory(
+            self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload)
+        )
         self._presences = EdgeReports(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
         self.roster = self._presences.roster
         self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
@@ -192,6 +199,8 @@ class UplinkService:
             asyncio.create_task(self._read_producers()),
             asyncio.create_task(self._producers.run(self.roster.is_away)),
         ]
+        if Feature.BRIDGES in self._features:
+            self._tasks.append(asyncio.create_task(self._directory.run()))
         return self
 
     async def drain(self) -> None:
@@ -377,6 +386,7 @@ class UplinkService:
             twin_address=twin,
         )
         self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
+        self._directory.greeted(hello.edge, takes_list=Feature.BRIDGES in welcome.features)
         self.downlink.greeted(hello.edge, knows_commands=Feature.COMMANDS in hello.features)
 
     def _send_call(self, edge: str, call: Call) -> None:
@@ -419,6 +429,8 @@ class UplinkService:
             batches_in_flight=self.in_flight[0],
             produce_p50_ms=quantile_ms(before, now, 0.5),
             produce_p99_ms=quantile_ms(before, now, 0.99),
+            uplink_address=self._advertised[0],
+            join_address=self._advertised[1],
         )
 
     async def _read_producers(self) -> None:

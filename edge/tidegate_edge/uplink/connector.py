@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from tidegate_edge.stream_policy import StreamPolicy
@@ -54,6 +55,8 @@ class UplinkOptions:
     username: str | None = None
     """To log in with at a broker."""
     password: str | None = field(default=None, repr=False)
+    data_dir: Path | None = None
+    """Where the addresses of other bridges are kept. None: they are forgotten at a restart."""
 
 
 class Connector:
@@ -75,14 +78,14 @@ class Connector:
         self._patience = 1
         self._without_v5_until_s = 0.0
 
-    async def open(self, will: bytes) -> BrokerClient:
+    async def open(self, address: Address, will: bytes) -> BrokerClient:
         """Return a subscribed connection whose last will is the given status report.
 
         Raises:
             BrokerUnreachable: the connection failed.
         """
         try:
-            return await self._open(will)
+            return await self._open(address, will)
         except BrokerUnreachable as error:
             raise BrokerUnreachable(str(error) + self._misnamed(error)) from error
 
@@ -94,19 +97,19 @@ class Connector:
         """A batch got through."""
         self._patience = 1
 
-    async def _open(self, will: bytes) -> BrokerClient:
+    async def _open(self, address: Address, will: bytes) -> BrokerClient:
         """MQTT 5 where it is understood: it names limits and reasons."""
         options = self._options
         began_s = time.monotonic()
         if began_s >= self._without_v5_until_s:
             with suppress(NotUnderstood):
-                return await self._connect(ProtocolVersion.V5, will)
+                return await self._connect(address, ProtocolVersion.V5, will)
         was_ignored = time.monotonic() - began_s >= GREETING_TIMEOUT_S
         try:
-            client = await self._connect(ProtocolVersion.V311, will)
+            client = await self._connect(address, ProtocolVersion.V311, will)
         except NotUnderstood as error:
-            if options.tls is None and await speaks_tls(options.address):
-                raise BrokerUnreachable(f"it speaks TLS: set uplink to mqtts://{options.address}") from error
+            if options.tls is None and await speaks_tls(address):
+                raise BrokerUnreachable(f"it speaks TLS: set uplink to mqtts://{address}") from error
             raise
         if was_ignored:
             self._without_v5_until_s = began_s + WITHOUT_V5_S
@@ -120,7 +123,7 @@ class Connector:
                 return f"; its certificate names {tls.name()}, and its id is {edge}"
         return ""
 
-    async def _connect(self, version: ProtocolVersion, will: bytes) -> BrokerClient:
+    async def _connect(self, address: Address, version: ProtocolVersion, will: bytes) -> BrokerClient:
         options = self._options
         connect = Connect(
             client_id=client_id(options.edge),
@@ -131,5 +134,5 @@ class Connector:
             password=None if options.password is None else options.password.encode(),
         )
         client = self._make_client(connect, patience=self._patience)
-        await client.open(options.address, [topic(options.edge, kind) for kind in TO_EDGE], options.tls)
+        await client.open(address, [topic(options.edge, kind) for kind in TO_EDGE], options.tls)
         return client

@@ -53,8 +53,9 @@ class Condition:
         """Where the uplink comes from, as the bridge sees it."""
         self.sent = Meter(time.monotonic())
         self.received = Meter(time.monotonic())
-        self._uplink = str(address)
-        self._logged: set[tuple[str, str]] = set()
+        self.bridge = address
+        """Where the uplink is connected, or is connecting."""
+        self._logged: set[tuple[str, str, Address]] = set()
         self._twin = ""
         self._twin_until_s = 0.0
         self._bridge_clock_ms: tuple[float, float] | None = None
@@ -95,11 +96,11 @@ class Condition:
 
     def warn(self, event: str, reason: str) -> None:
         """Each reason is logged once, until the uplink has come back."""
-        if (event, reason) not in self._logged:
+        if (event, reason, self.bridge) not in self._logged:
             if len(self._logged) >= REASONS_MAX:
                 self._logged.clear()
-            self._logged.add((event, reason))
-            log.warning(event, address=self._uplink, reason=reason)
+            self._logged.add((event, reason, self.bridge))
+            log.warning(event, address=str(self.bridge), reason=reason)
 
     def published(self, name: str, code: ReasonCode) -> None:
         """The broker's PUBACK for a message on that topic."""
@@ -109,7 +110,7 @@ class Condition:
     def works(self) -> None:
         """A bridge answers."""
         if self.trouble in (NO_BRIDGE, STALLED):
-            log.info("uplink.answered_again", address=self._uplink)
+            log.info("uplink.answered_again", address=str(self.bridge))
         if self.trouble:
             self.trouble = ""
             self._logged.clear()

@@ -26,7 +26,9 @@ from tidegate_edge.uplink.broker_client import (
 )
 from tidegate_edge.uplink.connector import Connector, UplinkOptions
 from tidegate_edge.uplink.drain import DrainEstimate, backlog_bytes
+from tidegate_edge.uplink.failover import Failover
 from tidegate_edge.uplink.health import NO_BRIDGE, STALLED, Condition, Reporter, StatusSource
+from tidegate_edge.uplink.known_bridges import KnownBridges
 from tidegate_edge.uplink.latest_sender import LatestSender
 from tidegate_edge.uplink.link import MIN_MS, Attention
 from tidegate_edge.uplink.outputs import (
@@ -43,6 +45,7 @@ from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_runtime.tasks import begin
 from tidegate_wire.mqtt.errors import ReasonCode
+from tidegate_wire.uplink.bridge_list import BridgeList
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.status_report import Call
@@ -106,6 +109,10 @@ class Uplink:
         self._connector = Connector(
             options, self.attention, on_message=self._received, on_lost=self._lost, on_look=self._looked
         )
+        self._bridges = KnownBridges(options.data_dir, options.address)
+        self._failover = Failover(options.address, self._bridges.uplinks)
+        self._connected_s = 0.0
+        self._has_left_bridge = False
         self._instance = secrets.token_hex(8)
         self._topics = {kind: topic(options.edge, kind) for kind in UplinkKind}
         self._backlog = Backlog(event_log, options.edge)
@@ -157,15 +164,21 @@ class Uplink:
         try:
             while True:
                 self._session = secrets.token_hex(8)
+                bridge = self.condition.bridge = self._failover.current
+                was_welcomed = self._has_left_bridge = False
                 try:
-                    client = await self._connector.open(self._status.will(self._session).encode())
+                    client = await self._connector.open(bridge, self._status.will(self._session).encode())
                 except BrokerUnreachable as error:
                     self.condition.fails("uplink.unreachable", str(error))
                 else:
-                    since_s = time.monotonic()
-                    if await self._serve(client):
-                        failures = unsteady if time.monotonic() - since_s < STEADY_S else 0
+                    self._connected_s = time.monotonic()
+                    if was_welcomed := await self._serve(client):
+                        failures = unsteady if time.monotonic() - self._connected_s < STEADY_S else 0
                         unsteady = failures + 1
+                        self._failover.answered()
+                if (self._has_left_bridge or not was_welcomed) and self._failover.failed():
+                    await self._pause(random.uniform(0, RECONNECT_FIRST_S))
+                    continue
                 delay_max_s = min(self._options.reconnect_delay_max_s, RECONNECT_FIRST_S * 2 ** min(failures, 16))
                 failures += 1
                 # Full jitter: a thousand edges that lost the same broker do not come back at the same time.
@@ -220,7 +233,7 @@ class Uplink:
 
     async def _serve(self, client: BrokerClient) -> bool:
         """Carry out what the window asks for until the connection ends; whether a bridge answered on it."""
-        log.info("uplink.connected", address=str(self._options.address), session=self._session)
+        log.info("uplink.connected", address=str(self.condition.bridge), session=self._session)
         self._client = client
         self.condition.connects += 1
         self.condition.trouble = "connected, and waiting for a bridge to answer the handshake"
@@ -393,6 +406,7 @@ class Uplink:
     async def _settle(self, settle: Settle, refused: Mapping[int, Refusal]) -> None:
         await self._backlog.settle(settle, refused)
         self._connector.settled_batch()
+        self._failover.delivered()
         self._input(lambda now_ms: self._window.settled(now_ms, settle.cut))
 
     async def _take_producer(self, take: TakeProducer) -> None:
@@ -432,6 +446,9 @@ class Uplink:
             self.condition.fails("uplink.stalled", STALLED)
         elif self._window.hears_no_bridge(_now_ms()):
             self.condition.fails("uplink.no_bridge", NO_BRIDGE)
+            if self._failover.leaves_silent_bridge(time.monotonic() - self._connected_s):
+                self._has_left_bridge = True
+                self._lost("the bridge does not answer, so the edge tries another one")
         elif self._window.is_welcomed:
             self.condition.works()
 
@@ -457,6 +474,8 @@ class Uplink:
                 self._allow_polls()
             elif name != self._topics[UplinkKind.WELCOME]:
                 log.warning("uplink.unknown_request", topic=name, size_bytes=len(payload))
+            elif (bridges := BridgeList.decode(payload)) is not None:
+                self._learn(bridges)
             elif (call := Call.decode(payload)) is None:
                 self._input(partial(self._welcomed, Welcome.decode(payload)))
             else:
@@ -464,6 +483,11 @@ class Uplink:
                 self.attention.watched(time.monotonic(), call.watched_for_ms / 1000)
         except UplinkMessageError as error:
             log.warning("uplink.malformed_message", topic=name, reason=str(error))
+
+    def _learn(self, bridges: BridgeList) -> None:
+        self._bridges.listed = bridges
+        self._failover.learn(self._bridges.uplinks)
+        self._work(self._bridges.save())
 
     def _acknowledged(self, ack: Ack, now_ms: float) -> None:
         if ack.stream.startswith(LATEST_PREFIX) and ack.stream not in self._log.stats.streams:

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -37,9 +38,23 @@ Ask: TypeAlias = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
 _log = structlog.get_logger()
 
 
-def asking(bridge: str, identity: TlsIdentity) -> Ask:
-    """Return a function that sends requests to a bridge's `join_listen`, each with the current certificate."""
-    return lambda question: ask(Address.parse(bridge), identity.client_context(), question)
+def asking(bridge: str, identity: TlsIdentity, others: Callable[[], Iterable[Address]] = tuple) -> Ask:
+    """Return a function that sends requests to a bridge's `join_listen`, each with the current certificate.
+
+    If that bridge does not answer, the request goes to each of the `others` in turn.
+    """
+
+    async def ask_any(question: Mapping[str, Any]) -> Mapping[str, Any]:
+        first = Address.parse(bridge)
+        try:
+            return await ask(first, identity.client_context(), question)
+        except UnreachableError:
+            for other in (one for one in others() if one != first):
+                with suppress(UnreachableError):
+                    return await ask(other, identity.client_context(), question)
+            raise
+
+    return ask_any
 
 
 def successors_in(file: Path) -> list[bytes]:

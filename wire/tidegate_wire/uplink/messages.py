@@ -43,6 +43,8 @@ class Feature(StrEnum):
     """The edge obeys `Welcome.partition_batches_max`."""
     LATEST = "latest"
     """The bridge takes copies of latest values (`latest`)."""
+    BRIDGES = "bridges"
+    """The bridge sends the addresses of all bridges (`bridge_list`), and the edge fails over between them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

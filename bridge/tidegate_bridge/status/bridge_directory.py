@@ -1,0 +1,104 @@
+"""Reads the addresses of all bridges from `tidegate.bridges`, and sends them to edges, which use them to fail over."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Container, Mapping
+from typing import Final, NamedTuple
+
+import structlog
+
+from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.kafka import internal_streams
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.internal_streams import StreamReader
+from tidegate_bridge.status.edge_roster import EDGES_MAX
+from tidegate_runtime.tls.certificates import REVOKED
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.records import Record
+from tidegate_wire.uplink.bridge_list import BRIDGES_MAX, BridgeAddresses, BridgeList
+from tidegate_wire.uplink.event import BRIDGES_STREAM
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
+
+POLL_S: Final = 2.0
+FORGOTTEN_MS: Final = 7 * 86_400_000
+"""A bridge stays listed for this long after its last report, so that edges still know it when it is repaired."""
+REVOKED_FORGOTTEN_MS: Final = 60_000
+"""The same for a name that was revoked. A bridge that reports with a newer certificate stays listed."""
+
+_log = structlog.get_logger()
+
+
+class Advertisement(NamedTuple):
+    """The addresses in a bridge's last report, and the time of that report."""
+
+    addresses: BridgeAddresses
+    time_ms: int
+
+
+def current_bridges(advertised: Mapping[str, Advertisement], revoked: Container[str]) -> BridgeList:
+    """List the bridges that have reported lately. Ages count from the newest report, so an outage forgets none."""
+    newest_first = sorted(advertised.items(), key=lambda item: -item[1].time_ms)
+    current = dict.fromkeys(
+        one.addresses
+        for name, one in newest_first
+        if newest_first[0][1].time_ms - one.time_ms <= (REVOKED_FORGOTTEN_MS if name in revoked else FORGOTTEN_MS)
+    )
+    return BridgeList(tuple(sorted(list(current)[:BRIDGES_MAX])))
+
+
+class BridgeDirectory:
+    """Follows the bridges' reports. `send(edge, payload)` publishes the list to an edge."""
+
+    def __init__(self, client: KafkaClient, send: Callable[[str, bytes], None]) -> None:
+        self._reader = StreamReader(client, BRIDGES_STREAM, internal_streams.TOPIC)
+        self._send = send
+        self._advertised: dict[str, Advertisement] = {}
+        self._listed = BridgeList(())
+        self._edges: set[str] = set()
+        """The edges whose last handshake offered to take the list."""
+
+    def greeted(self, edge: str, *, takes_list: bool) -> None:
+        """Send the list to an edge that has just completed its handshake."""
+        self._edges.discard(edge)
+        if takes_list and len(self._edges) < EDGES_MAX:
+            self._edges.add(edge)
+        if takes_list and self._listed.bridges:
+            self._send(edge, self._listed.encode())
+
+    async def run(self) -> None:
+        """Follow the stream until cancelled."""
+        refusal = ""
+        while True:
+            try:
+                await self._read()
+            except CoreRefused as error:
+                if refusal != str(error):
+                    hint = f"edges learn of no other bridge until this bridge may read {BRIDGES_STREAM}"
+                    _log.warning("bridges_not_read", reason=str(error), hint=hint)
+                refusal = str(error)
+            except TidegateError as error:  # the produce path already logs that the core is offline
+                _log.debug("bridges_not_read", reason=str(error))
+            await asyncio.sleep(POLL_S)
+
+    async def _read(self) -> None:
+        async for records in self._reader.read_on():
+            for record in {record.key: record for record in records}.values():
+                try:
+                    self._take(record)
+                except UplinkMessageError as error:
+                    self._reader.skips.record(record, str(error))
+        listed = current_bridges(self._advertised, REVOKED.until_s)
+        if listed.bridges and listed != self._listed:
+            self._listed, payload = listed, listed.encode()
+            _log.info("bridges_listed", bridges=[bridge.uplink for bridge in listed.bridges])
+            for edge in self._edges:
+                self._send(edge, payload)
+
+    def _take(self, record: Record) -> None:
+        name, fields = (record.key or b"").decode(errors="replace"), from_json(record.value or b"{}", "bridge report")
+        if uplink := get(fields, "uplink_address", str, ""):
+            addresses = BridgeAddresses(uplink=uplink, join=get(fields, "join_address", str, ""))
+            self._advertised[name] = Advertisement(addresses, record.timestamp_ms)
+        else:
+            self._advertised.pop(name, None)

@@ -1,0 +1,103 @@
+"""Tests that edges learn the addresses of all bridges and fail over, with a real edge, bridges and core."""
+
+import pytest
+from pydantic import ValidationError
+
+from tests.bridge.conftest import stop
+from tests.bridge.fake_edge import FakeEdge
+from tests.bridge.test_with_edges import site, until  # noqa: F401 # a fixture
+from tests.support.ports import free_port
+from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.status import bridge_directory
+from tidegate_bridge.status.bridge_directory import FORGOTTEN_MS, Advertisement, BridgeDirectory, current_bridges
+from tidegate_bridge.uplink import service
+from tidegate_edge.uplink import failover, window
+from tidegate_wire.uplink.bridge_list import BridgeAddresses
+
+
+@pytest.fixture
+async def bridges(site, monkeypatch):  # noqa: F811
+    """A function that starts a bridge and returns its task and its address."""
+    monkeypatch.setattr(service, "REPORT_INTERVAL_S", 0.2)
+    monkeypatch.setattr(bridge_directory, "POLL_S", 0.1)
+
+    async def start(port):
+        address = f"127.0.0.1:{port}"
+        return await site.bridge(listen=address, advertise=address, metrics_listen=None), address
+
+    return start
+
+
+def has_learned(site, *addresses):  # noqa: F811
+    return any(set(line["bridges"]) == set(addresses) for line in site.said("uplink.bridges_learned"))
+
+
+@pytest.mark.slow
+async def test_a_connected_edge_learns_of_a_new_bridge_and_uses_it_also_after_a_restart(site, bridges):  # noqa: F811
+    first, configured = await bridges(site.port)
+    async with site.edge() as edge:
+        await site.publish(edge, 20)
+        await site.all_arrive(edge)
+        _, added = await bridges(free_port())
+        await until(lambda: has_learned(site, configured, added))
+        assert edge.uplink.condition.connects == 1
+        await site.publish(edge, 20)
+        await stop(first)
+        await site.publish(edge, 20)
+        await site.all_arrive(edge)
+    async with site.edge() as edge:
+        await site.publish(edge, 20)
+        await site.all_arrive(edge)
+        assert str(edge.uplink.condition.bridge) == added
+
+
+@pytest.mark.slow
+async def test_an_edge_leaves_a_bridge_that_is_connected_but_does_not_answer(site, bridges, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(window, "UNANSWERED_MS", 500)
+    monkeypatch.setattr(failover, "SILENCE_S_MIN", 0.5)
+    (_, configured), (_, other) = await bridges(site.port), await bridges(free_port())
+    receive = service.UplinkService.receive
+
+    def receive_unless_configured(self, edge, kind, payload, done=lambda: None, **more):
+        return done() if self._advertised[0] == configured else receive(self, edge, kind, payload, done, **more)
+
+    async with site.edge() as edge:
+        await until(lambda: has_learned(site, configured, other))
+        monkeypatch.setattr(service.UplinkService, "receive", receive_unless_configured)
+        await site.publish(edge, 20)
+        await site.all_arrive(edge)
+        assert str(edge.uplink.condition.bridge) == other
+
+
+@pytest.mark.slow
+async def test_an_edge_that_does_not_offer_the_feature_gets_no_list(site, bridges, monkeypatch):  # noqa: F811
+    sent, init = [], BridgeDirectory.__init__
+    monkeypatch.setattr(
+        BridgeDirectory, "__init__", lambda self, client, _: init(self, client, lambda *a: sent.append(a))
+    )
+    await bridges(site.port)
+    async with FakeEdge("old", site.port) as old, site.edge():
+        await old.say_hello("events")
+        await bridges(free_port())
+        await until(lambda: any(payload.count(b"uplink") == 2 for _, payload in sent))
+    assert {edge for edge, _ in sent} == {"plant-7"}
+
+
+def test_bridges_are_forgotten_after_a_week_or_soon_after_a_revocation():
+    ages_ms = {"up": 0, "reissued": 5_000, "down": FORGOTTEN_MS, "gone": FORGOTTEN_MS + 1, "stolen": 61_000}
+    advertised = {name: Advertisement(BridgeAddresses(uplink=name), -age_ms) for name, age_ms in ages_ms.items()}
+    listed = current_bridges(advertised, revoked={"stolen", "reissued"})
+    assert [bridge.uplink for bridge in listed.bridges] == ["down", "reissued", "up"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"listen": "0.0.0.0:8883", "advertise": "0.0.0.0:8883"}, "edges can't connect"),
+        ({"listen": "0.0.0.0:0", "advertise": "bridge:0"}, "edges can't connect"),
+        ({"broker": "mqtt://broker", "advertise": "bridge:8883"}, "advertise needs listen"),
+    ],
+)
+def test_an_address_that_edges_cannot_use_is_not_advertised(settings, reason):
+    with pytest.raises(ValidationError, match=reason):
+        BridgeSettings(core=("core:9092",), **settings)
