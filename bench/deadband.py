@@ -12,7 +12,7 @@ from bench.report import Measurement, print_table
 from tidegate_edge.devices.screening import Screening
 from tidegate_edge.event_log.batches import CutPlan
 from tidegate_edge.event_log.event import Event, EventEncoder
-from tidegate_edge.settings import StreamSettings
+from tidegate_edge.stream_settings import StreamSettings
 from tidegate_sim.signals import bundled_traces
 
 DEADBANDS = (0.5, 1.0, 2.0)

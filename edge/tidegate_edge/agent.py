@@ -19,7 +19,8 @@ from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.devices.uplink_topics import publish_uplink_topics
 from tidegate_edge.event_log import EventLog
-from tidegate_edge.settings import EdgeSettings, ListenerSettings
+from tidegate_edge.listener_settings import ListenerSettings
+from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
 from tidegate_runtime.address import Address

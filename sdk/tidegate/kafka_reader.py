@@ -20,25 +20,18 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaEx
 from confluent_kafka import Consumer as KafkaConsumer
 
 from tidegate import kafka_errors, kafka_settings
-from tidegate.errors import StreamTruncatedError, TidegateError, UnknownStreamError, UnreachableError
+from tidegate.errors import StreamTruncatedError, TidegateError, UnreachableError
 from tidegate.event import Event, StreamPartition, to_event
+from tidegate.group_offsets import GroupOffsets, topic_partitions
 from tidegate.kafka_settings import Position, ReaderOptions
 from tidegate.offset_lookup import OffsetLookup
-from tidegate.stream_hint import streams_hint
+from tidegate.stream_discovery import StreamDiscovery
 from tidegate.unreadable import OWN_RECORD_BYTES_MAX, OWN_STREAMS, BatchInspector, Unreadable
-from tidegate_wire.uplink.latest import LATEST_PREFIX
 
 _log = logging.getLogger("tidegate.consumer")
 
 _NEVER: Final = 2**63
 """Greater than any possible offset."""
-
-_PARTITIONS_CHECK_INTERVAL_S: Final = 30.0
-"""librdkafka reports neither a deleted stream nor, without a group, added partitions, so the reader polls for them."""
-
-_AWAITED_STREAMS_CHECK_INTERVAL_S: Final = 0.5
-_SIDE_STREAM_CHECK_INTERVAL_S: Final = 3.0
-"""Most streams never get a side stream of latest values, so a `Table` may wait for one for as long as it runs."""
 
 _GROUP_SETTLES_S: Final = 3.0
 """Moving a partition takes two rebalances. A member with `until_end` waits this long for the second one."""
@@ -75,8 +68,6 @@ class KafkaReader:
         self.stop = threading.Event()
         """Set from any thread when the consumer is closing, so that no long call is started."""
         self._options = options
-        self._awaited_streams = set(options.streams if wait_for_streams else ())  # those that were never seen
-        self._unwritten: dict[StreamPartition, int] = {}  # the group's start offsets, until they are committed
         self._missed: TidegateError | None = None  # raised while nobody was waiting for an event
         self._positions: dict[StreamPartition, int] = {}  # of our partitions, the next offset; negative: not known yet
         self._ends: dict[StreamPartition, int] | None = None
@@ -87,7 +78,6 @@ class KafkaReader:
         self._failure: KafkaError | None = None
         self._has_connected = False
         self._core_down = True  # until the first answer; never answering is an error, not a warning
-        self._partitions_checked_s = 0.0
         self._held: set[StreamPartition] = set()  # their messages are dropped until `begin`
         self._inspector = BatchInspector(options)
         self._failed: dict[StreamPartition, tuple[int, str]] = {}  # offset and reason of batches that can't be read
@@ -101,6 +91,8 @@ class KafkaReader:
                 self._configuration | {"error_cb": self._on_error}, logger=kafka_settings.LibrdkafkaLog()
             )
         self._offsets = OffsetLookup(self._client, options, self.stop, lambda: bool(self._positions))
+        self._group_offsets = GroupOffsets(self._client, options, self._offsets)
+        self._discovery = StreamDiscovery(self._client, options, self._identity, wait_for_streams=wait_for_streams)
 
     # --- opening and closing
 
@@ -113,12 +105,12 @@ class KafkaReader:
             RefusedError: it does not let us read.
         """
         self._connect()
-        partitions = self._offsets.first_partitions = self._find_partitions(self._options.timeout_s)
+        partitions = self._offsets.first_partitions = self._discovery.find_partitions(self._options.timeout_s)
         self._core_down = False
-        if self._awaited_streams and not (self._options.until_end or self._awaits_side_stream()):
+        if self._discovery.awaited and not (self._options.until_end or self._discovery.awaits_only_side_streams()):
             _log.warning(
                 "waiting for %s: %s has no such stream yet",
-                ", ".join(sorted(self._awaited_streams)),
+                ", ".join(sorted(self._discovery.awaited)),
                 self._options.core,
             )
         with kafka_errors.translated(self._identity):
@@ -160,37 +152,6 @@ class KafkaReader:
                     self._has_connected = True
                     return
 
-    def _find_partitions(self, timeout_s: float) -> list[StreamPartition]:
-        with kafka_errors.translated(self._identity):
-            topics = kafka_errors.patiently(lambda: self._client.list_topics(timeout=timeout_s), timeout_s).topics
-            for stream in self._options.streams:
-                if stream not in topics:
-                    self._check_allowed(stream, timeout_s)
-        found: list[StreamPartition] = []
-        for stream in self._options.streams:
-            topic = topics.get(stream)
-            if topic is not None and topic.error is None:
-                self._awaited_streams.discard(stream)
-                found += [StreamPartition(stream, partition) for partition in sorted(topic.partitions)]
-            elif stream not in self._awaited_streams:
-                error = UnknownStreamError(
-                    f"{self._options.core} has no stream {stream!r}", hint=streams_hint(stream, topics)
-                )
-                error.add_note("To start before a stream's first event: Consumer(..., wait_for_streams=True)")
-                raise error
-        self._partitions_checked_s = time.monotonic()
-        return found
-
-    def _awaits_side_stream(self) -> bool:
-        return all(name.startswith(LATEST_PREFIX) for name in self._awaited_streams)
-
-    def _check_allowed(self, stream: str, timeout_s: float) -> None:
-        """Raise if a stream is hidden by ACLs. The core reveals that only when asked for the stream by name."""
-        answer = kafka_errors.patiently(lambda: self._client.list_topics(stream, timeout=timeout_s), timeout_s)
-        error = answer.topics[stream].error
-        if error is not None and kafka_errors.is_refusal(error):
-            raise KafkaException(error)
-
     # --- reading
 
     def read(self, events_max: int, timeout_s: float, revoke_commits: Mapping[StreamPartition, int]) -> Reading:
@@ -209,7 +170,7 @@ class KafkaReader:
         missed, self._missed = self._missed, None
         if missed is not None:
             raise missed
-        self._look_at_partitions()
+        self._check_partitions()
         self._revoke_commits = revoke_commits
         with kafka_errors.translated(self._identity):
             first = self._client.poll(0 if self._held or self._is_finished() else timeout_s)
@@ -221,7 +182,7 @@ class KafkaReader:
             events = self._without_oversized(self._to_events(messages))
             self._pass_unreadable(is_drained=len(messages) < events_max and timeout_s > 0)
             self._resume_displaced()
-            self._write_down_beginnings()
+            self._group_offsets.commit_start_offsets()
         self._revoke_commits = {}  # leaving the group must not commit them again, over newer ones
         finished = self._is_finished()
         revoked, self._revoked = self._revoked, []
@@ -336,20 +297,17 @@ class KafkaReader:
         if self._positions[partition] > self._until(partition):
             self._displaced.add(partition)
 
-    def _look_at_partitions(self) -> None:
+    def _check_partitions(self) -> None:
         """Check that the streams still exist, which librdkafka does not report. Without a group, add new partitions."""
-        awaited = len(self._awaited_streams)
-        awaiting_s = _SIDE_STREAM_CHECK_INTERVAL_S if self._awaits_side_stream() else _AWAITED_STREAMS_CHECK_INTERVAL_S
-        interval_s = awaiting_s if awaited else _PARTITIONS_CHECK_INTERVAL_S
-        if time.monotonic() - self._partitions_checked_s < interval_s:
+        if not self._discovery.start_check_if_due():
             return
-        self._partitions_checked_s = time.monotonic()
+        awaited = len(self._discovery.awaited)
         try:
-            partitions = self._find_partitions(_PARTITIONS_CHECK_TIMEOUT_S)
+            partitions = self._discovery.find_partitions(_PARTITIONS_CHECK_TIMEOUT_S)
             added = [partition for partition in partitions if partition not in self._positions]
             with kafka_errors.translated(self._identity):
                 if self._options.group is not None:
-                    if len(self._awaited_streams) < awaited and self._ends is None:
+                    if len(self._discovery.awaited) < awaited and self._ends is None:
                         self._subscribe()
                 elif added and self._ends is None:
                     self._take_new(dict.fromkeys(added, OFFSET_BEGINNING))  # nothing in them was seen yet
@@ -431,7 +389,10 @@ class KafkaReader:
         """Resume a partition without a committed offset, or with one outside the log (expired or truncated)."""
         position = self._positions[partition]
         if position < 0:
-            self._reposition(partition, self._places([partition])[partition] if position == OFFSET_STORED else position)
+            self._reposition(
+                partition,
+                self._group_offsets.resume_offsets([partition])[partition] if position == OFFSET_STORED else position,
+            )
             return
         low, high = self._offsets.watermarks(partition)
         if position > high:
@@ -470,7 +431,7 @@ class KafkaReader:
     # --- the group
 
     def _subscribe(self) -> None:
-        streams = [stream for stream in self._options.streams if stream not in self._awaited_streams]
+        streams = [stream for stream in self._options.streams if stream not in self._discovery.awaited]
         if streams:
             self._client.subscribe(streams, on_assign=self._on_assign, on_revoke=self._on_revoke, on_lost=self._on_lost)
 
@@ -481,56 +442,18 @@ class KafkaReader:
         places = dict.fromkeys(partitions, OFFSET_STORED)
         if partitions and not self.stop.is_set():  # a closing client answers no requests
             with kafka_errors.unless_it_may_pass():
-                places = self._places(partitions)
+                places = self._group_offsets.resume_offsets(partitions)
         self._take_new(places)
         self._rebalanced_s = time.monotonic()
         for partition in partitions:
             self._check_if_past_end(partition)
 
-    def _places(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
-        """Return where the group resumes. In a stream that it has read, a partition without an offset is a new one."""
-        known = sorted({*self._offsets.first_partitions, *partitions})
-        places = self._committed(known)
-        new_streams = {partition.stream for partition in partitions} - {partition.stream for partition in places}
-        if new_streams and self._options.start != "earliest":
-            self._unwritten |= self._offsets.resolve(
-                [partition for partition in known if partition.stream in new_streams]
-            )
-            _log.warning(
-                "the group %r has no committed offsets in %s (it is new, or has expired): skipping everything before"
-                " start=%s",
-                self._options.group,
-                ", ".join(sorted(new_streams)),
-                self._options.start,
-            )
-        places = self._unwritten | places
-        return {partition: places.get(partition, OFFSET_BEGINNING) for partition in partitions}
-
-    def _committed(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
-        """The group's offsets, of those partitions that have one."""
-        asked = [TopicPartition(*partition) for partition in partitions]
-        answered = self._client.committed(asked, timeout=self._options.timeout_s) if asked else []
-        return {partition: offset for partition, offset in kafka_errors.offsets_of(answered).items() if offset >= 0}
-
-    def _write_down_beginnings(self) -> None:
-        """Commit the start offsets of all of a stream's partitions at once, including other members' partitions.
-
-        A partition that has no offset later on must then be a new one.
-        """
-        if not self._unwritten:
-            return
-        try:
-            committed = self._committed(list(self._unwritten))  # another member may have been quicker
-            self._store({place: offset for place, offset in self._unwritten.items() if place not in committed})
-        except KafkaException as error:
-            _log.debug("the group's start offsets are not committed yet: %s", error)
-        else:
-            self._unwritten = {}
-
     def _on_revoke(self, _client: KafkaConsumer, revoked: list[TopicPartition]) -> None:
         partitions = [StreamPartition(item.topic, item.partition) for item in revoked]
         try:
-            self._store(self._still_ours({p: self._revoke_commits[p] for p in partitions if p in self._revoke_commits}))
+            self._group_offsets.commit(
+                self._still_ours({p: self._revoke_commits[p] for p in partitions if p in self._revoke_commits})
+            )
         except KafkaException as error:
             _log.warning("a commit failed, the last events of revoked partitions come again: %s", error)
         self._give_up(partitions)
@@ -546,7 +469,7 @@ class KafkaReader:
 
     def _take(self, positions: dict[StreamPartition, int]) -> None:
         self._positions.update(positions)
-        self._client.incremental_assign(_topic_partitions(positions))
+        self._client.incremental_assign(topic_partitions(positions))
 
     def _reposition(self, partition: StreamPartition, offset: int) -> None:
         """Continue at `offset`. Unlike a seek, this works in any state of librdkafka's fetcher."""
@@ -573,16 +496,14 @@ class KafkaReader:
         """
         ours = self._still_ours(positions)
         with kafka_errors.translated(self._identity):
-            kafka_errors.patiently(lambda: self._store(ours), self._options.timeout_s, kafka_errors.is_rebalance)
+            kafka_errors.patiently(
+                lambda: self._group_offsets.commit(ours), self._options.timeout_s, kafka_errors.is_rebalance
+            )
         return ours
 
     def _still_ours(self, positions: Mapping[StreamPartition, int]) -> dict[StreamPartition, int]:
         """Leave out the partitions that another member owns, or has owned in the meantime."""
         return {p: offset for p, offset in positions.items() if p in self._positions and p not in self._revoked}
-
-    def _store(self, positions: Mapping[StreamPartition, int]) -> None:
-        if positions:
-            kafka_errors.offsets_of(self._client.commit(offsets=_topic_partitions(positions), asynchronous=False) or ())
 
     def ends(self) -> dict[StreamPartition, tuple[int, int]]:
         """For each of our partitions: the offset after what was handed over, and the end offset now.
@@ -606,7 +527,3 @@ class KafkaReader:
         """
         _, end = self._fetched_range(partition)
         return end if end >= 0 else self._offsets.watermarks(partition)[1]  # nothing fetched yet
-
-
-def _topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPartition]:
-    return [TopicPartition(*partition, offset) for partition, offset in positions.items()]

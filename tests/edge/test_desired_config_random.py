@@ -7,7 +7,8 @@ import pytest
 
 from tests.edge.command_source import command_source, commanded_edge
 from tidegate_edge.configuration import desired
-from tidegate_edge.settings import EdgeSettings, StreamSettings
+from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.stream_settings import StreamSettings
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import PAYLOAD_BYTES_MAX, Status
 from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, Document

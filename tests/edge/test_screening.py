@@ -23,7 +23,8 @@ from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.errors import EventLogClosed
 from tidegate_edge.event_log import Event, EventLog
 from tidegate_edge.event_log.event import EventEncoder
-from tidegate_edge.settings import EdgeSettings, StreamSettings
+from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.stream_settings import StreamSettings
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.messages import Burst
 from tidegate_wire.uplink.event import LOSS_STREAM, batch_bytes, property_name

@@ -19,7 +19,7 @@ from tests.support.processes import TidegatePart, wait_until
 from tidegate import Consumer, ConsumerLimits, Event
 from tidegate.errors import CommitRefusedError
 from tidegate.event import StreamPartition
-from tidegate.kafka_reader import KafkaReader
+from tidegate.group_offsets import GroupOffsets
 from tidegate_runtime.address import Address
 
 TIMEOUT_S = 40
@@ -166,16 +166,16 @@ async def test_start_is_for_partitions_that_the_group_never_committed(core: Core
 async def test_a_core_that_is_gone_just_when_partitions_come_is_waited_for(
     core: Core, stream: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answers = KafkaReader._committed
+    answers = GroupOffsets._committed
     is_gone = [True]
 
-    def no_answer_at_first(reader: KafkaReader, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
+    def no_answer_at_first(offsets: GroupOffsets, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
         if is_gone:
             is_gone.clear()
             raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
-        return answers(reader, partitions)
+        return answers(offsets, partitions)
 
-    monkeypatch.setattr(KafkaReader, "_committed", no_answer_at_first)
+    monkeypatch.setattr(GroupOffsets, "_committed", no_answer_at_first)
     async with member(core, stream, start={0: 10}) as consumer:
         assert numbers(await take(consumer, 2)) == [11, 12]
         assert await asyncio.to_thread(_committed, core, stream) == 10

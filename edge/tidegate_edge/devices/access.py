@@ -21,7 +21,8 @@ import structlog
 from tidegate_broker.access import Client, Login
 from tidegate_broker.password_file import PasswordHash, parse_passwords, scan_passwords
 from tidegate_edge.devices.acl_file import Dialect, Right, parse_acl
-from tidegate_edge.settings import EdgeSettings, ListenerSettings
+from tidegate_edge.listener_settings import ListenerSettings
+from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.files import decode_text, file_stamp
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode

@@ -12,10 +12,11 @@ from pydantic import ValidationError
 from tidegate_broker.password_file import UnsupportedAccountError, scan_passwords
 from tidegate_edge.devices.access import check_regular_file, read_access_file
 from tidegate_edge.devices.acl_file import parse_acl
+from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.mosquitto_import.addresses import binding_failure
 from tidegate_edge.mosquitto_import.conf_file import Version
 from tidegate_edge.mosquitto_import.report import Report
-from tidegate_edge.settings import EdgeSettings, ListenerSettings
+from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import Address
 from tidegate_wire.errors import ConfigError
 
