@@ -149,7 +149,7 @@ def _percentiles(times_ms: list[float]) -> tuple[float, float]:
 
 def _idle(cluster: Cluster) -> list[Measurement]:
     cluster.create_topic("idle", IDLE_PARTITIONS)
-    cluster.wait_in_step("idle", IDLE_PARTITIONS, timeout_s=120)
+    cluster.wait_in_sync("idle", IDLE_PARTITIONS, timeout_s=120)
     time.sleep(5)
     pids = {node: cluster.part(node).pid for node in cluster.running()}
     before = {node: cpu_seconds(pid) for node, pid in pids.items()}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from bench.report import Measurement, print_table
 from tidegate_edge.devices.screening import Screening
-from tidegate_edge.event_log.batches import CutPlan
+from tidegate_edge.event_log.batches import BatchSetPlan
 from tidegate_edge.event_log.event import Event, EventEncoder
 from tidegate_edge.stream_settings import StreamSettings
 from tidegate_sim.signals import bundled_traces
@@ -59,7 +59,7 @@ def _passed(events: list[Event], deadband: float) -> list[Event]:
 def _batch_bytes(events: list[Event]) -> int:
     """The size of one compressed batch, as after an outage."""
     rows = EventEncoder("plant-7").encode(range(1, len(events) + 1), events)
-    return len(CutPlan(1, 0, 0, 0, {0: 0}).encode(0, rows).record_batch)
+    return len(BatchSetPlan(1, 0, 0, 0, {0: 0}).encode(0, rows).record_batch)
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ def run(directory: Path) -> list[Measurement]:
                     leader = cluster.leader(topic, 0)
                     missed.append(_missed_s(cluster.bootstrap, topic, partitions, leader, hit))
                     mend(leader)
-                    cluster.wait_in_step(topic, partitions)
+                    cluster.wait_in_sync(topic, partitions)
                 subject = f"{fault}, producer of {partitions} partition{'s' * (partitions > 1)}"
                 rows += [
                     Measurement(subject=f"{subject}: median", value=statistics.median(missed), unit="s", note=note),

@@ -22,7 +22,7 @@ TidegateError
 |       +-- UnknownProducer         UNKNOWN_PRODUCER_ID
 |       +-- TooManyProducers        POLICY_VIOLATION
 +-- PartitionExists                 TOPIC_ALREADY_EXISTS
-+-- CutOff                          the connection is closed, so that the client asks another node
++-- NodeIsolated                    the connection is closed, so that the client asks another node
 +-- InvalidLogConfig (ConfigError)  INVALID_CONFIG
 +-- DataDirError (RefusedError)     the data directory is another node's, too new, or in use
 """
@@ -164,7 +164,7 @@ class PartitionExists(TidegateError):
     kafka_error: ClassVar[str] = "TOPIC_ALREADY_EXISTS"
 
 
-class CutOff(TidegateError):
+class NodeIsolated(TidegateError):
     """The node is isolated from the controller, so the client must ask another node."""
 
 

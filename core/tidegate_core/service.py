@@ -11,7 +11,7 @@ from uuid import uuid4
 import structlog
 
 from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
-from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
+from tidegate_core.cluster.replication.bootstrap import HandshakeResponder, find_cluster
 from tidegate_core.cluster.replication.transport.peers import PeerName, TcpPeerNetwork
 from tidegate_core.cluster_node import ClusterNode
 from tidegate_core.front.handlers.peer import PeerServer
@@ -57,7 +57,7 @@ async def run(settings: CoreSettings) -> None:
         told = told or {node_id: advertised}
         network.set_addresses(told)
         incarnation = uuid4()
-        greeter = peers.greeter = Greeter(
+        handshake_responder = peers.handshake_responder = HandshakeResponder(
             data_dir,
             voters=tuple(told),
             incarnation=incarnation,
@@ -86,7 +86,7 @@ async def run(settings: CoreSettings) -> None:
         )
         stack.push_async_callback(core.close)
         peers.handler = core
-        greeter.voters_of_today = core.membership.voters
+        handshake_responder.current_voters = core.membership.voters
         server.serve(core.node)
         await core.joined()
         listeners = core.node.listeners

@@ -11,7 +11,7 @@ TidegateError
     +-- EventLogDamaged   exit code 5: the file is not a healthy event log
 
 Exception
-+-- CutConflict           the rows of a cut were dropped before it was written down: read again
++-- BatchSetConflict      rows were dropped before their batch set was recorded: read again
 """
 
 from __future__ import annotations
@@ -43,5 +43,5 @@ class EventLogClosed(TidegateError):  # noqa: N818  # a state, as the other name
     """The event log is closed or closing."""
 
 
-class CutConflict(Exception):  # noqa: N818  # a state, as the other names here
+class BatchSetConflict(Exception):  # noqa: N818  # a state, as the other names here
     """The rows that a cut names are not the oldest uncut ones any more."""

@@ -183,7 +183,7 @@ class EdgeMetrics:
         running = self._agent.running
         if running is None:
             return await log_metrics.read(None, self._settings)
-        running.uplink.attention.asked(time.monotonic())
+        running.uplink.fast_pings.asked(time.monotonic())
         mailbox = running.downlink.mailbox
         return [
             *await log_metrics.read(running.log, self._settings),
@@ -199,7 +199,7 @@ class EdgeMetrics:
         running = self._agent.running
         if running is None:
             return Readiness(missing=("the edge is starting: its event log is being opened",))
-        running.uplink.attention.asked(time.monotonic())
+        running.uplink.fast_pings.asked(time.monotonic())
         log = running.log
         details = {
             "edge": self._settings.id,

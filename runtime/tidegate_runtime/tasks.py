@@ -17,10 +17,10 @@ def begin(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         awaited = coroutine.send(None)
     except StopIteration:
         return None
-    return asyncio.create_task(_Begun(coroutine, awaited))
+    return asyncio.create_task(_StartedCoroutine(coroutine, awaited))
 
 
-class _Begun(Coroutine[Any, Any, None]):
+class _StartedCoroutine(Coroutine[Any, Any, None]):
     """Wraps a started coroutine for a task: it first yields what the coroutine is waiting for, and then delegates."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], awaited: asyncio.Future[Any] | None) -> None:

@@ -233,7 +233,7 @@ class _Device(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Namesakes:
+class _SameNameDevices:
     """All devices that have one name."""
 
     by_ledger: defaultdict[tuple[str, str], _Sent] = field(default_factory=lambda: defaultdict(_Sent))
@@ -275,7 +275,7 @@ class Verification:
 
     def __init__(self) -> None:
         self.damage: tuple[Damage, ...] = ()
-        self._names: defaultdict[str, _Namesakes] = defaultdict(_Namesakes)
+        self._names: defaultdict[str, _SameNameDevices] = defaultdict(_SameNameDevices)
         self._events = 0
         self._filtered: Counter[tuple[str, str]] = Counter()
         self._recorded: Counter[tuple[str, str]] = Counter()

@@ -15,7 +15,7 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
 from tidegate_bridge.uplink.admission import UplinkGate
-from tidegate_bridge.uplink.endpoint_transport import _EdgesAlone
+from tidegate_bridge.uplink.endpoint_transport import _EdgeAccess
 from tidegate_broker.access import Client
 from tidegate_core.log.producers import GAP_PATIENCE_MS
 from tidegate_runtime.address import Address
@@ -337,7 +337,7 @@ async def test_a_device_that_publishes_to_the_bridge_is_closed_and_edges_notice_
 
 
 def test_with_tls_an_edge_publishes_and_hears_its_own_topics_alone() -> None:
-    access = _EdgesAlone(UplinkGate())
+    access = _EdgeAccess(UplinkGate())
     oslo = Client("tidegate-edge-oslo-3", "oslo-3")
     assert access.may_publish(oslo, "tidegate/v1/oslo-3/batch")
     assert access.may_hear(oslo, "tidegate/v1/oslo-3/ack")

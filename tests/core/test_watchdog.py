@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from tidegate_core.front.watchdog import Watchdog
-from tidegate_core.front.watchdog_process import Silence
+from tidegate_core.front.watchdog_process import HangDetector
 
 
 @pytest.mark.parametrize(
@@ -16,8 +16,8 @@ from tidegate_core.front.watchdog_process import Silence
     ids=["stopped", "in-the-disk", "at-a-lock", "without-a-processor", "slow-but-working"],
 )
 def test_a_busy_node_has_far_longer_than_a_blocked_one(state, ticks_per_look, looks):
-    silence = Silence(1.0)
-    assert next(look for look in range(1, 1000) if silence.hangs(state, look * ticks_per_look)) == looks
+    detector = HangDetector(1.0)
+    assert next(look for look in range(1, 1000) if detector.hangs(state, look * ticks_per_look)) == looks
 
 
 @contextlib.asynccontextmanager

@@ -7,10 +7,10 @@ from collections import defaultdict, deque
 from functools import partial
 
 from tests.edge.support import EDGE
-from tidegate_edge.event_log import CutRows, SettleCut, TakeProducer
+from tidegate_edge.event_log import AddBatchSet, SettleBatchSet, TakeProducer
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.uplink.encoder import BatchEncoder
-from tidegate_edge.uplink.outputs import CutWanted
+from tidegate_edge.uplink.outputs import BuildBatchSet
 from tidegate_wire.records import BatchHeader, read_records
 
 
@@ -45,7 +45,7 @@ class Courier:
         for batch in self.log.batches:
             await self.send(batch)
         for cut in dict.fromkeys(batch.cut for batch in self.log.batches):
-            await self.log.change(SettleCut(cut=cut))
+            await self.log.change(SettleBatchSet(cut=cut))
         await self.take_producer()
         return self
 
@@ -60,14 +60,14 @@ class Courier:
         self.produce(batch.stream, batch.partition, await self.log.read(*span, again, rows_max=2**62, bytes_max=2**62))
 
     async def cut(self, stream="events", target_bytes=100_000, *, sends=True):
-        first = self.log.stats.streams[stream].first_uncut
+        first = self.log.stats.streams[stream].first_unbatched
         common = {
             "stream": stream,
             "producer_id": self.log.stats.producer.producer_id,
             "producer_epoch": 0,
             "target_bytes": target_bytes,
         }
-        wanted = CutWanted(
+        wanted = BuildBatchSet(
             **common,
             partitions=self.partitions,
             by_device=self.partitions > 1,
@@ -80,7 +80,7 @@ class Courier:
                 stream, first, 2**62, partial(self.encoder.cut, wanted), rows_max=10_000, bytes_max=target_bytes
             )
         batches = await self.log.change(
-            CutRows(
+            AddBatchSet(
                 **common,
                 read_from=first,
                 first_sequence=made.first_sequence,
@@ -98,8 +98,8 @@ class Courier:
 
     async def drain(self):
         for stream in self.log.stats.streams:
-            while self.log.stats.streams[stream].uncut:
-                await self.log.change(SettleCut(cut=(await self.cut(stream))[0].cut))
+            while self.log.stats.streams[stream].unbatched:
+                await self.log.change(SettleBatchSet(cut=(await self.cut(stream))[0].cut))
 
 
 async def drained(log, core=None):

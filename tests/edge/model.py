@@ -8,10 +8,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tidegate_edge.event_log import CutBatch
+from tidegate_edge.event_log import RecordedBatch
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.outputs import (
-    CutWanted,
+    BuildBatchSet,
     Output,
     Reconnect,
     SendBatch,
@@ -33,9 +33,9 @@ class ModelLog:
     """The event log without a disk: rows of streams, cuts, the last producer id. Survives a crash of the edge."""
 
     rows: dict[str, dict[int, str]]
-    first_uncut: dict[str, int]
+    first_unbatched: dict[str, int]
     next_sequence: dict[str, int]
-    batches: dict[int, CutBatch] = field(default_factory=dict)
+    batches: dict[int, RecordedBatch] = field(default_factory=dict)
     next_batch: int = 1
     producer: ProducerId | None = None
     lost: list[tuple[str, int]] = field(default_factory=list)
@@ -44,10 +44,10 @@ class ModelLog:
         self.rows[stream][self.next_sequence[stream]] = device
         self.next_sequence[stream] += 1
 
-    def uncut(self, stream: str) -> list[int]:
-        return [sequence for sequence in self.rows[stream] if sequence >= self.first_uncut[stream]]
+    def unbatched(self, stream: str) -> list[int]:
+        return [sequence for sequence in self.rows[stream] if sequence >= self.first_unbatched[stream]]
 
-    def records(self, batch: CutBatch) -> tuple[tuple[int, str], ...]:
+    def records(self, batch: RecordedBatch) -> tuple[tuple[int, str], ...]:
         """The records of a batch, as encoding it again would give them."""
         found = tuple(
             (sequence, device)
@@ -62,10 +62,10 @@ class ModelLog:
         """What opening the log works out: all cut rows lie below the uncut ones."""
         for stream in self.rows:
             lasts = [batch.last_sequence for batch in self.batches.values() if batch.stream == stream]
-            self.first_uncut[stream] = max(lasts, default=0) + 1
+            self.first_unbatched[stream] = max(lasts, default=0) + 1
 
-    def cut(self, wanted: CutWanted, rows_max: int, edge: str) -> list[CutBatch]:
-        sequences = self.uncut(wanted.stream)[:rows_max]
+    def cut(self, wanted: BuildBatchSet, rows_max: int, edge: str) -> list[RecordedBatch]:
+        sequences = self.unbatched(wanted.stream)[:rows_max]
         if not sequences:
             return []
         assert all(
@@ -80,7 +80,7 @@ class ModelLog:
         made = []
         for partition, count in sorted(groups.items()):
             made.append(
-                CutBatch(
+                RecordedBatch(
                     number=self.next_batch,
                     cut=cut,
                     stream=wanted.stream,
@@ -98,7 +98,7 @@ class ModelLog:
             )
             self.next_batch += 1
         self.batches.update({batch.number: batch for batch in made})
-        self.first_uncut[wanted.stream] = sequences[-1] + 1
+        self.first_unbatched[wanted.stream] = sequences[-1] + 1
         return made
 
     def settle(self, settle: Settle) -> None:
@@ -120,7 +120,7 @@ class ModelLog:
         for batch in members:
             del self.batches[batch.number]
         if settle.returned:
-            self.first_uncut[stream] = min(self.first_uncut[stream], members[0].first_sequence)
+            self.first_unbatched[stream] = min(self.first_unbatched[stream], members[0].first_sequence)
 
 
 @dataclass
@@ -146,7 +146,7 @@ class ModelCore:
         """As a bridge's map of producers to edges that was lost: answers `unknown_producer_id` from now on."""
         self.known_producers.clear()
 
-    def produce(self, batch: CutBatch, records: tuple[tuple[int, str], ...]) -> AckError | None:
+    def produce(self, batch: RecordedBatch, records: tuple[tuple[int, str], ...]) -> AckError | None:
         if self.records_max is not None and batch.record_count > self.records_max:
             return AckError(code="message_too_large", reason="", retriable=False)
         history = self.producers.setdefault((batch.stream, batch.partition, batch.producer_id), [])
@@ -235,7 +235,7 @@ class World:
 
     def _report_rows(self) -> None:
         for stream in self.by_device:
-            self.window.rows_available(self.now_ms, stream, len(self.log.uncut(stream)))
+            self.window.rows_available(self.now_ms, stream, len(self.log.unbatched(stream)))
         self.carry_out()
 
     def _of_this_process(self, action: Callable[[], None]) -> Callable[[], None]:
@@ -279,7 +279,7 @@ class World:
                     self.window.producer_taken(self.now_ms)
 
                 self.at(later, self._of_this_process(take))
-            case CutWanted():
+            case BuildBatchSet():
                 self.at(later, self._of_this_process(lambda: self._cut(output)))
             case Settle():
 
@@ -296,16 +296,16 @@ class World:
             case _:
                 pass
 
-    def _cut(self, wanted: CutWanted) -> None:
+    def _cut(self, wanted: BuildBatchSet) -> None:
         rows_max = min(self.chance.randint(1, 20), max(1, wanted.target_bytes // RECORD_BYTES))
         made = self.log.cut(wanted, rows_max, "edge-1")
         self._report_rows()
         if made:
-            self.window.cut_made(
+            self.window.batches_built(
                 self.now_ms, wanted.stream, made, RECORD_BYTES * sum(batch.record_count for batch in made)
             )
         else:
-            self.window.cut_failed(self.now_ms, wanted.stream)
+            self.window.build_failed(self.now_ms, wanted.stream)
 
     def _if_connected(self, action: Callable[[], None]) -> None:
         if self.connected:
@@ -342,7 +342,7 @@ class World:
             )
             self._to_edge(lambda welcome=welcome: self.window.welcome(self.now_ms, welcome))  # type: ignore[misc]  # a default binds it
 
-    def _produce(self, batch: CutBatch, records: tuple[tuple[int, str], ...]) -> None:
+    def _produce(self, batch: RecordedBatch, records: tuple[tuple[int, str], ...]) -> None:
         error: AckError | None
         keys = {(batch.stream, sequence) for sequence, _ in records}
         if self.faults and self.chance.random() < 0.05:
@@ -368,7 +368,7 @@ class World:
         )
         self._to_edge(lambda: self.window.ack(self.now_ms, ack))
 
-    def _is_stored(self, batch: CutBatch, records: tuple[tuple[int, str], ...]) -> bool:
+    def _is_stored(self, batch: RecordedBatch, records: tuple[tuple[int, str], ...]) -> bool:
         return records[0] in self.core.partitions.get((batch.stream, batch.partition), [])
 
     def run(self, until_ms: float, done: Callable[[], bool] = lambda: False) -> None:

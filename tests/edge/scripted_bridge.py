@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.edge.support import EDGE, until
 from tidegate_edge.uplink.broker_client import BrokerClient
-from tidegate_edge.uplink.link import Attention
+from tidegate_edge.uplink.link import FastPings
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.packets import Connect
 from tidegate_wire.records import BatchHeader, Record, check_batch, read_records
@@ -45,7 +45,7 @@ class ScriptedBridge:
         self._client = BrokerClient(
             Connect(client_id="bridge", keep_alive_s=30),
             on_message=self._received,
-            attention=Attention(),
+            fast_pings=FastPings(),
             on_look=lambda *_: None,
             on_lost=lambda _: None,
         )

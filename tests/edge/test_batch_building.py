@@ -9,7 +9,7 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.support import event, open_log
-from tidegate_edge.event_log import CutRows, SettleCut
+from tidegate_edge.event_log import AddBatchSet, SettleBatchSet
 from tidegate_edge.event_log.committer import Committer
 
 
@@ -41,20 +41,20 @@ async def test_cuts_between_busy_commits_are_implied_and_a_crash_repeats_none(tm
     async with open_log(tmp_path / "live") as log:
         courier = await Courier(log, core.produce, partitions).start()
         await log.append([event(0)])
-        await log.change(SettleCut(cut=(await courier.cut())[0].cut))
+        await log.change(SettleBatchSet(cut=(await courier.cut())[0].cut))
         log.on_commit(lambda _: changed.set())
         monkeypatch.setattr(Committer, "commit", watched)
         async with never_idle(log):
             for number in range(60):
-                while not log.stats.streams["events"].uncut:
+                while not log.stats.streams["events"].unbatched:
                     changed.clear()
                     await changed.wait()
                 if number % 10 == 9:
                     async with log.cutting("events"):
                         files = crashed(tmp_path / "live", tmp_path / str(number))
                         crashes.append((files, copy.deepcopy(core), log.stats.streams["events"].next_sequence))
-                await log.change(SettleCut(cut=(await courier.cut())[0].cut))
-    assert CutRows not in written
+                await log.change(SettleBatchSet(cut=(await courier.cut())[0].cut))
+    assert AddBatchSet not in written
     for files, then, end in crashes:
         async with open_log(files) as log:
             assert sorted((await drained(log, then)).sequences()) == list(range(1, end))

@@ -11,7 +11,7 @@ from tests.support.seeds import seeded
 from tidegate_edge.event_log.clock_repair import TrueTime
 from tidegate_edge.uplink import health
 from tidegate_edge.uplink.backlog import Backlog
-from tidegate_edge.uplink.outputs import CutWanted, Settle
+from tidegate_edge.uplink.outputs import BuildBatchSet, Settle
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_runtime.address import Address
 from tidegate_wire.records import read_records
@@ -38,7 +38,7 @@ async def receive(pi, log, **fields):
 
 
 async def cut(backlog, target_bytes=10_000, bytes_max=1_000_000):
-    wanted = CutWanted(
+    wanted = BuildBatchSet(
         stream="events",
         partitions=1,
         by_device=False,
@@ -56,7 +56,7 @@ async def cut(backlog, target_bytes=10_000, bytes_max=1_000_000):
 async def drain(log, **limits):
     """Return the event time, the receive time and the correction of each event that is in no batch yet."""
     backlog, records = Backlog(log, "edge-1"), []
-    while log.stats.streams["events"].uncut:
+    while log.stats.streams["events"].unbatched:
         batch, data = await cut(backlog, **limits)
         records += read_records(data)
         await backlog.settle(Settle(cut=batch.cut, returned=frozenset(), refused={}, stored_records={}), {})

@@ -10,13 +10,13 @@ import pytest
 
 from tests.edge.support import event, open_log, query, small_disk, stored
 from tidegate_edge.errors import (
-    CutConflict,
+    BatchSetConflict,
     EventLogClosed,
     EventLogInUse,
     EventLogTooNew,
     WrongEdge,
 )
-from tidegate_edge.event_log import CutBatch, CutRows, EncodedBatch, EventLog, Refusal, Rows, SettleCut
+from tidegate_edge.event_log import AddBatchSet, EncodedBatch, EventLog, RecordedBatch, Refusal, Rows, SettleBatchSet
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.event import LOSS_STREAM, partition_for
@@ -24,11 +24,11 @@ from tidegate_wire.uplink.event import LOSS_STREAM, partition_for
 
 async def cut(
     log: EventLog, first: int, last: int, *, stream: str = "events", base: int = 0, records: int | None = None
-) -> tuple[CutBatch, ...]:
+) -> tuple[RecordedBatch, ...]:
     return await log.change(
-        CutRows(
+        AddBatchSet(
             stream=stream,
-            read_from=log.stats.streams[stream].first_uncut,
+            read_from=log.stats.streams[stream].first_unbatched,
             first_sequence=EventSequence(first),
             last_sequence=EventSequence(last),
             device_partitions=0,
@@ -92,7 +92,7 @@ async def test_sequences_are_not_used_again_after_everything_was_freed(tmp_path:
     async with open_log(tmp_path) as log:
         await log.append([event(number) for number in range(1, 11)])
         (batch,) = await cut(log, 1, 10)
-        await log.change(SettleCut(cut=batch.cut))
+        await log.change(SettleBatchSet(cut=batch.cut))
         assert log.stats.events == 0
     async with open_log(tmp_path) as log:
         assert (log.stats.events, log.batches) == (0, ())
@@ -104,27 +104,27 @@ async def test_cut_batches_are_known_after_a_restart_and_their_rows_are_not_cut_
     async with open_log(tmp_path) as log:
         await log.append([event(number) for number in range(1, 11)])
         batches = await cut(log, 1, 4) + await cut(log, 5, 6, base=4)
-        assert (log.stats.streams["events"].first_uncut, log.stats.streams["events"].uncut) == (7, 4)
+        assert (log.stats.streams["events"].first_unbatched, log.stats.streams["events"].unbatched) == (7, 4)
     async with open_log(tmp_path) as log:
         assert log.batches == batches
-        assert (log.stats.streams["events"].first_uncut, log.stats.streams["events"].uncut) == (7, 4)
+        assert (log.stats.streams["events"].first_unbatched, log.stats.streams["events"].unbatched) == (7, 4)
         (third,) = await cut(log, 7, 10, base=6)
         assert third.number > batches[-1].number
-        await log.change(SettleCut(cut=batches[1].cut))
+        await log.change(SettleBatchSet(cut=batches[1].cut))
         assert log.stats.events == 8
     async with open_log(tmp_path) as log:
         assert [batch.number for batch in log.batches] == [batches[0].number, third.number]
-        assert (log.stats.events, log.stats.streams["events"].uncut) == (8, 0)
+        assert (log.stats.events, log.stats.streams["events"].unbatched) == (8, 0)
 
 
 async def test_a_cut_of_rows_that_are_not_the_oldest_uncut_ones_is_refused(tmp_path: Path) -> None:
     async with open_log(tmp_path) as log:
         await log.append([event(number) for number in range(1, 11)])
-        before = log.stats.streams["events"].first_uncut
+        before = log.stats.streams["events"].first_unbatched
         await cut(log, 1, 4)
-        with pytest.raises(CutConflict):
+        with pytest.raises(BatchSetConflict):
             await log.change(
-                CutRows(
+                AddBatchSet(
                     stream="events",
                     read_from=before,
                     first_sequence=EventSequence(1),
@@ -135,7 +135,7 @@ async def test_a_cut_of_rows_that_are_not_the_oldest_uncut_ones_is_refused(tmp_p
                     batches=[],
                 )
             )
-        assert log.stats.streams["events"].uncut == 6
+        assert log.stats.streams["events"].unbatched == 6
 
 
 async def test_returned_rows_are_the_oldest_uncut_ones_again_also_after_a_restart(tmp_path: Path) -> None:
@@ -144,14 +144,14 @@ async def test_returned_rows_are_the_oldest_uncut_ones_again_also_after_a_restar
         (first,) = await cut(log, 1, 4)
         (second,) = await cut(log, 5, 6, base=4)
         (third,) = await cut(log, 7, 8, base=6)
-        await log.change(SettleCut(cut=second.cut))
-        await log.change(SettleCut(cut=third.cut, returned=frozenset({third.number})))
-        await log.change(SettleCut(cut=first.cut, returned=frozenset({first.number})))
+        await log.change(SettleBatchSet(cut=second.cut))
+        await log.change(SettleBatchSet(cut=third.cut, returned=frozenset({third.number})))
+        await log.change(SettleBatchSet(cut=first.cut, returned=frozenset({first.number})))
         state = log.stats.streams["events"]
-        assert (state.first_uncut, state.uncut, state.events) == (1, 8, 8)
+        assert (state.first_unbatched, state.unbatched, state.events) == (1, 8, 8)
     async with open_log(tmp_path) as log:
         state = log.stats.streams["events"]
-        assert (state.first_uncut, state.uncut, state.events) == (1, 8, 8)
+        assert (state.first_unbatched, state.unbatched, state.events) == (1, 8, 8)
         assert [item["sequence"] for item in await stored(log)] == [1, 2, 3, 4, 7, 8, 9, 10]
 
 
@@ -163,7 +163,7 @@ async def test_of_a_cut_by_device_only_the_returned_partition_stays(tmp_path: Pa
         await log.append([event(number, device=devices[number % 8]) for number in range(80)])
         counts = [10 * list(partitions.values()).count(partition) for partition in (0, 1)]
         batches = await log.change(
-            CutRows(
+            AddBatchSet(
                 stream="events",
                 read_from=EventSequence(1),
                 first_sequence=EventSequence(1),
@@ -183,10 +183,10 @@ async def test_of_a_cut_by_device_only_the_returned_partition_stays(tmp_path: Pa
                 ],
             )
         )
-        await log.change(SettleCut(cut=batches[0].cut, returned=frozenset({batches[1].number})))
+        await log.change(SettleBatchSet(cut=batches[0].cut, returned=frozenset({batches[1].number})))
         assert {item["device"] for item in await stored(log)} == {d for d in devices if partitions[d] == 1}
         state = log.stats.streams["events"]
-        assert (state.events, state.uncut) == (counts[1], counts[1])
+        assert (state.events, state.unbatched) == (counts[1], counts[1])
 
 
 async def test_a_refused_batch_is_kept_and_written_down_as_lost(tmp_path: Path) -> None:
@@ -194,7 +194,7 @@ async def test_a_refused_batch_is_kept_and_written_down_as_lost(tmp_path: Path) 
         await log.append([event(number) for number in range(1, 11)])
         (batch,) = await cut(log, 1, 10)
         refusal = Refusal(reason="corrupt_message: no", record_batch=b"the bytes")
-        await log.change(SettleCut(cut=batch.cut, refused={batch.number: refusal}))
+        await log.change(SettleBatchSet(cut=batch.cut, refused={batch.number: refusal}))
         assert (log.stats.streams["events"].events, log.stats.lost_events) == (0, 10)
         (loss,) = await stored(log, LOSS_STREAM)
         assert loss.pop("time_ms") > 0
@@ -218,7 +218,7 @@ async def test_refused_batches_beyond_their_limit_go_oldest_first(tmp_path: Path
             await log.append([event(number)])
             (batch,) = await cut(log, number, number, base=number)
             refusal = Refusal(reason="no", record_batch=bytes([number]) * 100)
-            await log.change(SettleCut(cut=batch.cut, refused={batch.number: refusal}))
+            await log.change(SettleBatchSet(cut=batch.cut, refused={batch.number: refusal}))
     assert query(tmp_path, "SELECT first_sequence FROM refused_batches") == [(4,), (5,)]
 
 
@@ -238,7 +238,7 @@ async def test_disk_space_is_given_back_after_a_drain(tmp_path: Path) -> None:
         full = path.stat().st_size
         assert full > 20_000_000
         (batch,) = await cut(log, 1, 40_000)
-        await log.change(SettleCut(cut=batch.cut))
+        await log.change(SettleBatchSet(cut=batch.cut))
         deadline = asyncio.get_running_loop().time() + 20
         while path.stat().st_size > 6_000_000:
             assert asyncio.get_running_loop().time() < deadline, path.stat().st_size

@@ -15,7 +15,7 @@ from tests.edge.support import EDGE, burst, event, open_log, query, small_disk, 
 from tests.support import tmpfs
 from tests.support.seeds import seeded
 from tidegate_edge.devices.router import Router
-from tidegate_edge.event_log import SettleCut
+from tidegate_edge.event_log import SettleBatchSet
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_wire.mqtt import ReceivedMessage
@@ -112,7 +112,7 @@ async def test_a_start_sends_no_batch_that_kafka_has_forgotten(tmp_path, in_flig
             await log.append([event(number)])
             await courier.cut()
         await log.append([event(9)])
-        await log.change(SettleCut(cut=1))
+        await log.change(SettleBatchSet(cut=1))
         await courier.cut()
         copy = crashed(tmp_path, tmp_path / "copy")
     async with open_log(copy) as log:
@@ -137,8 +137,8 @@ async def live(courier, chance, appended):
         name = chance.choice(["events", "events", "events", "alarms"])
         stream, roll = log.stats.streams[name], chance.random()
         open_cuts = sorted({batch.cut for batch in stream.batches})
-        may_cut = stream.uncut and (not open_cuts or open_cuts[0] in cuts[name][-4:])
-        if roll < 0.3 and log.stats.events - stream.uncut < 600:
+        may_cut = stream.unbatched and (not open_cuts or open_cuts[0] in cuts[name][-4:])
+        if roll < 0.3 and log.stats.events - stream.unbatched < 600:
             count = chance.choice([1, 1, 1, 2, 5, 20, 400])
             numbers = range(appended[name] + 1, appended[name] + count + 1)
             events = [event(number, stream=name, device=f"d{number % 7}") for number in numbers]
@@ -150,13 +150,15 @@ async def live(courier, chance, appended):
         elif roll < 0.7 and may_cut:
             cuts[name].append((await courier.cut(name, chance.choice([400, 5_000, 90_000, 90_000])))[0].cut)
         elif roll < 0.94 and open_cuts:
-            await log.change(SettleCut(cut=chance.choice(open_cuts)))
+            await log.change(SettleBatchSet(cut=chance.choice(open_cuts)))
         elif roll >= 0.94 and may_cut:
             probed, *others = await courier.cut(name, 5_000, sends=False)
             await courier.send(probed, records_max=1)
             for batch in others:
                 await courier.send(batch)
-            await log.change(SettleCut(cut=probed.cut, returned={probed.number}, stored_records={probed.number: 1}))
+            await log.change(
+                SettleBatchSet(cut=probed.cut, returned={probed.number}, stored_records={probed.number: 1})
+            )
             await courier.take_producer()
 
 

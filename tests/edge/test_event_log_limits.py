@@ -16,7 +16,7 @@ from tests.edge.test_event_log import cut
 from tests.support import tmpfs
 from tidegate_edge.devices.broker_store import _Fold, encode_note
 from tidegate_edge.errors import EventLogClosed
-from tidegate_edge.event_log import Change, EventLog, SettleCut
+from tidegate_edge.event_log import Change, EventLog, SettleBatchSet
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -31,7 +31,7 @@ async def test_refuse_makes_appends_wait_until_rows_are_freed(tmp_path: Path) ->
         (batch,) = await cut(log, 1, 50)  # changes go on while appends wait
         await asyncio.sleep(0.05)
         assert not waiting.done()
-        await log.change(SettleCut(cut=batch.cut))
+        await log.change(SettleBatchSet(cut=batch.cut))
         await asyncio.wait_for(waiting, 10)
         assert [item["sequence"] for item in await stored(log)] == list(range(51, 102))
         assert log.stats.lost_events == 0
@@ -152,7 +152,7 @@ async def test_too_little_free_space_makes_appends_wait_and_cuts_go_on(
         free = 0
         waiting = asyncio.create_task(log.append([event(2)]))
         (batch,) = await cut(log, 1, 1)
-        await log.change(SettleCut(cut=batch.cut))
+        await log.change(SettleBatchSet(cut=batch.cut))
         assert not waiting.done()
         free = 1  # nobody tells the log: it looks by itself
         await asyncio.wait_for(waiting, 10)
@@ -202,7 +202,7 @@ async def test_a_full_disk_acknowledges_nothing_and_resumes_by_itself(
         assert count == acknowledged * 100
         for first in range(1, count + 1, 1000):  # there is no space but the reserve's
             (batch,) = await asyncio.wait_for(cut(log, first, min(first + 999, count)), 20)
-            await asyncio.wait_for(log.change(SettleCut(cut=batch.cut)), 20)
+            await asyncio.wait_for(log.change(SettleBatchSet(cut=batch.cut)), 20)
         other.unlink()
         await asyncio.wait_for(waiting, 20)
         assert log.stats.streams["events"].events == 100
@@ -246,7 +246,7 @@ async def test_a_drained_backlog_that_never_left_the_write_ahead_log_makes_room(
             waiting = asyncio.create_task(log.append([event(10_001)]))
             await until(lambda: log.blocked == "disk_full", "the disk is full")
             (batch,) = await cut(log, 1, 10_000)
-            await log.change(SettleCut(cut=batch.cut))
+            await log.change(SettleBatchSet(cut=batch.cut))
             await asyncio.wait_for(waiting, 20)
             assert [item["sequence"] for item in await stored(log)] == [10_001]
 

@@ -8,7 +8,7 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.uplink.link import (
     FLIGHT_BYTES_MAX,
     QUICK_PINGS_DAY_MAX,
-    Attention,
+    FastPings,
     FlowLimit,
     Liveness,
     Meter,
@@ -139,22 +139,22 @@ def test_silence_shows_after_five_seconds_and_ends_the_connection_later(tcp, dea
 
 @pytest.mark.parametrize(("every_s", "at_first", "a_day"), [(2, 120, 120), (15, 0, 0)], ids=["a person", "a scraper"])
 def test_whoever_waits_for_news_gets_quick_pings_within_the_days_budget(every_s, at_first, a_day):
-    attention, pings_s = Attention(), []
+    fast_pings, pings_s = FastPings(), []
     for now_s in range(2 * DAY_S):
         if now_s % every_s == 0:
-            attention.asked(now_s)
-        if now_s % 4 == 0 and attention.take_ping(now_s):
+            fast_pings.asked(now_s)
+        if now_s % 4 == 0 and fast_pings.take_ping(now_s):
             pings_s.append(now_s)
     assert (sum(at_s <= 480 for at_s in pings_s), sum(at_s >= DAY_S for at_s in pings_s)) == (at_first, a_day)
 
 
 def test_a_monitor_gets_quick_pings_while_it_looks_and_spends_none_of_the_days():
-    attention = Attention()
-    attention.watched(0, 3_600)
-    assert [now_s for now_s in range(0, 7_200, 4) if attention.take_ping(now_s)] == list(range(0, 3_600, 4))
-    attention.asked(7_200)
-    attention.asked(7_201)
-    assert attention.take_ping(7_204)
+    fast_pings = FastPings()
+    fast_pings.watched(0, 3_600)
+    assert [now_s for now_s in range(0, 7_200, 4) if fast_pings.take_ping(now_s)] == list(range(0, 3_600, 4))
+    fast_pings.asked(7_200)
+    fast_pings.asked(7_201)
+    assert fast_pings.take_ping(7_204)
 
 
 def test_bytes_a_day_forget_what_is_older():

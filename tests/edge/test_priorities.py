@@ -12,7 +12,7 @@ import pytest
 from tests.edge.test_window import Script, a_batch
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.drain import DrainEstimate
-from tidegate_edge.uplink.outputs import CutWanted, SendBatch, Settle
+from tidegate_edge.uplink.outputs import BuildBatchSet, SendBatch, Settle
 from tidegate_wire.uplink.messages import Ack
 
 EVENT_BYTES = 100
@@ -24,15 +24,15 @@ class Link:
         script.welcome(script.connect(), producer_id=10, window_batches_max=window)
         self.window, self.now_ms = script.window, script.now_ms
         self.window.producer_taken(self.now_ms)
-        self.stored, self.uncut = Counter(), Counter()
+        self.stored, self.unbatched = Counter(), Counter()
         self._bytes_per_s, self._round_trip_ms = bytes_per_s, round_trip_ms
         self._due, self._batches, self._numbers, self._free_at_ms = [], {}, count(1), 0
         for name in policies:
             self.add(name, 0)
 
     def add(self, stream, events):
-        self.uncut[stream] += events
-        self.window.rows_available(self.now_ms, stream, self.uncut[stream])
+        self.unbatched[stream] += events
+        self.window.rows_available(self.now_ms, stream, self.unbatched[stream])
 
     def run(self, seconds, until=lambda: False):
         """Returns how many seconds passed."""
@@ -59,7 +59,7 @@ class Link:
 
     def _carry_out(self, output):
         match output:
-            case CutWanted():
+            case BuildBatchSet():
                 self._at(self.now_ms + 5, self._cut, output)
             case SendBatch():
                 batch = self._batches[output.number]
@@ -71,12 +71,12 @@ class Link:
                 self._at(self.now_ms, lambda cut: self.window.settled(self.now_ms, cut), output.cut)
 
     def _cut(self, wanted):
-        records = min(self.uncut[wanted.stream], wanted.target_bytes // EVENT_BYTES)
+        records = min(self.unbatched[wanted.stream], wanted.target_bytes // EVENT_BYTES)
         base = wanted.base_sequences.get(0, 0)
         batch = a_batch(next(self._numbers), base=base, records=records, producer_id=10, stream=wanted.stream)
         self._batches[batch.number] = batch = replace(batch, size_bytes=records * EVENT_BYTES)
         self.add(wanted.stream, -records)
-        self.window.cut_made(self.now_ms, wanted.stream, [batch], batch.size_bytes)
+        self.window.batches_built(self.now_ms, wanted.stream, [batch], batch.size_bytes)
 
     def _ack(self, batch):
         self.stored[batch.stream] += batch.record_count

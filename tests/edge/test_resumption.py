@@ -12,8 +12,8 @@ from tests.edge.format1 import write_format1
 from tests.edge.support import event, open_log
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
-from tidegate_edge.event_log import CutRows, Event, EventLog, LogLimits, SettleCut, epochs
-from tidegate_edge.event_log.batches import CutPlan
+from tidegate_edge.event_log import AddBatchSet, Event, EventLog, LogLimits, SettleBatchSet, epochs
+from tidegate_edge.event_log.batches import BatchSetPlan
 from tidegate_edge.uplink.backlog import Resumption
 from tidegate_wire.records import BatchHeader, read_records
 from tidegate_wire.uplink.messages import Hello, UplinkMessageError, Welcome
@@ -63,14 +63,14 @@ class World:
         self.progress.learn(self.producer_id, ProducerRecord("e", 0, "", {"s": reach}).encode())
 
     async def deliver(self, log, rows_max, share):
-        first = log.stats.streams["s"].first_uncut
+        first = log.stats.streams["s"].first_unbatched
         rows = await log.read("s", first, 2**62, lambda rows: rows, rows_max=rows_max, bytes_max=2**30)
         if rows is None:
             return
-        plan = CutPlan(self.producer_id, 0, self.partitions, 0, {})
+        plan = BatchSetPlan(self.producer_id, 0, self.partitions, 0, {})
         encoded = [plan.encode(*dealt) for dealt in plan.deal(rows).items()]
         cut = await log.change(
-            CutRows(
+            AddBatchSet(
                 stream="s",
                 read_from=first,
                 first_sequence=rows.sequences[0],
@@ -101,7 +101,7 @@ class World:
                     len(self.core),
                     0,
                 )
-        await log.change(SettleCut(cut=cut[0].cut, returned=returned))
+        await log.change(SettleBatchSet(cut=cut[0].cut, returned=returned))
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 
 from tests.edge.support import burst, event, open_log, small_disk, stored, until
 from tests.edge.test_event_log import cut
-from tidegate_edge.event_log import SettleCut, runs
+from tidegate_edge.event_log import SettleBatchSet, runs
 from tidegate_edge.event_log.event import decode_body
 from tidegate_edge.event_log.opening import FILE_NAME, verify
 from tidegate_edge.stream_policy import StreamPolicy
@@ -110,7 +110,7 @@ async def test_a_stream_that_refuses_at_its_own_limit_says_so_until_it_has_room(
     async with open_log(tmp_path, limits=limits) as log:
         assert (log.refusing, log.blocked) == ({"events"}, "")
         (batch,) = await cut(log, 1, 4)
-        await log.change(SettleCut(cut=batch.cut))
+        await log.change(SettleBatchSet(cut=batch.cut))
         await until(lambda: not log.refusing, "the stream has room")
 
 
@@ -183,11 +183,11 @@ async def test_each_event_is_kept_delivered_or_in_one_loss_record(tmp_path, cloc
             for _ in range(25):
                 name, state = chance.choice(list(policies)), log.stats.streams["events"]
                 clock(chance.randrange(3))
-                if state.uncut and chance.random() < 0.3:
-                    await cut(log, state.first_uncut, min(state.first_uncut + 20, state.next_sequence - 1))
+                if state.unbatched and chance.random() < 0.3:
+                    await cut(log, state.first_unbatched, min(state.first_unbatched + 20, state.next_sequence - 1))
                 if state.batches and chance.random() < 0.3:
                     batch = chance.choice(state.batches)
-                    await log.change(SettleCut(cut=batch.cut))
+                    await log.change(SettleBatchSet(cut=batch.cut))
                     delivered += range(batch.first_sequence, batch.last_sequence + 1)
                 await log.append([burst(range(chance.randint(1, 99)), stream=name)])
                 topic = chance.choice(["t", "t", f"spBv1.0/g/NBIRTH/{chance.randrange(3)}"])

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tidegate_edge.event_log import CutBatch
+from tidegate_edge.event_log import RecordedBatch
 from tidegate_edge.uplink.in_flight import OUT_OF_ORDER_MS
 from tidegate_edge.uplink.link import MAX_MS, MIN_MS, START_MS, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import (
-    CutWanted,
+    BuildBatchSet,
     Notice,
     Output,
     Reconnect,
@@ -31,8 +31,10 @@ from tidegate_wire.uplink.messages import Ack, AckError, StreamInfo, Welcome
 LINGER_MS = 50.0
 
 
-def a_batch(number: int, *, base: int = 0, records: int = 10, producer_id: int = 9, stream: str = "events") -> CutBatch:
-    return CutBatch(
+def a_batch(
+    number: int, *, base: int = 0, records: int = 10, producer_id: int = 9, stream: str = "events"
+) -> RecordedBatch:
+    return RecordedBatch(
         number=number,
         cut=number,
         stream=stream,
@@ -52,7 +54,7 @@ def a_batch(number: int, *, base: int = 0, records: int = 10, producer_id: int =
 class Script:
     """A window, and the clock."""
 
-    def __init__(self, *in_flight: CutBatch, streams: tuple[str, ...] = ("events",), **fields: Any) -> None:
+    def __init__(self, *in_flight: RecordedBatch, streams: tuple[str, ...] = ("events",), **fields: Any) -> None:
         self.now_ms = 1000.0
         self.window = Window(
             streams=[(name, False) for name in streams], in_flight=in_flight, linger_ms=LINGER_MS, **fields
@@ -91,8 +93,8 @@ class Script:
         self.window.rows_available(self.now_ms, stream, rows)
         return self.outputs()
 
-    def cut(self, wanted: Output, left: int = 0, records: int = 10) -> tuple[CutBatch, list[Output]]:
-        assert isinstance(wanted, CutWanted)
+    def cut(self, wanted: Output, left: int = 0, records: int = 10) -> tuple[RecordedBatch, list[Output]]:
+        assert isinstance(wanted, BuildBatchSet)
         batch = a_batch(
             next(self._numbers),
             base=wanted.base_sequences.get(0, 0),
@@ -101,11 +103,11 @@ class Script:
             stream=wanted.stream,
         )
         self.window.rows_available(self.now_ms, wanted.stream, left)
-        self.window.cut_made(self.now_ms, wanted.stream, [batch], 1000)
+        self.window.batches_built(self.now_ms, wanted.stream, [batch], 1000)
         return batch, self.outputs()
 
     def ack(
-        self, batch: CutBatch, code: str | None = None, *, retriable: bool = False, records: int | None = None
+        self, batch: RecordedBatch, code: str | None = None, *, retriable: bool = False, records: int | None = None
     ) -> list[Output]:
         error = None if code is None else AckError(code=code, reason="a test", retriable=retriable)
         ack = Ack(
@@ -121,7 +123,7 @@ class Script:
         self.window.ack(self.now_ms, ack)
         return self.outputs()
 
-    def confirm(self, batch: CutBatch) -> None:
+    def confirm(self, batch: RecordedBatch) -> None:
         self.window.confirmed(self.now_ms, batch.number)
 
     def wait(self, ms: float) -> list[Output]:
@@ -139,7 +141,7 @@ def test_a_first_event_is_sent_at_once_and_the_next_ones_wait_for_company() -> N
     assert script.rows(3) == []
     assert script.window.next_deadline_ms() is not None
     (later,) = script.wait(LINGER_MS)
-    assert isinstance(later, CutWanted)
+    assert isinstance(later, BuildBatchSet)
 
 
 def test_an_ack_frees_the_cut_and_lets_the_next_one_go() -> None:
@@ -150,7 +152,7 @@ def test_an_ack_frees_the_cut_and_lets_the_next_one_go() -> None:
     script.rows(3)
     settle, following = script.ack(first)
     assert settle == Settle(cut=first.cut)
-    assert isinstance(following, CutWanted)
+    assert isinstance(following, BuildBatchSet)
     assert following.base_sequences == {0: 10}
 
 
@@ -169,7 +171,7 @@ def test_base_sequences_wrap_after_the_largest_int32() -> None:
     script.window.settled(script.now_ms, second.cut)
     script.outputs()
     (wanted,) = script.rows(1)
-    assert isinstance(wanted, CutWanted)
+    assert isinstance(wanted, BuildBatchSet)
     assert wanted.base_sequences == {0: 5}
 
 
@@ -317,7 +319,7 @@ def test_a_stream_that_may_not_be_written_waits_while_others_go_on() -> None:
     script.window.producer_taken(script.now_ms)
     assert script.rows(5, "alarms") == []
     (wanted,) = script.rows(5, "events")
-    assert isinstance(wanted, CutWanted)
+    assert isinstance(wanted, BuildBatchSet)
     assert wanted.stream == "events"
     (recheck,) = script.wait(RECHECK_MS)
     assert isinstance(recheck, SendHello)
@@ -342,10 +344,10 @@ def test_streams_take_turns() -> None:
     script.window.rows_available(script.now_ms, "events", 10_000)
     script.window.rows_available(script.now_ms, "alarms", 10)
     (first,) = script.outputs()
-    assert isinstance(first, CutWanted)
+    assert isinstance(first, BuildBatchSet)
     assert first.stream == "events"
     _, outputs = script.cut(first, left=9_000)
-    assert [output.stream for output in outputs if isinstance(output, CutWanted)] == ["alarms"]
+    assert [output.stream for output in outputs if isinstance(output, BuildBatchSet)] == ["alarms"]
 
 
 def test_no_cut_is_further_from_the_oldest_open_one_than_the_bridge_allows() -> None:
@@ -354,15 +356,15 @@ def test_no_cut_is_further_from_the_oldest_open_one_than_the_bridge_allows() -> 
     (wanted,) = script.rows(100_000)
     oldest, outputs = script.cut(wanted, left=100_000)
     for _ in range(4):
-        (wanted,) = [output for output in outputs if isinstance(output, CutWanted)]
+        (wanted,) = [output for output in outputs if isinstance(output, BuildBatchSet)]
         batch, outputs = script.cut(wanted, left=100_000)
         outputs += script.ack(batch)
         script.window.settled(script.now_ms, batch.cut)
         outputs += script.outputs()
-    assert not [output for output in outputs if isinstance(output, CutWanted)]
+    assert not [output for output in outputs if isinstance(output, BuildBatchSet)]
     script.ack(oldest)
     script.window.settled(script.now_ms, oldest.cut)
-    assert [output for output in script.outputs() if isinstance(output, CutWanted)]
+    assert [output for output in script.outputs() if isinstance(output, BuildBatchSet)]
 
 
 def test_the_timeout_follows_the_round_trips() -> None:
@@ -376,7 +378,7 @@ def test_the_timeout_follows_the_round_trips() -> None:
     assert 3000 < timeout.timeout_ms() < 6000
 
 
-def in_flight(script: Script, count: int) -> list[CutBatch]:
+def in_flight(script: Script, count: int) -> list[RecordedBatch]:
     """Batches that were sent once, behind a first one that is answered and settled."""
     (wanted,) = script.rows(1)
     first, _ = script.cut(wanted, left=1)
@@ -425,7 +427,7 @@ def test_a_batch_that_is_too_large_for_the_core_comes_again_in_smaller_ones_with
     script.welcome(hello, producer_id=11)
     script.window.producer_taken(script.now_ms)
     (wanted,) = script.rows(20)
-    assert isinstance(wanted, CutWanted)
+    assert isinstance(wanted, BuildBatchSet)
     assert (wanted.producer_id, wanted.target_bytes) == (11, 500)
 
 
@@ -535,7 +537,7 @@ def test_what_does_not_wait_for_company(counts) -> None:
     script = Script(gather_ms=300_000)
     script.greet()
     (wanted,) = [output for rows in counts for output in script.rows(rows)]
-    assert isinstance(wanted, CutWanted)
+    assert isinstance(wanted, BuildBatchSet)
 
 
 def test_an_event_that_alone_is_too_large_for_the_core_is_refused() -> None:
@@ -557,4 +559,4 @@ def test_a_stream_has_no_more_unsettled_batches_than_the_cluster_recognises_afte
     script.window.producer_taken(script.now_ms)
     first, outputs = script.cut(script.rows(100_000)[0], left=100_000)
     outputs += script.ack(first)  # It is stored, but after a power cut the edge would send it again.
-    assert any(isinstance(output, CutWanted) for output in outputs) == (batches_max > 1)
+    assert any(isinstance(output, BuildBatchSet) for output in outputs) == (batches_max > 1)

@@ -23,7 +23,7 @@ async def test_a_damaged_majority_is_named_in_the_monitor_and_comes_back_as_the_
         for payload in payloads:
             producer.produce("readings", payload)
             assert producer.flush(60) == 0
-        cluster.wait_in_step("readings", 1)
+        cluster.wait_in_sync("readings", 1)
         cluster.kill(*cluster.node_ids)
         for node in damaged:
             flip(cluster.plans[node].data_dir / "readings-0", b"second")
@@ -35,7 +35,7 @@ async def test_a_damaged_majority_is_named_in_the_monitor_and_comes_back_as_the_
         for node in damaged:
             (cluster.plans[node].data_dir / "readings-0").rename(tmp_path / f"aside-{node}")
         cluster.start(*damaged)
-        cluster.wait_in_step("readings", 1)
+        cluster.wait_in_sync("readings", 1)
         async with Consumer("readings", core=cluster.bootstrap, timeout_s=60) as consumer:
             assert [(await anext(consumer)).payload for _ in payloads] == payloads
 

@@ -284,7 +284,7 @@ def test_a_bit_that_flips_in_an_old_segment_is_found_and_repaired_though_nobody_
         cluster.create_topic(OLD_TOPIC, 1, segment_bytes="16384")
         write_segments(cluster.bootstrap)
         for _ in range(rounds(1)):
-            cluster.wait_in_step(OLD_TOPIC, 1)
+            cluster.wait_in_sync(OLD_TOPIC, 1)
             victim = chance.choice(cluster.node_ids)
             data_dir = cluster.plans[victim].data_dir
             path = sorted(data_dir.glob(f"{OLD_TOPIC}-0/*.log"))[chance.randrange(2)]

@@ -92,5 +92,5 @@ def test_a_producer_with_defaults_and_the_bridge_go_on_while_their_leader_hangs(
             fleet.terminate()
             gateway.assert_holds(HEALED_S)
             print(f"all that devices sent was read after {time.monotonic() - hung_s:.2f} s")  # noqa: T201
-        cluster.wait_in_step(TOPIC, 1)
+        cluster.wait_in_sync(TOPIC, 1)
         wait_until(lambda: re.search("node_hung|disk_stuck", cluster.output(victim)), HEALED_S, "it says what was")

@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.create_topic("events", 3)
         yield cluster
         assert set(cluster.running()) == set(cluster.node_ids)
-        cluster.wait_in_step("events", 3)
+        cluster.wait_in_sync("events", 3)
 
 
 def start(directory: Path, plan: NodePlan, node_id: int, voters: str) -> TidegatePart:

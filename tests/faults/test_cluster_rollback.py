@@ -45,7 +45,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         cluster.start()
         cluster.create_topic(TOPIC, 1)
         write(cluster, "old")
-        cluster.wait_in_step(TOPIC, 1)
+        cluster.wait_in_sync(TOPIC, 1)
         cluster.stop(2)
         shutil.copytree(cluster.plans[2].data_dir, tmp_path / "backup")
         cluster.start(2)
@@ -87,7 +87,7 @@ def test_what_is_lost_to_a_snapshot_that_nobody_could_notice_is_named_and_kept(c
     write(cluster, "later")
     cluster.start(1)
     wait_said(cluster, 1, "committed_records_diverged")
-    cluster.wait_in_step(TOPIC, 1)
+    cluster.wait_in_sync(TOPIC, 1)
     kept = [batch for path in cluster.plans[1].data_dir.glob("*.diverged") for batch in iter_batches(path.read_bytes())]
     assert sum(BatchHeader.parse(batch).record_count for batch in kept if b"new" in bytes(batch)) == 2 * RECORDS
     assert_has(cluster, "old", "later")

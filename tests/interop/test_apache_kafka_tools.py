@@ -55,7 +55,7 @@ def test_topics_are_made_changed_described_and_deleted(cluster: Cluster, kafka: 
     kafka.run("kafka-topics", "--create", "--topic", "t", "--partitions", "2", "--config", "retention.ms=100000")
     kafka.run("kafka-topics", "--alter", "--topic", "t", "--partitions", "3")
     kafka.run("kafka-configs", "--alter", "--topic", "t", "--add-config", "cleanup.policy=[compact,delete]")
-    cluster.wait_in_step("t", 3)
+    cluster.wait_in_sync("t", 3)
     described = kafka.run("kafka-topics", "--describe", "--topic", "t")
     assert re.search(r"PartitionCount: 3\s+ReplicationFactor: 3\s+Configs: cleanup.policy=compact,delete", described)
     assert len(re.findall(r"Partition: \d\s+Leader: [123]\s+Replicas: \d,\d,\d\s+Isr: \d,\d,\d", described)) == 3

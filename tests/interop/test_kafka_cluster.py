@@ -88,7 +88,7 @@ class Killer:
     def __exit__(self, *_error: object) -> None:
         assert self._killed is not None, "nobody was killed"
         self._cluster.start(self._killed)
-        self._cluster.wait_in_step(self._topic, 2)
+        self._cluster.wait_in_sync(self._topic, 2)
 
 
 def _read_all(cluster: Cluster, topic: str) -> list[bytes]:
@@ -200,7 +200,7 @@ def _group_reads_over_death(
     values += read(COUNT - len(values))
     commit()
     cluster.start(dead)
-    cluster.wait_in_step(topic, 2)
+    cluster.wait_in_sync(topic, 2)
     assert set(values) == set(VALUES)
 
 
@@ -308,7 +308,7 @@ async def test_a_group_of_aiokafka_goes_on_when_its_coordinator_dies(cluster: Cl
         await consumer.stop()
     finally:
         await asyncio.to_thread(cluster.start, dead)
-    await asyncio.to_thread(cluster.wait_in_step, topic, 2)
+    await asyncio.to_thread(cluster.wait_in_sync, topic, 2)
     assert set(values) == set(VALUES)
 
 

@@ -335,7 +335,7 @@ def three(tmp_path):
     with rigged(tmp_path, 3) as rig:
         rig.core.create_topic("old", 1, segment_bytes="16384")
         rig.produce("old", 40)
-        rig.core.wait_in_step("old", 1, TIMEOUT_S)
+        rig.core.wait_in_sync("old", 1, TIMEOUT_S)
         yield rig
 
 
@@ -402,7 +402,7 @@ def test_a_followers_disk_that_rots_hangs_and_fails(three):
     three.flip_a_bit(victim, "old")
     mended = three.when(lambda now: now("core_scrub_damage_total") and is_whole(now))
     assert three.alerts(well, mended.lasting(60)) == ["DiskDamage"]
-    core.wait_in_step("old", 1, TIMEOUT_S)
+    core.wait_in_sync("old", 1, TIMEOUT_S)
     with slow_syncs(pid, trace, delay_ms=1_000 * TIMEOUT_S):
         three.produce("old")
         behind = three.when(is_behind)

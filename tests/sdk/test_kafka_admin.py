@@ -43,7 +43,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as nodes:
         nodes.start()
         nodes.create_topic(STREAM, PARTITIONS)
-        nodes.wait_in_step(STREAM, PARTITIONS)
+        nodes.wait_in_sync(STREAM, PARTITIONS)
         nodes.wait_preferred(STREAM)
         yield nodes
 
@@ -82,7 +82,7 @@ async def test_a_core_tells_its_nodes_streams_and_where_they_end(core: Core, adm
     assert cluster.controller == 1
     assert cluster.cluster_id
     topic = cluster.topics[stream]
-    assert [(p.partition, p.leader, p.replicas, p.in_step) for p in topic.partitions] == [
+    assert [(p.partition, p.leader, p.replicas, p.in_sync) for p in topic.partitions] == [
         (index, 1, (1,), (1,)) for index in range(PARTITIONS)
     ]
     places = [Place(stream, index) for index in range(PARTITIONS)]
@@ -183,12 +183,12 @@ async def test_nobody_at_the_address_is_said_so_and_at_once_the_second_time() ->
                 await admin.describe_cluster()
 
 
-async def _told_in_step(admin: KafkaAdmin, partition: int) -> PartitionInfo:
+async def _reported_in_sync(admin: KafkaAdmin, partition: int) -> PartitionInfo:
     """A partition whose replicas are in step, and the node that is asked was told so, which is done now and then."""
     async with asyncio.timeout(20):
         while True:
             info = (await admin.describe_cluster()).topics[STREAM].partitions[partition]
-            if set(info.in_step) == set(info.replicas):
+            if set(info.in_sync) == set(info.replicas):
                 return info
             await asyncio.sleep(0.05)
 
@@ -198,7 +198,7 @@ async def test_a_leader_moves_to_a_replica_that_was_not_the_preferred_one(cluste
     async with KafkaAdmin(cluster.bootstrap) as admin:
         for partition in range(PARTITIONS):
             place = Place(STREAM, partition)
-            info = await _told_in_step(admin, partition)
+            info = await _reported_in_sync(admin, partition)
             wanted = next(node for node in reversed(info.replicas) if node != info.leader)
             assert await move_leader(admin, place, wanted) == info.leader
             after = (await admin.describe_cluster()).topics[STREAM].partitions[partition]
@@ -242,7 +242,7 @@ async def test_a_cluster_without_one_of_its_nodes_is_still_described(cluster: Cl
             await admin.list_groups()
         finally:
             cluster.start(victim)
-            cluster.wait_in_step(STREAM, PARTITIONS)
+            cluster.wait_in_sync(STREAM, PARTITIONS)
 
 
 async def test_what_another_kafka_does_not_have_is_named_and_the_rest_works() -> None:

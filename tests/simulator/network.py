@@ -18,7 +18,7 @@ from tests.simulator.virtual_loop import Life, VirtualLoop, current_life, living
 from tidegate_core.cluster.replication.transport.codec import decode, encode
 from tidegate_core.cluster.replication.transport.messages import PEER_API, Channel, PeerRequest, PeerResponse, Refused
 from tidegate_core.cluster.replication.transport.peers import PeerName, PeerRefused, PeerTimeout, PeerUnreachable
-from tidegate_core.errors import CutOff
+from tidegate_core.errors import NodeIsolated
 from tidegate_core.front.dispatch import Dispatcher
 from tidegate_core.front.handlers.peer import PeerServer
 from tidegate_core.front.handlers.produce import begin_produce
@@ -122,7 +122,7 @@ class Network:
     async def _answer(answerer: Answerer, frame: bytes) -> bytes | LinkBroken:
         try:
             return await answerer(memoryview(bytearray(frame)))
-        except (MessageError, CutOff) as error:
+        except (MessageError, NodeIsolated) as error:
             return LinkBroken(f"the server closes the connection: {error}", was_sent=True)
 
     def _answered(

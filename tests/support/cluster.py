@@ -254,7 +254,7 @@ class Cluster:
 
         wait_until(lambda: all(map(says_so, self.awake())), SERVES_TIMEOUT_S, f"the leaders of {topic} are at rest")
 
-    def wait_in_step(self, topic: str, partitions: int, timeout_s: float = SERVES_TIMEOUT_S) -> None:
+    def wait_in_sync(self, topic: str, partitions: int, timeout_s: float = SERVES_TIMEOUT_S) -> None:
         """Return when every node had everything of every partition at some moment after this call."""
         since_ms = int(time.time() * 1000)
         behind = set(range(partitions))

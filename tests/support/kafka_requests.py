@@ -31,7 +31,7 @@ class PartitionView:
     """-1: none is known."""
     leader_epoch: int
     replicas: tuple[int, ...]
-    in_step: tuple[int, ...]
+    in_sync: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,7 +126,7 @@ class Trial:
     def healed(self) -> None:
         """The fault is over: all goes on, and every replica catches up."""
         self.load.wait_progress(time.monotonic(), HEALED_S, None, f"the end of: {self.fault}")
-        self.cluster.wait_in_step(TOPIC, PARTITIONS)
+        self.cluster.wait_in_sync(TOPIC, PARTITIONS)
 
     def finish(self, timeout_s: float = 40.0) -> Verdict:
         """End the load, tell what it saw, and require that the promise was kept."""
@@ -159,5 +159,5 @@ def trial(
         cluster.create_topic(TOPIC, PARTITIONS)
         load = Load(cluster.bootstrap, TOPIC, partitions=PARTITIONS, devices=12, rate_hz=rate_hz, settings=settings)
         with load:
-            cluster.wait_in_step(TOPIC, PARTITIONS)
+            cluster.wait_in_sync(TOPIC, PARTITIONS)
             yield Trial(fault, cluster, load)

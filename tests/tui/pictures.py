@@ -107,7 +107,7 @@ def partition(stream: str, number: int, *, leader: int | None = None, end: int =
         leader=number % 3 + 1 if leader is None else leader,
         leader_epoch=4,
         replicas=(1, 2, 3),
-        in_step=(1, 2, 3),
+        in_sync=(1, 2, 3),
         log_start=0,
         high_watermark=end + 977 * number,
         size_bytes=(end + 977 * number) * 62,
@@ -344,7 +344,7 @@ def leader_died_picture() -> Snapshot:
                     leader=(None if part.partition == 2 and part.stream == "events" else 1)
                     if part.leader == 3
                     else part.leader,
-                    in_step=(1, 2),
+                    in_sync=(1, 2),
                 )
                 for part in one.partitions
             ),

@@ -249,7 +249,7 @@ class PartitionView:
     leader: int | None
     leader_epoch: int
     replicas: tuple[int, ...]
-    in_step: tuple[int, ...]
+    in_sync: tuple[int, ...]
     log_start: int
     high_watermark: int
     size_bytes: int | None = None

@@ -34,7 +34,7 @@ LaneKey = tuple[int, int, str, int]
 """Producer id, producer epoch, stream, partition."""
 
 
-class _Way:
+class _QueueState:
     """A send queue, and the timer or connection that it waits for."""
 
     __slots__ = ("key", "lane", "search", "timer")
@@ -61,7 +61,7 @@ class Dispatcher:
         self._retry_ms = retry_ms
         self._chance = chance
         self._loop = asyncio.get_running_loop()
-        self._ways: dict[LaneKey, _Way] = {}
+        self._ways: dict[LaneKey, _QueueState] = {}
         self._closed = False
 
     def submit(self, batch: CheckedBatch, settled: Settled) -> None:
@@ -70,7 +70,7 @@ class Dispatcher:
         key = (header.producer_id, header.producer_epoch, batch.stream, batch.partition)
         way = self._ways.get(key)
         if way is None:
-            way = self._ways[key] = _Way(key, SendQueue(retry_ms=self._retry_ms, chance=self._chance))
+            way = self._ways[key] = _QueueState(key, SendQueue(retry_ms=self._retry_ms, chance=self._chance))
         way.lane.add(batch, settled, self._now_ms())
         self._pump(way)
 
@@ -88,7 +88,7 @@ class Dispatcher:
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
 
-    def _pump(self, way: _Way) -> None:
+    def _pump(self, way: _QueueState) -> None:
         """Send batches until the queue has none ready or there is no connection."""
         if self._closed or way.search is not None:
             return
@@ -104,7 +104,7 @@ class Dispatcher:
             self._send(way, entry, connection)
         self._rest(way)
 
-    def _send(self, way: _Way, entry: QueuedBatch, connection: ProducerConnection) -> None:
+    def _send(self, way: _QueueState, entry: QueuedBatch, connection: ProducerConnection) -> None:
         _, _, stream, partition = way.key
         future = connection.produce(stream, partition, entry.batch.record_batch, self._produce_timeout_ms)
         sent_s = self._loop.time()
@@ -115,7 +115,7 @@ class Dispatcher:
 
         future.add_done_callback(answered)
 
-    def _rest(self, way: _Way) -> None:
+    def _rest(self, way: _QueueState) -> None:
         """Set a timer for the end of the queue's backoff, or drop the queue if it is empty."""
         if way.lane.is_empty:
             self._ways.pop(way.key, None)
@@ -124,11 +124,11 @@ class Dispatcher:
         if until_ms is not None and way.timer is None:
             way.timer = self._loop.call_at(until_ms / 1000, self._timer_fired, way)
 
-    def _timer_fired(self, way: _Way) -> None:
+    def _timer_fired(self, way: _QueueState) -> None:
         way.timer = None
         self._pump(way)
 
-    async def _find_leader(self, way: _Way) -> None:
+    async def _find_leader(self, way: _QueueState) -> None:
         _, _, stream, partition = way.key
         try:
             await self._client.leader(stream, partition)
@@ -140,7 +140,9 @@ class Dispatcher:
             way.search = None
         self._pump(way)
 
-    def _answered(self, way: _Way, entry: QueuedBatch, future: asyncio.Future[ProduceResult], sent_s: float) -> None:
+    def _answered(
+        self, way: _QueueState, entry: QueuedBatch, future: asyncio.Future[ProduceResult], sent_s: float
+    ) -> None:
         if self._closed:
             if not future.cancelled():
                 future.exception()  # noted: nobody else will look
@@ -169,7 +171,7 @@ class Dispatcher:
             acked_ms=wall_ms,
         )
 
-    def _read(self, way: _Way, entry: QueuedBatch, result: ProduceResult) -> Answer:
+    def _read(self, way: _QueueState, entry: QueuedBatch, result: ProduceResult) -> Answer:
         producer_id, _, stream, partition = way.key
         code = result.error_code
         verdict = verdict_of(code, entry.batch.header.base_sequence)

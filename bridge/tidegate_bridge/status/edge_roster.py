@@ -66,7 +66,7 @@ class _Reporters:
     told_s: float = -math.inf
 
 
-class TwinCall(NamedTuple):
+class DuplicateIdCall(NamedTuple):
     """A request that an edge report now, to confirm or announce a duplicate id."""
 
     edge: str
@@ -132,7 +132,7 @@ class EdgeRoster:
         address = presence.address[:ADDRESS_LENGTH_MAX].encode(errors="replace").decode()  # it goes into a call
         _put(known.addresses, process, address or "an unknown address", INSTANCES_MAX)
 
-    def twins_to_call(self, now_s: float) -> Iterator[TwinCall]:
+    def twins_to_call(self, now_s: float) -> Iterator[DuplicateIdCall]:
         """Yield the edges that are online here while another process has reported with the same id.
 
         Two edges with one id at different bridges do not disconnect each other, and may not report for hours. So each
@@ -147,9 +147,9 @@ class EdgeRoster:
             if known.returns < RETURNS_OF_TWINS:
                 if own != next(reversed(known.addresses)):
                     known.is_asked = True
-                    yield TwinCall(edge, state.last.address, "", is_news=False)
+                    yield DuplicateIdCall(edge, state.last.address, "", is_news=False)
             elif now_s - known.told_s > TWIN_MS / 3000:
-                yield TwinCall(edge, state.last.address, twin, is_news=now_s - known.told_s > TWIN_MS / 1000)
+                yield DuplicateIdCall(edge, state.last.address, twin, is_news=now_s - known.told_s > TWIN_MS / 1000)
                 known.is_asked, known.told_s = True, now_s
 
     def set_removed(self, edge: str, *, is_removed: bool) -> None:

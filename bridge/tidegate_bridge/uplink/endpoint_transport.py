@@ -59,7 +59,7 @@ class EndpointTransport:
                 # Every edge may be half-way through a batch on a slow link.
                 buffered_bytes_max=connections_max * batch_bytes_max,
             ),
-            access=None if tls is None else _EdgesAlone(self._gate),
+            access=None if tls is None else _EdgeAccess(self._gate),
         )
         self._tls = tls
         self._service: UplinkService | None = None
@@ -113,7 +113,7 @@ class EndpointTransport:
             raise PublishRefused(strangers.keys(), next(iter(strangers.values())))
 
 
-class _EdgesAlone:
+class _EdgeAccess:
     """The access rules that limit each edge to the name in its certificate."""
 
     def __init__(self, gate: UplinkGate) -> None:

@@ -161,13 +161,13 @@ def dev(
         with extra_required("dev", "all"):
             # Here, because `tidegate --help` must load neither a Kafka client nor what draws on terminals.
             from tidegate_cli.dev import environment  # noqa: PLC0415
-        from tidegate_cli.dev.options import DevOptions, PortWishes  # noqa: PLC0415
+        from tidegate_cli.dev.options import DevOptions, RequestedPorts  # noqa: PLC0415
 
         options = DevOptions(
             data_dir=_data_dir(context, data_dir),
             devices=0 if no_devices else devices,
             rate_hz=rate,
-            ports=PortWishes(
+            ports=RequestedPorts(
                 kafka=_kafka_ports(kafka_ports), mqtt=mqtt_port, uplink=uplink_port, second_mqtt=second_mqtt_port
             ),
             reset=reset,

@@ -294,7 +294,7 @@ def gather_settings(
     try:
         settings = model.model_validate(values)
     except ValidationError as error:
-        words = _Words(model=model, component=component, shapes=shapes, provenance=provenance, config=config)
+        words = _ErrorFormatter(model=model, component=component, shapes=shapes, provenance=provenance, config=config)
         details = [
             detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, component, mistakes)
         ]
@@ -373,7 +373,7 @@ def _split_list(value: Any, shape: SettingShape) -> Any:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Words:
+class _ErrorFormatter:
     """Turns pydantic's validation errors into one-line messages."""
 
     model: type[BaseModel]

@@ -54,11 +54,11 @@ class CutUplink:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MendUplink:
+class RestoreUplink:
     """Asks to end the outage early."""
 
 
-Command = Status | Stop | Kill | CutUplink | MendUplink
+Command = Status | Stop | Kill | CutUplink | RestoreUplink
 
 
 def encode_command(command: Command) -> bytes:
@@ -72,7 +72,7 @@ def encode_command(command: Command) -> bytes:
             fields = {"command": "kill", "part": command.part, "down_s": command.down_s}
         case CutUplink():
             fields = {"command": "cut-uplink", "seconds": command.seconds}
-        case MendUplink():
+        case RestoreUplink():
             fields = {"command": "mend-uplink"}
     return json.dumps(fields).encode() + b"\n"
 
@@ -97,7 +97,7 @@ def decode_command(line: bytes) -> Command:
         case "cut-uplink":
             return CutUplink(seconds=_seconds(fields, "seconds", CUT_S_MAX))
         case "mend-uplink":
-            return MendUplink()
+            return RestoreUplink()
         case other:
             raise CommandRefusedError(
                 f"{other!r} is not a known command", hint="restart `tidegate dev`, which may be another version"

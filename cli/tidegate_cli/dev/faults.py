@@ -215,7 +215,7 @@ class _KillLeader:
         up_s = time.monotonic()
         self._dead = None
         self._narrator.say(f"{name} was restarted with the same data, and is catching up")
-        back_s = await until(lambda: self._in_step(victim, up_s), RETURN_TIMEOUT_S)
+        back_s = await until(lambda: self._is_in_sync(victim, up_s), RETURN_TIMEOUT_S)
         if back_s is not None:
             self._narrator.say(f"{name} is in sync again, {back_s - up_s:.1f} s after its restart")
             self._narrator.say(f"{self._stream}: {self._leaders()}")
@@ -247,9 +247,9 @@ class _KillLeader:
     def _led_without(self, victim: int, since_s: float) -> bool:
         return self._asked_s > since_s and all(part.leader not in {None, victim} for part in self._partitions)
 
-    def _in_step(self, node: int, since_s: float) -> bool:
+    def _is_in_sync(self, node: int, since_s: float) -> bool:
         return self._asked_s > since_s and all(
-            node in part.in_step for part in self._partitions if node in part.replicas
+            node in part.in_sync for part in self._partitions if node in part.replicas
         )
 
     def _leaders(self) -> str:
@@ -320,7 +320,7 @@ class _CutUplink:
             try:
                 await self._until_mended()
             except asyncio.CancelledError:  # nobody watches any more
-                await remote.ask(DataDir(self._data_dir).socket, control.MendUplink())
+                await remote.ask(DataDir(self._data_dir).socket, control.RestoreUplink())
                 raise
             self._cut = False
             mended_s = time.monotonic()

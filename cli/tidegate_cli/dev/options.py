@@ -15,7 +15,7 @@ from tidegate_cli.local.topology import NODES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PortWishes:
+class RequestedPorts:
     """Holds the ports that the user requested. For the others, the default or a free port is chosen."""
 
     kafka: tuple[int, ...] = ()
@@ -34,7 +34,7 @@ class DevOptions:
     """Simulated devices; 0 for none."""
     rate_hz: float = 2.0
     """Of each device."""
-    ports: PortWishes = PortWishes()
+    ports: RequestedPorts = RequestedPorts()
     reset: bool = False
     """Begin with no data; what was there is deleted."""
     json_output: bool = False
@@ -60,7 +60,7 @@ _TRIES: Final = 50
 
 
 def choose_ports(
-    wishes: PortWishes, saved: Ports | None, is_free: Callable[[int], bool]
+    wishes: RequestedPorts, saved: Ports | None, is_free: Callable[[int], bool]
 ) -> tuple[Ports, list[tuple[str, int, int]]]:
     """The ports to use, and what is elsewhere than it would usually be: (what, the taken port, its port now).
 

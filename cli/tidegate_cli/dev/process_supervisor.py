@@ -53,7 +53,7 @@ def bound_log(path: Path) -> None:
 Tell = Callable[[str], None]
 
 
-class PartState(StrEnum):
+class ProcessState(StrEnum):
     """Names the states of a supervised process."""
 
     STARTING = "starting"
@@ -87,7 +87,7 @@ class ProcessSupervisor:
     ) -> None:
         self.part = part
         self.what = what
-        self.state = PartState.STARTING
+        self.state = ProcessState.STARTING
         self.address: Address | None = None
         self.identity: ProcessIdentity | None = None
         self.up = asyncio.Event()
@@ -139,16 +139,16 @@ class ProcessSupervisor:
         killed_s = time.monotonic()
         self.part.kill()
         self.up.clear()
-        self._enter(PartState.KILLED)
+        self._enter(ProcessState.KILLED)
         return killed_s
 
     async def stop(self) -> None:
         """SIGTERM; `run` has to be cancelled before."""
         await self.part.stop()
-        self._enter(PartState.STOPPED)
+        self._enter(ProcessState.STOPPED)
 
     async def _start(self) -> None:
-        self._enter(PartState.STARTING)
+        self._enter(ProcessState.STARTING)
         bound_log(self.part.log_path)
         self.part.start()
         self.identity = identify(self.part.pid)
@@ -157,7 +157,7 @@ class ProcessSupervisor:
             self.address = await self.part.ready()
             if self._on_ready is not None:
                 self._on_ready(self.address)
-        self._enter(PartState.UP)
+        self._enter(ProcessState.UP)
         self.up.set()
 
     def _pause_s(self, code: int, ran_s: float) -> float:
@@ -166,11 +166,11 @@ class ProcessSupervisor:
             self._tell(f"{self.part.name} was killed with kill -9, as requested; restarting in {pause_s:.1f} s")
             return pause_s
         pause_s = self._restarts.after(ran_s)
-        self._enter(PartState.ENDED)
+        self._enter(ProcessState.ENDED)
         how = f"signal {-code}" if code < 0 else f"exit code {code}"
         self._tell(f"{self.part.name} exited ({how}; see {self.part.log_path}); restarting in {pause_s:.1f} s")
         return pause_s
 
-    def _enter(self, state: PartState) -> None:
+    def _enter(self, state: ProcessState) -> None:
         self.state = state
         self._since_s = time.monotonic()

@@ -250,7 +250,7 @@ class Supervisor:
                 return {"at_s": await self._kill(command)}
             case control.CutUplink():
                 return {"at_s": self._cut(command.seconds)}
-            case control.MendUplink():
+            case control.RestoreUplink():
                 self._mend()
                 return {}
 

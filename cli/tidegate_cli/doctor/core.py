@@ -190,7 +190,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
     behind = [
         f"{name}[{partition.partition}]"
         for name, partition in partitions
-        if {*partition.replicas} - {*partition.in_step, *away}
+        if {*partition.replicas} - {*partition.in_sync, *away}
     ]
     if leaderless:
         found.append(

@@ -128,7 +128,7 @@ class _Timex(ctypes.Structure):
 class ClockState:
     """The state of the kernel's clock."""
 
-    in_step: bool
+    is_synchronized: bool
     error_ms_max: int
     now: datetime
     installed: datetime
@@ -145,7 +145,7 @@ def measure_clock() -> ClockState | None:
     if state < 0:
         return None
     return ClockState(
-        in_step=state != _TIME_ERROR and not timex.status & _STA_UNSYNC,
+        is_synchronized=state != _TIME_ERROR and not timex.status & _STA_UNSYNC,
         error_ms_max=timex.maxerror // 1_000,
         now=datetime.fromtimestamp(time.time(), UTC),
         installed=datetime.fromtimestamp(Path(__file__).stat().st_mtime, UTC),
@@ -162,7 +162,7 @@ def judge_clock(state: ClockState | None) -> Finding:
             f"it shows {state.now:%Y-%m-%d %H:%M} UTC, but this software was installed on {state.installed:%Y-%m-%d}"
         )
         return failed("clock", found, remedy)
-    if not state.in_step:
+    if not state.is_synchronized:
         return warning("clock", "not synchronized by NTP (in a container, check the host's clock)", remedy)
     if state.error_ms_max > _ERROR_MS_MAX:
         return warning("clock", f"it may be off by {state.error_ms_max} ms", remedy)

@@ -21,7 +21,7 @@ class PartitionState:
     leader: int | None
     """None if the partition has no leader."""
     replicas: tuple[int, ...]
-    in_step: tuple[int, ...]
+    in_sync: tuple[int, ...]
     """The in-sync replicas (Kafka's ISR)."""
 
 
@@ -46,7 +46,7 @@ class CoreView:
                 index=index,
                 leader=int(part.leader) if part.leader >= 0 else None,
                 replicas=tuple(part.replicas),
-                in_step=tuple(part.isrs),
+                in_sync=tuple(part.isrs),
             )
             for index, part in sorted(topic.partitions.items())
         )

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 import structlog
 
 from tidegate_core.cluster.replication.transport.messages import PEER_API
-from tidegate_core.errors import CutOff
+from tidegate_core.errors import NodeIsolated
 from tidegate_core.front.access.logins import LoginExchange
 from tidegate_core.front.handlers.produce import ProduceInFlight, begin_produce
 from tidegate_core.protocol.produce import is_produce
@@ -81,7 +81,7 @@ class _Request(NamedTuple):
     """When it was received, on the event loop's clock."""
 
 
-class _TurnedAway(Exception):  # noqa: N818  # it never leaves this file
+class _ConnectionRejected(Exception):  # noqa: N818  # it never leaves this file
     """The connection must be closed because the connection limit is reached or its login failed."""
 
 
@@ -181,7 +181,7 @@ class Connection(asyncio.BufferedProtocol):
         except MessageError as error:
             self._refuse(error)
             return
-        except _TurnedAway:
+        except _ConnectionRejected:
             self._transport.abort()
             return
         if self._is_reading and self._must_pause():
@@ -264,7 +264,7 @@ class Connection(asyncio.BufferedProtocol):
         if not self._is_admitted and not self._must_log_in:
             is_node = self._principal is None and not self._listener.name and _is_of_node(frame)
             if not self._context.admit(self, is_node=is_node):
-                raise _TurnedAway
+                raise _ConnectionRejected
             self._is_admitted = True
         request: _Request | ProduceInFlight
         node = self._context.node
@@ -293,7 +293,7 @@ class Connection(asyncio.BufferedProtocol):
                 await self._answer_next()
         except MessageError as error:
             self._refuse(error)
-        except (CutOff, _TurnedAway):  # the cause has already been logged
+        except (NodeIsolated, _ConnectionRejected):  # the cause has already been logged
             self._transport.abort()
         except Exception:
             _log.exception("connection_failed", host=self._host)
@@ -380,10 +380,10 @@ class Connection(asyncio.BufferedProtocol):
             await asyncio.sleep(REFUSAL_DELAY_S)
             self._transport.write(answer)
             await asyncio.sleep(REFUSAL_DELAY_S)
-            raise _TurnedAway
+            raise _ConnectionRejected
         if login.user is not None:
             if not context.admit(self, is_node=False):
-                raise _TurnedAway
+                raise _ConnectionRejected
             self.user, self._principal = login.user, context.principal_of(self._listener, login.user)
             self._must_log_in, self._is_admitted = False, True
         return [answer]
@@ -396,7 +396,7 @@ class Connection(asyncio.BufferedProtocol):
             async with asyncio.timeout(ACLS_WAIT_S):
                 await node.metadata_caught_up()
         except TimeoutError:
-            raise CutOff(f"node {node.node_id} does not know the ACLs yet") from None
+            raise NodeIsolated(f"node {node.node_id} does not know the ACLs yet") from None
         return node
 
     def _count_produced(self, produced: Iterable[ProduceInFlight]) -> None:

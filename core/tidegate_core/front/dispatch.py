@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.cluster.replication.transport.messages import Forward
-from tidegate_core.errors import CutOff
+from tidegate_core.errors import NodeIsolated
 from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.handlers import (
     acls,
@@ -131,7 +131,7 @@ class Dispatcher:
         """Return the response frame as a list of buffers. Without `rights`, the client may do everything.
 
         Raises MessageError for an unsupported API or version or a malformed frame, KafkaError (NOT_CONTROLLER) for a
-        forwarded request if this node is not the controller, and CutOff if the client must try another node.
+        forwarded request if this node is not the controller, and NodeIsolated if the client must try another node.
         """
         api_key, version = header.api_key, header.api_version
         if not is_served(api_key, version):
@@ -172,7 +172,7 @@ class Dispatcher:
     def _check_reach(self, api_key: int) -> None:
         replicas = self._node.replicas
         if replicas.is_cut_off and (api_key in _ABOUT_CLUSTER or not replicas.leads_any):
-            raise CutOff(f"node {self._node.node_id} has had no contact with a controller for too long")
+            raise NodeIsolated(f"node {self._node.node_id} has had no contact with a controller for too long")
 
     async def _respond(self, handler: Handler, header: RequestHeader, request: Any, client: Client) -> bytes:
         fields = await handler(self._node, request, client)

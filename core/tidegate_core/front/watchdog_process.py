@@ -27,7 +27,7 @@ BUSY_FACTOR = 20
 """A node that is running or waiting for a CPU gets this many times longer than one blocked on a disk or lock."""
 
 
-class Silence:
+class HangDetector:
     """Decides whether a silent node hangs. It counts checks, not time, so a pause of the whole machine is no hang."""
 
     def __init__(self, timeout_s: float) -> None:
@@ -71,10 +71,10 @@ def watch(node: socket.socket, stat: int, timeout_s: float) -> None:
     """Watch until the node exits. `stat` is the open /proc file of its event loop's thread."""
     held: dict[int, socket.socket] = {}
     while True:
-        silence, wait_s = Silence(timeout_s), BEAT_S + LOOK_S
+        detector, wait_s = HangDetector(timeout_s), BEAT_S + LOOK_S
         while not select.select([node], [], [], wait_s)[0]:
             wait_s = LOOK_S
-            if silence.hangs(*_look_at(stat)):
+            if detector.hangs(*_look_at(stat)):
                 _turn_away(node, list(held.values()))
         message, descriptors, _, _ = socket.recv_fds(node, MESSAGE.size, 1)
         if not message:

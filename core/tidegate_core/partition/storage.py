@@ -58,7 +58,7 @@ P = TypeVar("P")
 """The partition type, which this module treats as opaque."""
 
 
-class News(NamedTuple, Generic[P]):
+class PartitionEvents(NamedTuple, Generic[P]):
     """The partitions that have had each kind of event, in order and without duplicates."""
 
     appended: dict[P, None]
@@ -73,19 +73,19 @@ class Mailbox(Generic[P]):
     """Collects the events of partitions for a single reader."""
 
     def __init__(self) -> None:
-        self._news: News[P] = News({}, {}, {})
+        self._news: PartitionEvents[P] = PartitionEvents({}, {}, {})
         self._arrived: asyncio.Future[None] | None = None
 
     def appended(self, partition: P) -> None:
-        """See `News.appended`."""
+        """See `PartitionEvents.appended`."""
         self._post(self._news.appended, partition)
 
     def synced(self, partition: P) -> None:
-        """See `News.synced`."""
+        """See `PartitionEvents.synced`."""
         self._post(self._news.synced, partition)
 
     def failed(self, partition: P) -> None:
-        """See `News.failed`."""
+        """See `PartitionEvents.failed`."""
         self._post(self._news.failed, partition)
 
     def _post(self, kind: dict[P, None], partition: P) -> None:
@@ -93,12 +93,12 @@ class Mailbox(Generic[P]):
         if self._arrived is not None and not self._arrived.done():
             self._arrived.set_result(None)
 
-    async def take(self) -> News[P]:
+    async def take(self) -> PartitionEvents[P]:
         """Wait for at least one event, and return all since the last call."""
         if not any(self._news):
             self._arrived = asyncio.get_running_loop().create_future()
             await self._arrived
-        news, self._news = self._news, News({}, {}, {})
+        news, self._news = self._news, PartitionEvents({}, {}, {})
         return news
 
 

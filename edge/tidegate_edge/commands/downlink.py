@@ -248,12 +248,12 @@ class Downlink:
     # What the uplink tells
 
     def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
-        """See `CommandTaker`."""
+        """See `CommandReceiver`."""
         self._send, self._bytes_max = send, min(bytes_max or MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX)
         self._wake.set()
 
     def disconnected(self) -> None:
-        """See `CommandTaker`."""
+        """See `CommandReceiver`."""
         self._send, self._retry_s = None, RETRY_FIRST_S
         if self._poll is not None:
             self._hang_ups += self._poll_due_s == math.inf
@@ -264,7 +264,7 @@ class Downlink:
                 self.mailbox.rung()
 
     def received(self, payload: bytes) -> None:
-        """See `CommandTaker`."""
+        """See `CommandReceiver`."""
         reply = Reply.decode(payload)
         if reply is None:
             self.mailbox.rung()

@@ -77,7 +77,7 @@ class _Entry:
 
 
 @dataclass(slots=True)
-class _Family:
+class _CommandEntries:
     """The entries with one id: a command as it came and, if it is to all devices, one entry for each device.
 
     A family is closed once all its entries have ended and the core has all their outcomes.
@@ -112,7 +112,7 @@ class Mailbox:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._last_number = 0
-        self._families: dict[str, _Family] = {}
+        self._families: dict[str, _CommandEntries] = {}
         self._waiting = 0
         self._deadlines: list[tuple[int, int, Key]] = []
         """A heap of expiry, number and key. Commands that have ended are removed lazily."""
@@ -329,7 +329,7 @@ class Mailbox:
                 one.attempts = int(not command.once and bool(command.device))  # with `once` the core knows
                 self._unasked[one.command.key] = None
 
-    def _tell_again(self, family: _Family) -> None:
+    def _tell_again(self, family: _CommandEntries) -> None:
         for entry in reversed(family.entries.values()):
             if not entry.untold:
                 self._tell(
@@ -357,7 +357,7 @@ class Mailbox:
 
     def _file(self, entry: _Entry) -> None:
         name, device = entry.command.key
-        family = self._families.setdefault(name, _Family())
+        family = self._families.setdefault(name, _CommandEntries())
         self._reopen(name)
         family.entries[device] = entry
         if not entry.last.final:
@@ -459,7 +459,7 @@ class Mailbox:
             self._sum_up(family)
             self._close_if_done(name)
 
-    def _sum_up(self, family: _Family) -> None:
+    def _sum_up(self, family: _CommandEntries) -> None:
         """A command to all ends as the worst of its devices."""
         whole = family.entries.get(ALL)
         if whole is None or whole.last.final or family.open > 1:

@@ -25,7 +25,7 @@ from tidegate_wire.records import BatchHeader, Compression, RecordBatchBuilder
 ZSTD_LEVEL: Final = 3
 """Part of what makes a batch the same when it is encoded again: batches in flight would change with it."""
 
-CUTS_RECOGNISED: Final = 5
+BATCH_SETS_RECOGNISED: Final = 5
 """Kafka recognises duplicates of a producer's last five batches.
 
 After a restart the edge resends everything from the oldest batch set that is not settled on disk, so a sixth set is
@@ -54,7 +54,7 @@ class EncodedBatch:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CutBatch:
+class RecordedBatch:
     """A record batch that was built and recorded. It is a row of the view `batches`."""
 
     number: int
@@ -75,7 +75,7 @@ class CutBatch:
     crc: int
 
     @classmethod
-    def of(cls, stream: str, values: Sequence[Any]) -> CutBatch:
+    def of(cls, stream: str, values: Sequence[Any]) -> RecordedBatch:
         """From the values of `BATCH_FIELDS`."""
         return cls(stream=stream, **dict(zip(BATCH_FIELDS, values, strict=True)))
 
@@ -93,11 +93,11 @@ class Refusal:
     record_batch: bytes
 
 
-BATCH_FIELDS: Final = tuple(field.name for field in fields(CutBatch) if field.name != "stream")
+BATCH_FIELDS: Final = tuple(field.name for field in fields(RecordedBatch) if field.name != "stream")
 """In the order in which they are stored."""
 
 
-class CutPlan(NamedTuple):
+class BatchSetPlan(NamedTuple):
     """How a stream's next batch set will be built, if it directly follows the last one."""
 
     producer_id: ProducerId
@@ -116,9 +116,9 @@ class CutPlan(NamedTuple):
         """Whether the plan may still imply a batch set."""
         return self.bytes_left >= 0 and self.appends_left >= 0
 
-    def after_append(self, size_bytes: int) -> CutPlan:
+    def after_append(self, size_bytes: int) -> BatchSetPlan:
         """Return the plan after one more group of events was appended."""
-        return CutPlan(*self[:5], self.bytes_left - size_bytes, self.appends_left - 1)
+        return BatchSetPlan(*self[:5], self.bytes_left - size_bytes, self.appends_left - 1)
 
     def deal(self, rows: Rows) -> dict[int, Rows]:
         """The events of each batch, by partition."""

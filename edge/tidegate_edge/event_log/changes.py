@@ -7,14 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
-from tidegate_edge.errors import CutConflict
+from tidegate_edge.errors import BatchSetConflict
 from tidegate_edge.event_log.batches import (
-    CUTS_RECOGNISED,
+    BATCH_SETS_RECOGNISED,
     IMPLIED_APPENDS_MAX,
     IMPLIED_BYTES_MAX,
-    CutBatch,
-    CutPlan,
+    BatchSetPlan,
     EncodedBatch,
+    RecordedBatch,
     Refusal,
 )
 from tidegate_edge.event_log.event import NO_ROWS
@@ -30,7 +30,7 @@ REASON_LENGTH_MAX: Final = 500
 
 
 class Change(ABC, Generic[T_co]):
-    """A change to the log. `apply` may raise `CutConflict` before it writes anything. Other errors are SQLite's."""
+    """A change to the log. `apply` may raise `BatchSetConflict` before it writes. Other errors are SQLite's."""
 
     @abstractmethod
     def apply(self, transaction: Transaction) -> T_co:
@@ -72,16 +72,16 @@ class TakeProducer(Change[None]):
         )
         transaction.state.producer = HeldProducer(self.producer_id, self.producer_epoch, self.cluster)
         _drop_plans(transaction)
-        transaction.state.implies_cuts = True
+        transaction.state.implies_batch_sets = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CutRows(Change[tuple[CutBatch, ...]]):
+class AddBatchSet(Change[tuple[RecordedBatch, ...]]):
     """Records the batches that were built from a stream's oldest unbatched rows."""
 
     stream: str
     read_from: EventSequence
-    """`first_uncut` as it was when the rows were read."""
+    """`first_unbatched` as it was when the rows were read."""
     first_sequence: EventSequence
     last_sequence: EventSequence
     device_partitions: int
@@ -96,26 +96,28 @@ class CutRows(Change[tuple[CutBatch, ...]]):
         stream = state.streams[self.stream]
         plan = stream.plan
         return (
-            stream.is_cut_implied
+            stream.is_batch_set_implied
             and plan is not None
             and (self.producer_id, self.producer_epoch, self.device_partitions) == plan[:3]
-            and (self.read_from, self.last_sequence + 1) == (stream.first_uncut, stream.next_sequence)
+            and (self.read_from, self.last_sequence + 1) == (stream.first_unbatched, stream.next_sequence)
             and all(batch.base_sequence == plan.base_sequences.get(batch.partition, 0) for batch in self.batches)
             and (self.device_partitions > 0 or self.batches[0].partition == plan.partition)
         )
 
-    def apply(self, transaction: Transaction) -> tuple[CutBatch, ...]:
+    def apply(self, transaction: Transaction) -> tuple[RecordedBatch, ...]:
         """Mark the rows as batched.
 
         Raises:
-            CutConflict: the stream's oldest unbatched rows have changed since they were read.
+            BatchSetConflict: the stream's oldest unbatched rows have changed since they were read.
         """
         state = transaction.stream(self.stream)
-        if state.first_uncut != self.read_from:
-            raise CutConflict(f"{self.stream}: rows from {self.read_from} were read, {state.first_uncut} is the first")
+        if state.first_unbatched != self.read_from:
+            raise BatchSetConflict(
+                f"{self.stream}: rows from {self.read_from} were read, {state.first_unbatched} is the first"
+            )
         cut = transaction.state.next_batch
         batches = tuple(
-            CutBatch(
+            RecordedBatch(
                 number=cut + index,
                 cut=cut,
                 stream=self.stream,
@@ -134,24 +136,24 @@ class CutRows(Change[tuple[CutBatch, ...]]):
         )
         transaction.state.next_batch += len(batches)
         state.batches += batches
-        state.last_cuts = (*state.last_cuts, cut)[1 - CUTS_RECOGNISED :]
-        state.first_uncut = EventSequence(self.last_sequence + 1)
-        state.plan, state.is_cut_implied = self._next_plan(state), False
+        state.last_batch_sets = (*state.last_batch_sets, cut)[1 - BATCH_SETS_RECOGNISED :]
+        state.first_unbatched = EventSequence(self.last_sequence + 1)
+        state.plan, state.is_batch_set_implied = self._next_plan(state), False
         state.planned = NO_ROWS
         return batches
 
-    def _next_plan(self, stream: StreamState) -> CutPlan:
+    def _next_plan(self, stream: StreamState) -> BatchSetPlan:
         producer = self.producer_id, self.producer_epoch
         bases = dict(stream.plan.base_sequences) if stream.plan and stream.plan[:2] == producer else {}
         for batch in self.batches:
             bases[batch.partition] = BatchSequence((batch.base_sequence + batch.record_count) & SEQUENCE_MAX)
-        bytes_left = -1 if stream.uncut else min(self.target_bytes, IMPLIED_BYTES_MAX) - HEADER_BYTES
+        bytes_left = -1 if stream.unbatched else min(self.target_bytes, IMPLIED_BYTES_MAX) - HEADER_BYTES
         partition = self.batches[0].partition
-        return CutPlan(*producer, self.device_partitions, partition, bases, bytes_left, IMPLIED_APPENDS_MAX)
+        return BatchSetPlan(*producer, self.device_partitions, partition, bases, bytes_left, IMPLIED_APPENDS_MAX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SettleCut(Change[None]):
+class SettleBatchSet(Change[None]):
     """Frees the rows of a batch set whose batches all have a final answer. Rows of returned batches stay."""
 
     cut: int
@@ -194,7 +196,7 @@ class SettleCut(Change[None]):
             _drop_plans(transaction)
         state.batches = tuple(batch for batch in state.batches if batch.cut != self.cut)
 
-    def _return_rows(self, transaction: Transaction, state: StreamState, batches: Sequence[CutBatch]) -> None:
+    def _return_rows(self, transaction: Transaction, state: StreamState, batches: Sequence[RecordedBatch]) -> None:
         first, last = batches[0].first_sequence, batches[0].last_sequence
         rows = transaction.read(state, first, last)
         staying: set[int] = set()
@@ -204,7 +206,7 @@ class SettleCut(Change[None]):
         if len(staying) < len(rows):
             kept = rows.pick([at for at, sequence in enumerate(rows.sequences) if sequence in staying])
             state.events -= transaction.remove(state, first, last, but=kept)
-        state.first_uncut = min(state.first_uncut, first)
+        state.first_unbatched = min(state.first_unbatched, first)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -221,16 +223,18 @@ class RefuseEvent(Change[None]):
         """Delete the row, keep its batch, and write a loss record.
 
         Raises:
-            CutConflict: the stream's oldest unbatched rows have changed since they were read.
+            BatchSetConflict: the stream's oldest unbatched rows have changed since they were read.
         """
         state = transaction.stream(self.stream)
-        if state.first_uncut != self.read_from:
-            raise CutConflict(f"{self.stream}: rows from {self.read_from} were read, {state.first_uncut} is the first")
+        if state.first_unbatched != self.read_from:
+            raise BatchSetConflict(
+                f"{self.stream}: rows from {self.read_from} were read, {state.first_unbatched} is the first"
+            )
         _keep_refused(
             transaction, self.stream, self.partition, self.sequence, self.sequence, record_count=1, refusal=self.refusal
         )
         state.events -= transaction.remove(state, self.sequence, self.sequence)
-        state.first_uncut = EventSequence(self.sequence + 1)
+        state.first_unbatched = EventSequence(self.sequence + 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -253,7 +257,7 @@ class LoseMessage(Change[None]):
 
 def _drop_plans(transaction: Transaction) -> None:
     """Discard the plans, because the next batch sets will not follow the last ones."""
-    transaction.state.implies_cuts = False
+    transaction.state.implies_batch_sets = False
     for stream in list(transaction.state.streams.values()):
         if stream.plan is not None:
             transaction.stream(stream.name).plan = None

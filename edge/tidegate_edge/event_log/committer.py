@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
-from tidegate_edge.errors import CutConflict, EventLogFailed
+from tidegate_edge.errors import BatchSetConflict, EventLogFailed
 from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.event import EventEncoder, Incoming
@@ -79,7 +79,7 @@ class Committed(NamedTuple):
     groups: int
     """How many groups, from the first on, are stored."""
     results: Sequence[Any]
-    """For each change what it gave, or the `CutConflict` that it met."""
+    """For each change what it gave, or the `BatchSetConflict` that it met."""
     blocked: Blocked
     """Why the other groups have to wait."""
 
@@ -279,8 +279,10 @@ class Committer:
         excess_bytes = self.state.free_bytes - VACUUM_SLACK_BYTES
         if excess_bytes < VACUUM_BYTES:
             return False
-        uncut_bytes = self.state.used_bytes if any(stream.uncut for stream in self.state.streams.values()) else 0
-        return (is_idle or self._is_checkpoint_due) and excess_bytes >= 50 * uncut_bytes
+        unbatched_bytes = (
+            self.state.used_bytes if any(stream.unbatched for stream in self.state.streams.values()) else 0
+        )
+        return (is_idle or self._is_checkpoint_due) and excess_bytes >= 50 * unbatched_bytes
 
     def _vacuum(self, pages: int) -> None:
         # It gives a row without columns for each page, at which `execute` would stop after the first.
@@ -348,7 +350,7 @@ def failure(error: Exception, directory: Path) -> EventLogFailed:
 def _apply(change: Change[Any], transaction: Transaction) -> Any:
     try:
         result = change.apply(transaction)
-    except CutConflict as conflict:
+    except BatchSetConflict as conflict:
         return conflict
     transaction.end_change()
     return result

@@ -108,7 +108,7 @@ class Renumber(Change[int]):
             stream.format1_last = min(stream.format1_last, last)
             stream.stored_last = max(stream.stored_last, rows.sequences[-1] + shift)
         else:  # last, so that a restart before this point detects the old log and resumes renumbering
-            stream.first_uncut = EventSequence(_oldest(transaction, stream, 0))
+            stream.first_unbatched = EventSequence(_oldest(transaction, stream, 0))
         if shift:
             _begin(transaction.state, stream, list(transaction.state.epochs[self.stream]), first)
         transaction.state.store_meta(key, [first, last, shift] if rows else [])

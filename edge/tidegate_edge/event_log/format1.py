@@ -15,7 +15,7 @@ from itertools import accumulate, pairwise
 from typing import Any, Final
 
 from tidegate_edge.event_log import schema
-from tidegate_edge.event_log.batches import BATCH_FIELDS, CutBatch
+from tidegate_edge.event_log.batches import BATCH_FIELDS, RecordedBatch
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventEncoder, Rows
 from tidegate_edge.event_log.state import StreamState
 from tidegate_wire.identifiers import EventSequence
@@ -40,9 +40,9 @@ def migrate(connection: sqlite3.Connection, edge: str) -> None:
         connection.execute(f'ALTER TABLE "stream_{name}" RENAME TO format1_{queue}')
         stream = load_stream(connection, queue, name, last_sequence(connection, queue))
         (first,) = connection.execute(
-            f"SELECT min(sequence) FROM format1_{queue} WHERE sequence >= ?", (stream.first_uncut,)
+            f"SELECT min(sequence) FROM format1_{queue} WHERE sequence >= ?", (stream.first_unbatched,)
         ).fetchone()
-        stream.first_uncut = first or stream.next_sequence
+        stream.first_unbatched = first or stream.next_sequence
         schema.create_queue(connection, stream.row())
     connection.execute("DROP TABLE streams")
     connection.execute("DROP TABLE batches")
@@ -51,14 +51,14 @@ def migrate(connection: sqlite3.Connection, edge: str) -> None:
 def load_stream(connection: sqlite3.Connection, queue: int, name: str, last: int) -> StreamState:
     """Return the state of a stream whose newest row is `last`.
 
-    Its `first_uncut` may precede the first unbatched row.
+    Its `first_unbatched` may precede the first unbatched row.
     """
     counted, events = connection.execute("SELECT next_sequence, events FROM streams WHERE name = ?", (name,)).fetchone()
     since = max(0, last + 1 - counted)  # the counts are as of the last time that rows left
     rows = connection.execute(f"SELECT {', '.join(BATCH_FIELDS)} FROM batches WHERE stream = ? ORDER BY 1", (name,))
-    batches = tuple(CutBatch.of(name, row) for row in rows)
-    first_uncut = EventSequence(max((batch.last_sequence for batch in batches), default=0) + 1)
-    return StreamState(queue, name, counted + since, first_uncut, events + since, batches)
+    batches = tuple(RecordedBatch.of(name, row) for row in rows)
+    first_unbatched = EventSequence(max((batch.last_sequence for batch in batches), default=0) + 1)
+    return StreamState(queue, name, counted + since, first_unbatched, events + since, batches)
 
 
 def last_sequence(connection: sqlite3.Connection, queue: int) -> int:

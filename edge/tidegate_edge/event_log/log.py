@@ -15,7 +15,7 @@ import structlog
 from tidegate_edge.errors import EventLogFailed
 from tidegate_edge.event_log import runs
 from tidegate_edge.event_log.backlog_clock import JUMP_MS_MIN
-from tidegate_edge.event_log.batches import CutBatch
+from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.clock_repair import CorrectTimes, NoteTrueTime, TrueTime, span_of
 from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
@@ -50,7 +50,7 @@ class EventLog:
     def __init__(
         self, directory: Path, edge: str, lock: DirectoryLock, database: Database, committer: Committer
     ) -> None:
-        self.batches: tuple[CutBatch, ...] = tuple(sorted(committer.state.batches, key=lambda batch: batch.number))
+        self.batches: tuple[RecordedBatch, ...] = tuple(sorted(committer.state.batches, key=lambda batch: batch.number))
         """The batches that may have been in flight when the log was opened, in the order in which they were built."""
         self.stats: LogStats = committer.state
         """As of the last commit or change."""
@@ -193,7 +193,7 @@ class EventLog:
         last, has_more = self._corrected.get(stream, (0, True))
         if not has_more or self.out_of_space:
             return None
-        if not await self.read(stream, self.stats.streams[stream].first_uncut, last, len, rows_max=1, bytes_max=1):
+        if not await self.read(stream, self.stats.streams[stream].first_unbatched, last, len, rows_max=1, bytes_max=1):
             change = CorrectTimes(stream, size_bytes, batch_bytes_max, has_space=lambda: not self.out_of_space)
             last, _ = self._corrected[stream] = await self.change(change)
         return last
@@ -221,7 +221,7 @@ class EventLog:
         """Apply a change (see `changes`); it is on disk when this returns, unless it `can_wait`.
 
         Raises:
-            CutConflict: as the change says.
+            BatchSetConflict: as the change says.
             EventLogFailed: the log can't be written.
             EventLogClosed: it is closed.
         """
@@ -233,7 +233,7 @@ class EventLog:
         While there are few unbatched rows, it waits for the running commit and delays the next one. The batch set is
         then the one that the stored plan implies, and needs no commit of its own, however quickly events arrive.
         """
-        return self._writer.turn if self.stats.streams[stream].is_cut_implied else nullcontext()
+        return self._writer.turn if self.stats.streams[stream].is_batch_set_implied else nullcontext()
 
     async def read(
         self, stream: str, first: int, last: int, convert: Callable[[Rows], T], *, rows_max: int, bytes_max: int
@@ -250,7 +250,7 @@ class EventLog:
         if first >= state.first_in_head and (newest := state.head.between(first, last)):
             return convert(newest[:rows_max])
         planned = state.planned.between(first, last)
-        if state.is_cut_implied and len(planned) == state.uncut == state.next_sequence - first:
+        if state.is_batch_set_implied and len(planned) == state.unbatched == state.next_sequence - first:
             return convert(planned[:rows_max])
 
         def work(connection: sqlite3.Connection) -> T | None:
@@ -284,9 +284,9 @@ class EventLog:
             EventLogFailed: the log can't be read.
         """
         age_ms_max, state = self._limits.policy(stream).age_ms_max, self.stats.streams[stream]
-        if age_ms_max is None or not state.uncut:
+        if age_ms_max is None or not state.unbatched:
             return False
-        oldest = await self.read(stream, state.first_uncut, runs.UNLIMITED, _first_arrival, rows_max=1, bytes_max=1)
+        oldest = await self.read(stream, state.first_unbatched, runs.UNLIMITED, _first_arrival, rows_max=1, bytes_max=1)
         return oldest is not None and self._age_ms(stream, *oldest) > age_ms_max
 
     async def drop_expired(self, stream: str) -> bool:

@@ -19,7 +19,7 @@ from crc32c import crc32c
 
 from tidegate_edge.errors import EventLogDamaged, EventLogInUse, EventLogTooNew, WrongEdge
 from tidegate_edge.event_log import format1, runs, schema
-from tidegate_edge.event_log.changes import CutRows
+from tidegate_edge.event_log.changes import AddBatchSet
 from tidegate_edge.event_log.committer import Committer, is_locked
 from tidegate_edge.event_log.database import read_only
 from tidegate_edge.event_log.epochs import begin_epochs
@@ -129,12 +129,12 @@ def open_log(
             stream.stored_bytes = runs.stored_bytes(connection, stream, 0)
     for stream in committer.state.streams.values():
         if (plan := stream.plan) is not None:  # the previous process may have built and sent this batch set
-            rows = runs.read(connection, edge, stream, stream.first_uncut, runs.UNLIMITED)
-            if len(rows) != stream.uncut:
-                raise Damage(f"{stream.name} has {len(rows)} of its {stream.uncut} unbatched events")
-            implied = CutRows(
+            rows = runs.read(connection, edge, stream, stream.first_unbatched, runs.UNLIMITED)
+            if len(rows) != stream.unbatched:
+                raise Damage(f"{stream.name} has {len(rows)} of its {stream.unbatched} unbatched events")
+            implied = AddBatchSet(
                 stream=stream.name,
-                read_from=stream.first_uncut,
+                read_from=stream.first_unbatched,
                 first_sequence=EventSequence(rows.sequences[0]),
                 last_sequence=EventSequence(rows.sequences[-1]),
                 device_partitions=plan.device_partitions,

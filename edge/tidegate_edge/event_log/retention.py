@@ -97,13 +97,13 @@ class _Drop:
     def positions(self) -> Iterator[_Position]:
         """The events that are in no batch, the oldest first."""
         stream = self._transaction.state.streams[self.name]
-        first = int(stream.first_uncut)
+        first = int(stream.first_unbatched)
         while rows := self._transaction.read(stream, first, runs.UNLIMITED, bytes_max=RUN_BYTES):
             for at in range(len(rows)):
                 yield _Position(self, rows, at)
             first = rows.sequences[-1] + 1
-        if stream.uncut and first == stream.first_uncut:
-            raise Damage(f"{stream.name} has none of its {stream.uncut} unbatched events")
+        if stream.unbatched and first == stream.first_unbatched:
+            raise Damage(f"{stream.name} has none of its {stream.unbatched} unbatched events")
 
     def add(self, rows: Rows, at: int) -> Sequence[bytes]:
         """Take the next event. Returns the bodies that are dropped because of it."""
@@ -126,7 +126,7 @@ class _Drop:
         births = Rows.joined(self._births.events).renumbered(sequences[count:]) if self._births else NO_ROWS
         stream = transaction.stream(self.name)
         stream.events -= transaction.remove(stream, sequences[0], sequences[-1], but=births)
-        stream.first_uncut, stream.planned = EventSequence(sequences[count - 1] + 1), NO_ROWS
+        stream.first_unbatched, stream.planned = EventSequence(sequences[count - 1] + 1), NO_ROWS
         transaction.add_loss(self.name, sequences[0], sequences[count - 1], count, why=why, reason=reason)
         return count
 
@@ -239,7 +239,9 @@ class Retention:
         if (events := limits.backlog_events_max) is not None:
             margin = min(max(events // _MARGIN_PART, _MARGIN_EVENTS_SMALL_LOG), _MARGIN_EVENTS_MAX, events // 2)
             margin = max(2, min(margin, 2 + _MARGIN_EVENTS_PER_LOSS * state.streams[LOSS_STREAM].events))
-            yield _Limit(events, False, margin, lambda: state.events, lambda: sum(one.uncut for one in self._unsent()))
+            yield _Limit(
+                events, False, margin, lambda: state.events, lambda: sum(one.unbatched for one in self._unsent())
+            )
 
     def _stream_limit(self, name: str, size_bytes: int) -> _Limit:
         used, unsent = partial(self._stream_bytes, name), partial(self._stream_unsent_bytes, name)
@@ -252,20 +254,22 @@ class Retention:
         return min(max(usual, grown), limit_bytes // _RESERVED_PART)
 
     def _unsent(self) -> list[StreamState]:
-        return [one for one in self._transaction.state.streams.values() if one.uncut and one.name != LOSS_STREAM]
+        return [one for one in self._transaction.state.streams.values() if one.unbatched and one.name != LOSS_STREAM]
 
     def _stream_bytes(self, name: str) -> int:
         return self._transaction.state.streams[name].size_bytes
 
     def _stream_unsent_bytes(self, name: str) -> int:
         stream = self._transaction.state.streams[name]
-        return stream.size_bytes - runs.stored_bytes(self._transaction.connection, stream, 0, stream.first_uncut - 1)
+        return stream.size_bytes - runs.stored_bytes(
+            self._transaction.connection, stream, 0, stream.first_unbatched - 1
+        )
 
     def _all_unsent_bytes(self) -> int:
         streams, connection = self._unsent(), self._transaction.connection
-        if sum(one.uncut for one in streams) >= _WEIGHED_EVENTS_MAX:
+        if sum(one.unbatched for one in streams) >= _WEIGHED_EVENTS_MAX:
             return runs.UNLIMITED
-        return sum(runs.stored_bytes(connection, one, one.first_uncut) + one.head.size_bytes for one in streams)
+        return sum(runs.stored_bytes(connection, one, one.first_unbatched) + one.head.size_bytes for one in streams)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

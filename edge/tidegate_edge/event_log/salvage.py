@@ -57,7 +57,7 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
         with ExitStack() as stack:
             old = stack.enter_context(closing(read_only(path)))
             old.execute("PRAGMA writable_schema = ON")  # reads a file that is shorter than its header says
-            candidates = (_Remains(Pages(path, size, stack), old, edge) for size in _PAGE_SIZES)
+            candidates = (_IntactData(Pages(path, size, stack), old, edge) for size in _PAGE_SIZES)
             remains = next((remains for remains in candidates if remains.streams), None)
             if remains is None:
                 raise EventLogDamaged(
@@ -88,7 +88,7 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
     return lost
 
 
-class _Remains:
+class _IntactData:
     """The intact parts of a damaged file."""
 
     def __init__(self, pages: Pages, old: sqlite3.Connection, edge: str) -> None:
@@ -109,7 +109,7 @@ class _Remains:
                 self._find_format1(old)
         for name, found in self._runs.items():
             found.sort()
-            self.streams.setdefault(name, StreamState(0, name, first_uncut=EventSequence(found[0][0])))
+            self.streams.setdefault(name, StreamState(0, name, first_unbatched=EventSequence(found[0][0])))
 
     def events(self, name: str) -> Iterator[Rows]:
         """In order. Free pages are read too, so that some may come twice, or have left the log."""
@@ -157,13 +157,13 @@ class _Remains:
             stream = StreamState(0, name, next_sequence=EventSequence(last + 1))
             with suppress(*_UNREADABLE):
                 stream = format1.load_stream(old, 0, name, last)
-            found = (row[0] for row in self._pages.table(root) if row[0] >= stream.first_uncut)
-            first = min(next(found, runs.UNLIMITED), stream.next_sequence - stream.uncut)
-            stream.first_uncut = EventSequence(max(first, stream.first_uncut))
+            found = (row[0] for row in self._pages.table(root) if row[0] >= stream.first_unbatched)
+            first = min(next(found, runs.UNLIMITED), stream.next_sequence - stream.unbatched)
+            stream.first_unbatched = EventSequence(max(first, stream.first_unbatched))
             self.streams[name] = stream
 
 
-def _rebuild(remains: _Remains, new: sqlite3.Connection, edge: str) -> tuple[int, int]:
+def _rebuild(remains: _IntactData, new: sqlite3.Connection, edge: str) -> tuple[int, int]:
     """Fill the new log; how many events are kept, and how many lost."""
     now_ms = time.time_ns() // 1_000_000
     state = LogState.of(dict(new.execute("SELECT key, value FROM meta")), schema.PAGE_BYTES)
@@ -189,7 +189,9 @@ def _rebuild(remains: _Remains, new: sqlite3.Connection, edge: str) -> tuple[int
 def _refill(new: sqlite3.Connection, stream: StreamState, found: Iterable[Rows], now_ms: int) -> list[tuple[int, int]]:
     """Store what the stream still had of `found`, and correct its state; returns the ranges that are missing."""
     cuts = sorted({(batch.first_sequence, batch.last_sequence) for batch in stream.batches})
-    following: dict[tuple[int, int], int] = {span: span[0] for span in (*cuts, (stream.first_uncut, runs.UNLIMITED))}
+    following: dict[tuple[int, int], int] = {
+        span: span[0] for span in (*cuts, (stream.first_unbatched, runs.UNLIMITED))
+    }
     counts = dict.fromkeys(following, 0)
     gaps: list[tuple[int, int]] = []
     for rows in found:
@@ -205,13 +207,13 @@ def _refill(new: sqlite3.Connection, stream: StreamState, found: Iterable[Rows],
     if (end, sum(counts.values())) == (stream.next_sequence, stream.events):
         return []
     stream.next_sequence, stream.events = end, sum(counts.values())
-    stream.is_cut_implied = False
+    stream.is_batch_set_implied = False
     for span in cuts:
         if counts[span] != sum(batch.record_count for batch in stream.batches if batch.first_sequence == span[0]):
             # The batch can't be resent unchanged. Its remaining events and all later ones are batched again, which may
             # cause duplicates.
             stream.batches = tuple(batch for batch in stream.batches if batch.first_sequence < span[0])
-            stream.first_uncut = span[0]
+            stream.first_unbatched = span[0]
             break
     return sorted(gaps)
 

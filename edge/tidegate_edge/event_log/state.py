@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 
 from crc32c import crc32c
 
-from tidegate_edge.event_log.batches import BATCH_FIELDS, CutBatch, CutPlan
+from tidegate_edge.event_log.batches import BATCH_FIELDS, BatchSetPlan, RecordedBatch
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
 from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy, WhenFull
 from tidegate_runtime.observability.metric import COUNT_BOUNDS, Histogram
@@ -71,17 +71,17 @@ class StreamState:
     queue: int
     name: str
     next_sequence: EventSequence = _FIRST
-    first_uncut: EventSequence = _FIRST
+    first_unbatched: EventSequence = _FIRST
     """The first unbatched event. All batched events precede it."""
     events: int = 0
     """In the log."""
-    batches: tuple[CutBatch, ...] = ()
+    batches: tuple[RecordedBatch, ...] = ()
     """The unsettled batches, in the order in which they were built."""
-    plan: CutPlan | None = None
-    is_cut_implied: bool = False
+    plan: BatchSetPlan | None = None
+    is_batch_set_implied: bool = False
     """Whether the stored plan covers exactly the events that are unbatched now."""
-    last_cuts: tuple[int, ...] = ()
-    """The numbers of the last `CUTS_RECOGNISED - 1`, settled or not."""
+    last_batch_sets: tuple[int, ...] = ()
+    """The numbers of the last `BATCH_SETS_RECOGNISED - 1`, settled or not."""
     head: Rows = field(default_factory=lambda: NO_ROWS)
     """The newest events, up to `next_sequence`, as far as they are in no table of runs."""
     planned: Rows = field(default_factory=lambda: NO_ROWS)
@@ -105,21 +105,21 @@ class StreamState:
         if crc != crc32c(f"{name}{text}".encode()):
             raise Damage(f"the checksum of the state of {name} is wrong")
         stored = json.loads(text)
-        batches = tuple(CutBatch.of(name, values) for values in stored.get("batches", ()))
+        batches = tuple(RecordedBatch.of(name, values) for values in stored.get("batches", ()))
         self = cls(queue, name, stored["next"], stored.get("uncut", stored["kept"]), stored["events"], batches)
         self.stored_bytes = stored.get("bytes")
         if "plan" in stored:
             producer_id, epoch, device_partitions, partition, *bases = stored["plan"]
-            self.plan = CutPlan(producer_id, epoch, device_partitions, partition, dict(bases))
-            self.is_cut_implied = True
+            self.plan = BatchSetPlan(producer_id, epoch, device_partitions, partition, dict(bases))
+            self.is_batch_set_implied = True
         return self
 
     def row(self) -> tuple[int, str, str, int]:
         """As the tables have it: queue, name, state, checksum."""
         text = f'{{"next":{self.next_sequence},"events":{self.events},"kept":{self.first_kept}'
         if self.batches:
-            text += f',"uncut":{self.first_uncut},"batches":{_numbers([*map(_batch_values, self.batches)])}'
-        if self.plan is not None and self.is_cut_implied:
+            text += f',"uncut":{self.first_unbatched},"batches":{_numbers([*map(_batch_values, self.batches)])}'
+        if self.plan is not None and self.is_batch_set_implied:
             text += f',"plan":{_numbers([*self.plan[:4], *self.plan.base_sequences.items()])}'
         if self.stored_bytes is not None:
             text += f',"bytes":{self.stored_bytes:13}'  # a fixed width, because it changes while the head is fitted
@@ -131,8 +131,8 @@ class StreamState:
         return StreamState(*_stream_values(self))
 
     @property
-    def uncut(self) -> int:
-        """Events from `first_uncut` on."""
+    def unbatched(self) -> int:
+        """Events from `first_unbatched` on."""
         return self.events - sum([batch.record_count for batch in self.batches]) if self.batches else self.events
 
     @property
@@ -143,18 +143,18 @@ class StreamState:
     @property
     def first_kept(self) -> int:
         """No event below is in the log."""
-        return min(self.batches[0].first_sequence, self.first_uncut) if self.batches else self.first_uncut
+        return min(self.batches[0].first_sequence, self.first_unbatched) if self.batches else self.first_unbatched
 
     @property
     def first_in_head(self) -> int:
         """Events from here on are read from memory."""
         return self.next_sequence - len(self.head.bodies)
 
-    def may_imply_cut(self) -> bool:
+    def may_imply_batch_set(self) -> bool:
         """Whether a restart could treat the unbatched events as the next batch set."""
-        if self.plan is None or not self.plan.is_open or not self.uncut:
+        if self.plan is None or not self.plan.is_open or not self.unbatched:
             return False
-        return not self.batches or self.batches[0].cut in self.last_cuts
+        return not self.batches or self.batches[0].cut in self.last_batch_sets
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,7 +231,7 @@ class LogState(LogStats):
     free_bytes: int = 0
     """In free pages of the database."""
     next_batch: int = 1
-    implies_cuts: bool = False
+    implies_batch_sets: bool = False
     """From taking a producer id until a batch is not stored under it, or the log is closed."""
     head: Mapping[str, tuple[int, str, str, int]] = field(default_factory=dict)
     """The rows of the streams that are in the table `head`."""
@@ -266,7 +266,7 @@ class LogState(LogStats):
         self.unwritten_meta = {**self.unwritten_meta, key: meta_text(value)}
 
     @property
-    def batches(self) -> list[CutBatch]:
+    def batches(self) -> list[RecordedBatch]:
         """Those of all streams that are not settled."""
         return [batch for stream in self.streams.values() for batch in stream.batches]
 

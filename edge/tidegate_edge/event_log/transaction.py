@@ -107,7 +107,7 @@ class Transaction:
             if stream.plan is not None and stream.plan.is_open:
                 rows = self._encoder.encode(range(first, stream.next_sequence), own) if packed else rows
                 stream.plan = stream.plan.after_append(rows.size_bytes)
-            stream.planned = stream.planned + rows if stream.may_imply_cut() else NO_ROWS
+            stream.planned = stream.planned + rows if stream.may_imply_batch_set() else NO_ROWS
 
     def add_loss(
         self, stream: str, first: int, last: int, count: int, *, why: LossReason, reason: str, **facts: object
@@ -210,7 +210,7 @@ class Transaction:
         for name in state.unwritten:
             stream = self.stream(name)
             stream.head = stream.head.between(stream.first_kept, runs.UNLIMITED)
-            stream.is_cut_implied = state.implies_cuts and stream.may_imply_cut()
+            stream.is_batch_set_implied = state.implies_batch_sets and stream.may_imply_batch_set()
             state.head = {**state.head, name: stream.row()}
         if state.unwritten_meta and state.unwritten:
             self._add(*[("REPLACE INTO meta VALUES (?, ?)", row) for row in state.unwritten_meta.items()])

@@ -139,7 +139,7 @@ class Writer:
         """Apply a change, in the next transaction unless it `can_wait`, and return what it gives.
 
         Raises:
-            CutConflict: as the change says.
+            BatchSetConflict: as the change says.
             EventLogFailed: the log can't be written.
             EventLogClosed: it is closed.
         """

@@ -10,20 +10,20 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from tidegate_edge.errors import CutConflict
+from tidegate_edge.errors import BatchSetConflict
 from tidegate_edge.event_log import (
-    CutBatch,
-    CutRows,
+    AddBatchSet,
     EventLog,
+    RecordedBatch,
     Refusal,
     RefuseEvent,
-    SettleCut,
+    SettleBatchSet,
 )
 from tidegate_edge.event_log import TakeProducer as RememberProducer
 from tidegate_edge.event_log.epochs import DropDelivered, Renumber
-from tidegate_edge.uplink.encoder import BatchEncoder, EncodedCut, TooLarge
+from tidegate_edge.uplink.encoder import BatchEncoder, EncodedBatchSet, TooLarge
 from tidegate_edge.uplink.outputs import (
-    CutWanted,
+    BuildBatchSet,
     Settle,
     TakeProducer,
 )
@@ -33,7 +33,7 @@ from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Welcome
 from tidegate_wire.uplink.resumption import EPOCHS_MAX, Behind, StreamLog
 
-ROWS_PER_CUT_MAX: Final = 20_000
+BATCH_SET_ROWS_MAX: Final = 20_000
 """The most rows read for one batch set. Only events under 50 bytes reach this limit before a batch is full."""
 
 ROWS_PER_PARTITION_SHARE: Final = 4
@@ -43,16 +43,16 @@ ROWS_PER_PARTITION_SHARE: Final = 4
 log = structlog.get_logger()
 
 
-class _Ahead(NamedTuple):
+class _EncodedAhead(NamedTuple):
     """A batch set that is encoded before the window asks for it."""
 
-    wanted: CutWanted
+    wanted: BuildBatchSet
     read_from: int
-    encoding: asyncio.Task[EncodedCut | TooLarge | None]
+    encoding: asyncio.Task[EncodedBatchSet | TooLarge | None]
 
-    def fits(self, wanted: CutWanted, first_uncut: int) -> bool:
+    def fits(self, wanted: BuildBatchSet, first_unbatched: int) -> bool:
         """Whether it is what is asked for; `rows_max` is only a guess at how many fill it."""
-        return self.read_from == first_uncut and self.wanted == replace(wanted, rows_max=self.wanted.rows_max)
+        return self.read_from == first_unbatched and self.wanted == replace(wanted, rows_max=self.wanted.rows_max)
 
 
 class Backlog:
@@ -64,9 +64,9 @@ class Backlog:
         self._log = event_log
         self._encoder = BatchEncoder(edge)
         self._encoded: dict[int, bytes] = {}
-        self._ahead: dict[str, _Ahead] = {}
+        self._ahead: dict[str, _EncodedAhead] = {}
 
-    async def cut(self, wanted: CutWanted, limit: SizeLimit) -> tuple[tuple[CutBatch, ...], int] | None:
+    async def cut(self, wanted: BuildBatchSet, limit: SizeLimit) -> tuple[tuple[RecordedBatch, ...], int] | None:
         """Build and record a batch set.
 
         Return its batches and uncompressed size, or None if there is nothing to send.
@@ -77,28 +77,28 @@ class Backlog:
         last = await self._log.correct_times(wanted.stream, wanted.target_bytes, wanted.batch_bytes_max)
         async with self._log.cutting(wanted.stream):
             state = self._log.stats.streams[wanted.stream]
-            if ahead is not None and last is None and ahead.fits(wanted, state.first_uncut):
+            if ahead is not None and last is None and ahead.fits(wanted, state.first_unbatched):
                 encoded = await ahead.encoding
             else:
-                encoded = await self._encode(wanted, state.first_uncut, last)
+                encoded = await self._encode(wanted, state.first_unbatched, last)
         try:
-            if isinstance(encoded, EncodedCut):
-                if last is None and _is_followed(wanted, encoded, state.uncut):
+            if isinstance(encoded, EncodedBatchSet):
+                if last is None and _is_followed(wanted, encoded, state.unbatched):
                     self._encode_ahead(wanted, encoded)
-                return await self._write_cut(wanted, state.first_uncut, encoded), encoded.encoded_bytes
+                return await self._write_batch_set(wanted, state.first_unbatched, encoded), encoded.encoded_bytes
             if isinstance(encoded, TooLarge):
-                await self._refuse_event(wanted, state.first_uncut, encoded, limit)
-        except CutConflict as conflict:
+                await self._refuse_event(wanted, state.first_unbatched, encoded, limit)
+        except BatchSetConflict as conflict:
             log.info("uplink.cut_again", reason=str(conflict))
         return None
 
-    async def record_batch(self, batch: CutBatch) -> bytes:
+    async def record_batch(self, batch: RecordedBatch) -> bytes:
         """The same bytes every time."""
         if batch.number not in self._encoded:
             self._encoded[batch.number] = await self._encode_again(batch)
         return self._encoded[batch.number]
 
-    async def probe(self, batch: CutBatch) -> bytes:
+    async def probe(self, batch: RecordedBatch) -> bytes:
         """Its first record alone."""
         return await self._encode_again(batch, 1)
 
@@ -113,7 +113,9 @@ class Backlog:
         """Free the rows of a batch set, or return them to be batched again."""
         numbers = [number for number, batch in self.batches.items() if batch.cut == settle.cut]
         await self._log.change(
-            SettleCut(cut=settle.cut, returned=settle.returned, refused=refused, stored_records=settle.stored_records)
+            SettleBatchSet(
+                cut=settle.cut, returned=settle.returned, refused=refused, stored_records=settle.stored_records
+            )
         )
         for number in numbers:
             del self.batches[number]
@@ -126,18 +128,20 @@ class Backlog:
         )
         log.info("uplink.producer_taken", producer_id=take.producer_id, producer_epoch=take.producer_epoch)
 
-    async def _encode(self, wanted: CutWanted, first: int, last: int | None = None) -> EncodedCut | TooLarge | None:
+    async def _encode(
+        self, wanted: BuildBatchSet, first: int, last: int | None = None
+    ) -> EncodedBatchSet | TooLarge | None:
         share = ROWS_PER_PARTITION_SHARE if wanted.by_device and wanted.partitions > 1 else 1
         return await self._log.read(
             wanted.stream,
             first,
             2**62 if last is None else last,
             partial(self._encoder.cut, wanted),
-            rows_max=min(wanted.rows_max, ROWS_PER_CUT_MAX) * share,
+            rows_max=min(wanted.rows_max, BATCH_SET_ROWS_MAX) * share,
             bytes_max=wanted.target_bytes * share,
         )
 
-    def _encode_ahead(self, wanted: CutWanted, cut: EncodedCut) -> None:
+    def _encode_ahead(self, wanted: BuildBatchSet, cut: EncodedBatchSet) -> None:
         """Encode the next batch set while the current one is synced and sent."""
         bases = {
             one.partition: BatchSequence((one.base_sequence + one.record_count) & SEQUENCE_MAX) for one in cut.batches
@@ -146,9 +150,9 @@ class Backlog:
         encoding = asyncio.create_task(self._encode(following, first))
         # It may never be asked for, and a log that fails says so itself.
         encoding.add_done_callback(lambda task: task.cancelled() or task.exception())
-        self._ahead[wanted.stream] = _Ahead(following, first, encoding)
+        self._ahead[wanted.stream] = _EncodedAhead(following, first, encoding)
 
-    async def _encode_again(self, batch: CutBatch, records_max: int | None = None) -> bytes:
+    async def _encode_again(self, batch: RecordedBatch, records_max: int | None = None) -> bytes:
         record_batch = await self._log.read(
             batch.stream,
             batch.first_sequence,
@@ -160,11 +164,11 @@ class Backlog:
         assert record_batch is not None, batch
         return record_batch
 
-    async def _write_cut(
-        self, wanted: CutWanted, read_from: EventSequence, encoded: EncodedCut
-    ) -> tuple[CutBatch, ...]:
+    async def _write_batch_set(
+        self, wanted: BuildBatchSet, read_from: EventSequence, encoded: EncodedBatchSet
+    ) -> tuple[RecordedBatch, ...]:
         batches = await self._log.change(
-            CutRows(
+            AddBatchSet(
                 stream=wanted.stream,
                 read_from=read_from,
                 first_sequence=encoded.first_sequence,
@@ -182,7 +186,7 @@ class Backlog:
         return batches
 
     async def _refuse_event(
-        self, wanted: CutWanted, read_from: EventSequence, event: TooLarge, limit: SizeLimit
+        self, wanted: BuildBatchSet, read_from: EventSequence, event: TooLarge, limit: SizeLimit
     ) -> None:
         reason = f"an event of {limit.exceeded_by(len(event.record_batch))}"
         log.warning("uplink.event_too_large", stream=wanted.stream, sequence=event.sequence, reason=reason)
@@ -197,10 +201,10 @@ class Backlog:
         )
 
 
-def _is_followed(wanted: CutWanted, cut: EncodedCut, uncut_rows: int) -> bool:
+def _is_followed(wanted: BuildBatchSet, cut: EncodedBatchSet, unbatched_rows: int) -> bool:
     """Whether another like it will be asked for: a whole one waits, and the link takes the largest there are."""
     is_largest = wanted.target_bytes >= wanted.batch_bytes_max
-    return is_largest and uncut_rows >= 2 * sum(batch.record_count for batch in cut.batches)
+    return is_largest and unbatched_rows >= 2 * sum(batch.record_count for batch in cut.batches)
 
 
 class Resumption:
@@ -211,7 +215,7 @@ class Resumption:
         """Sequences are changing, so that no hello may speak of them."""
         self._log = event_log
         self._by_device = by_device
-        self._first_unsent = {name: stream.first_uncut for name, stream in event_log.stats.streams.items()}
+        self._first_unsent = {name: stream.first_unbatched for name, stream in event_log.stats.streams.items()}
 
     def logs(self) -> dict[str, StreamLog]:
         """For a hello that wants a producer id, which can vouch for no event that has left the log before."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, cast
 
-from tidegate_edge.uplink.link import QUICK_PING_S, Attention, Liveness, TcpState
+from tidegate_edge.uplink.link import QUICK_PING_S, FastPings, Liveness, TcpState
 from tidegate_runtime.address import Address
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.identity import ClientTls, tls_failure
@@ -84,7 +84,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         on_message: Callable[[str, bytes], None],
         on_lost: Callable[[str], None],
         on_look: Callable[[int, int], None],
-        attention: Attention,
+        fast_pings: FastPings,
         patience: int = 1,
     ) -> None:
         self.mqtt = ClientConnection(connect, packet_bytes_max=INBOUND_BYTES_MAX)
@@ -97,7 +97,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._on_message = on_message
         self._on_lost = on_lost
         self._on_look = on_look
-        self._attention = attention
+        self._fast_pings = fast_pings
         self._source = ""
         """The address that this machine last had on its route to the other side; empty: it had no route."""
         self._transport: asyncio.Transport | None = None
@@ -309,7 +309,7 @@ class BrokerClient(asyncio.BufferedProtocol):
             return False
         assert self._socket is not None
         before, self._source = self._source, _source_address(self._socket)
-        return before != self._source or self._attention.take_ping(by_s)
+        return before != self._source or self._fast_pings.take_ping(by_s)
 
     def _read_tcp(self) -> TcpState:
         """Ask the kernel, which also sees TLS and empty segments."""

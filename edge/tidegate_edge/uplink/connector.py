@@ -17,7 +17,7 @@ from tidegate_edge.uplink.broker_client import (
     BrokerUnreachable,
     NotUnderstood,
 )
-from tidegate_edge.uplink.link import Attention
+from tidegate_edge.uplink.link import FastPings
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, speaks_tls
 from tidegate_wire.errors import ConfigError
@@ -65,7 +65,7 @@ class Connector:
     def __init__(
         self,
         options: UplinkOptions,
-        attention: Attention,
+        fast_pings: FastPings,
         *,
         on_message: Callable[[str, bytes], None],
         on_lost: Callable[[str], None],
@@ -73,7 +73,7 @@ class Connector:
     ) -> None:
         self._options = options
         self._make_client = partial(
-            BrokerClient, on_message=on_message, on_lost=on_lost, on_look=on_look, attention=attention
+            BrokerClient, on_message=on_message, on_lost=on_lost, on_look=on_look, fast_pings=fast_pings
         )
         self._patience = 1
         self._without_v5_until_s = 0.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate_edge.event_log.batches import CutBatch, CutPlan, EncodedBatch
+from tidegate_edge.event_log.batches import BatchSetPlan, EncodedBatch, RecordedBatch
 from tidegate_edge.event_log.event import Damage, Rows
-from tidegate_edge.uplink.outputs import CutWanted
+from tidegate_edge.uplink.outputs import BuildBatchSet
 from tidegate_wire.identifiers import EventSequence
 from tidegate_wire.records import HEADER_BYTES
 from tidegate_wire.uplink.event import partition_for
@@ -17,7 +17,7 @@ _RECORD_OVERHEAD_BYTES_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EncodedCut:
+class EncodedBatchSet:
     """The batches built from a stream's oldest unbatched rows, to be recorded as one batch set."""
 
     first_sequence: EventSequence
@@ -43,12 +43,12 @@ class BatchEncoder:
     def __init__(self, edge: str) -> None:
         self._edge = edge
 
-    def cut(self, wanted: CutWanted, rows: Rows) -> EncodedCut | TooLarge:
+    def cut(self, wanted: BuildBatchSet, rows: Rows) -> EncodedBatchSet | TooLarge:
         """Encode rows, oldest first, until a batch reaches `wanted.target_bytes` or no rows are left.
 
         No batch exceeds `wanted.batch_bytes_max`. An event that is larger than the target gets a batch of its own.
         """
-        plan = CutPlan(
+        plan = BatchSetPlan(
             wanted.producer_id,
             wanted.producer_epoch,
             wanted.partitions if wanted.by_device else 0,
@@ -71,14 +71,14 @@ class BatchEncoder:
                 record_batch=batches[0].record_batch,
                 batch_bytes_max=wanted.batch_bytes_max,
             )
-        return EncodedCut(
+        return EncodedBatchSet(
             first_sequence=EventSequence(first),
             last_sequence=EventSequence(max(own.sequences[-1] for own in taken.values())),
             batches=batches,
             encoded_bytes=sum(HEADER_BYTES + own.size_bytes for own in taken.values()),
         )
 
-    def again(self, batch: CutBatch, rows: Rows, records_max: int | None = None) -> bytes:
+    def again(self, batch: RecordedBatch, rows: Rows, records_max: int | None = None) -> bytes:
         """Rebuild an earlier batch, or only its first records, from the rows of its range.
 
         Raises:
@@ -91,5 +91,5 @@ class BatchEncoder:
                 f"{batch.record_count} records, but {len(own)} are left"
             )
         bases = {batch.partition: batch.base_sequence}
-        plan = CutPlan(batch.producer_id, batch.producer_epoch, batch.device_partitions, batch.partition, bases)
+        plan = BatchSetPlan(batch.producer_id, batch.producer_epoch, batch.device_partitions, batch.partition, bases)
         return plan.encode(batch.partition, own[:records_max]).record_batch

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from tidegate_edge.event_log.batches import CutBatch
+from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.stream_policy import PRIORITY_DEFAULT
 from tidegate_edge.uplink.outputs import Settle
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
@@ -21,7 +21,7 @@ class ChainKey(NamedTuple):
     partition: int
 
     @classmethod
-    def of(cls, batch: CutBatch) -> ChainKey:
+    def of(cls, batch: RecordedBatch) -> ChainKey:
         """The chain that a batch is part of."""
         return cls(batch.producer_id, batch.producer_epoch, batch.stream, batch.partition)
 
@@ -49,7 +49,7 @@ If the next compresses worse, it is at most ten times its target size, and the f
 class InFlightBatch:
     """A batch from the time it is recorded until its batch set is settled."""
 
-    batch: CutBatch
+    batch: RecordedBatch
     tries: int
     """Transmissions; `TRIES_UNKNOWN` and more where an earlier process may have sent it."""
     encoded_bytes: int = 0
@@ -135,7 +135,7 @@ class Chain:
 
 
 @dataclass(slots=True, eq=False)
-class Cut:
+class BatchSet:
     """The batches that were built from the same rows. The rows leave the log together."""
 
     number: int
@@ -179,8 +179,8 @@ class StreamWindow:
     """The bridge will not take it: its rows and batches wait until a later welcome grants it."""
     is_registered: bool = False
     """The bridge compared it with the core when it gave out the producer id, and notes how far that gets in it."""
-    uncut_rows: int = 0
-    uncut_since_ms: float = 0.0
+    unbatched_rows: int = 0
+    unbatched_since_ms: float = 0.0
     due_rows: int = 0
     """How many unbatched rows have reached the end of their batching delay."""
     gathering_since_ms: float | None = None
@@ -193,9 +193,9 @@ class StreamWindow:
     """The compression ratio of the last batch set."""
     target_bytes_max: int | None = None
     """Before compression: the core found batches of twice this too large. Stays for as long as the process runs."""
-    cuts: dict[int, Cut] = field(default_factory=dict)
+    batch_sets: dict[int, BatchSet] = field(default_factory=dict)
     """The unsettled batch sets, in the order in which they were built."""
-    cuts_made: int = 0
+    batch_sets_built: int = 0
 
     @property
     def span(self) -> int:
@@ -203,33 +203,33 @@ class StreamWindow:
 
         The core must be able to recognise duplicates that far back.
         """
-        oldest = next(iter(self.cuts.values()), None)
-        return 0 if oldest is None else self.cuts_made - oldest.ordinal
+        oldest = next(iter(self.batch_sets.values()), None)
+        return 0 if oldest is None else self.batch_sets_built - oldest.ordinal
 
     @property
     def has_unsent(self) -> bool:
         """Whether a batch of it waits to be sent."""
-        return any(not one.is_sent and one.fate is None for cut in self.cuts.values() for one in cut.flights)
+        return any(not one.is_sent and one.fate is None for cut in self.batch_sets.values() for one in cut.flights)
 
     @property
     def is_waiting(self) -> bool:
         """Whether it has anything for the link."""
-        return not self.is_held and (self.uncut_rows > 0 or self.has_unsent)
+        return not self.is_held and (self.unbatched_rows > 0 or self.has_unsent)
 
     def count_rows(self, now_ms: float, count: int) -> None:
         """Set the number of unbatched rows. Rows found at startup have waited for an unknown time."""
-        if self.uncut_rows == 0:
-            self.uncut_since_ms = now_ms
+        if self.unbatched_rows == 0:
+            self.unbatched_since_ms = now_ms
         is_first = self.gathering_since_ms is None
-        if self.uncut_rows <= self.due_rows:
+        if self.unbatched_rows <= self.due_rows:
             self.gathering_since_ms = now_ms
-        gone = max(0, self.uncut_rows - count)
+        gone = max(0, self.unbatched_rows - count)
         self.due_rows = count if is_first else max(0, self.due_rows - gone)
-        self.uncut_rows = count
+        self.unbatched_rows = count
 
     def gathered_ms(self) -> float:
         """When the batching delay of the oldest unbatched row ends."""
-        if self.due_rows or self.gathering_since_ms is None or self.uncut_rows * self.event_bytes >= GATHERED_BYTES:
+        if self.due_rows or self.gathering_since_ms is None or self.unbatched_rows * self.event_bytes >= GATHERED_BYTES:
             return 0.0
         return self.gathering_since_ms + self.gather_ms
 

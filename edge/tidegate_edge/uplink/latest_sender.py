@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 import structlog
 
 from tidegate_edge.event_log import EventLog
-from tidegate_edge.event_log.batches import CutPlan
+from tidegate_edge.event_log.batches import BatchSetPlan
 from tidegate_edge.event_log.clock_repair import corrected
 from tidegate_edge.uplink.in_flight import COMPRESSION_MAX
 from tidegate_edge.uplink.latest_values import CHUNK_EVENTS, Copy, LatestValues, newest_in, rows_of
@@ -83,19 +83,19 @@ class LatestSender:
 
     def _is_behind(self, stream: _Stream) -> bool:
         state, now_s = self._log.stats.streams[stream.name], time.monotonic()
-        if not state.uncut:
+        if not state.unbatched:
             stream.values.backlog_is(state.next_sequence, state.next_sequence - 1)
         if not self._window.has_due_events(stream.name, 1000 * now_s):
             stream.due = (0, now_s)
             return False
-        if state.first_uncut > stream.due[0]:
+        if state.first_unbatched > stream.due[0]:
             stream.due = (state.next_sequence - 1, now_s)
-        waiting_bytes = state.uncut * self._window.link_event_bytes[stream.name]
+        waiting_bytes = state.unbatched * self._window.link_event_bytes[stream.name]
         return waiting_bytes > self._window.flow.batch_bytes or now_s - stream.due[1] >= BEHIND_S
 
     async def _search(self, stream: _Stream) -> None:
         state, values = self._log.stats.streams[stream.name], stream.values
-        values.backlog_is(state.first_uncut, state.next_sequence - 1)
+        values.backlog_is(state.first_unbatched, state.next_sequence - 1)
         for number in range(_CHUNKS_A_LOOK):
             if (wanted := values.next_range(may_be_old=number > 0)) is None:
                 break
@@ -138,7 +138,7 @@ class LatestSender:
     def _encode(self, stream: _Stream, copies: list[Copy], number: BatchSequence) -> bytes:
         """The producer id means nothing here. The base sequence tells the bridge's answers apart."""
         rows = corrected(self._log.stats.clock_spans, stream.name, rows_of(copies))
-        record_batch = CutPlan(ProducerId(0), ProducerEpoch(0), 0, 0, {0: number}).encode(0, rows).record_batch
+        record_batch = BatchSetPlan(ProducerId(0), ProducerEpoch(0), 0, 0, {0: number}).encode(0, rows).record_batch
         stream.compression = min(COMPRESSION_MAX, max(1.0, rows.size_bytes / len(record_batch)))
         return record_batch
 

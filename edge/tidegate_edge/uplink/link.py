@@ -220,7 +220,7 @@ class Liveness:
         self.is_dead = still_s > max(give_up_s, 2 * self._usual_wait_s)
 
 
-class Attention:
+class FastPings:
     """Tracks whether anyone is checking the uplink's state, and how many fast pings are left for that."""
 
     def __init__(self) -> None:

@@ -36,8 +36,8 @@ class TakeProducer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CutWanted:
-    """Build and record batches from a stream's oldest unbatched rows. Then call `Window.cut_made` or `cut_failed`."""
+class BuildBatchSet:
+    """Build batches from a stream's oldest unbatched rows. Then call `Window.batches_built` or `build_failed`."""
 
     stream: str
     partitions: int
@@ -84,4 +84,4 @@ class Notice:
     facts: Mapping[str, object]
 
 
-Output = SendHello | SendBatch | TakeProducer | CutWanted | Settle | Reconnect | Notice
+Output = SendHello | SendBatch | TakeProducer | BuildBatchSet | Settle | Reconnect | Notice

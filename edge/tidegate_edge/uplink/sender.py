@@ -28,9 +28,9 @@ from typing import Final, NamedTuple
 
 from tidegate_edge.uplink.in_flight import (
     COMPRESSION_MAX,
+    BatchSet,
     Chain,
     ChainKey,
-    Cut,
     Fate,
     InFlightBatch,
     StreamWindow,
@@ -125,12 +125,12 @@ class Sender:
         if chain is None:
             chain = self._chains[key] = Chain(key)
         chain.flights.append(flight)
-        cuts = self._streams[batch.stream].cuts
-        cut = cuts.get(batch.cut)
+        batch_sets = self._streams[batch.stream].batch_sets
+        cut = batch_sets.get(batch.cut)
         if cut is None:
             stream = self._streams[batch.stream]
-            cut = cuts[batch.cut] = Cut(batch.cut, stream.cuts_made, batch.stream, batch.producer_id)
-            stream.cuts_made += 1
+            cut = batch_sets[batch.cut] = BatchSet(batch.cut, stream.batch_sets_built, batch.stream, batch.producer_id)
+            stream.batch_sets_built += 1
         cut.flights.append(flight)
 
     def confirmed(self, now_ms: float, number: int) -> bool:
@@ -164,7 +164,7 @@ class Sender:
     def settled(self, cut: int) -> None:
         """Note that the log has settled a batch set."""
         for stream in self._streams.values():
-            if (done := stream.cuts.pop(cut, None)) is not None:
+            if (done := stream.batch_sets.pop(cut, None)) is not None:
                 for flight in done.flights:
                     del self._by_number[flight.batch.number]
 
@@ -359,7 +359,7 @@ class Sender:
         if not chain.flights:
             del self._chains[chain.key]
         stream = self._streams[chain.key.stream]
-        cut = stream.cuts[flight.batch.cut]
+        cut = stream.batch_sets[flight.batch.cut]
         if cut.is_stored():
             self._settle(cut)
         if fate != "stored":
@@ -370,14 +370,14 @@ class Sender:
     def _settle_returned(self, cutting: str | None) -> None:
         """Return rows newest first, once no answer is pending, so that unbatched rows always follow batched ones."""
         for name in sorted(self._returning):
-            cuts = self._streams[name].cuts
-            if cutting != name and all(cut.is_resolved() for cut in cuts.values()):
+            batch_sets = self._streams[name].batch_sets
+            if cutting != name and all(cut.is_resolved() for cut in batch_sets.values()):
                 self._returning.discard(name)
-                for number in sorted(cuts, reverse=True):
-                    if not cuts[number].is_settling:
-                        self._settle(cuts[number])
+                for number in sorted(batch_sets, reverse=True):
+                    if not batch_sets[number].is_settling:
+                        self._settle(batch_sets[number])
 
-    def _settle(self, cut: Cut) -> None:
+    def _settle(self, cut: BatchSet) -> None:
         cut.is_settling = True
         self._outputs.append(cut.outcome())
 

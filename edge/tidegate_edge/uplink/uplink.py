@@ -30,9 +30,9 @@ from tidegate_edge.uplink.failover import Failover
 from tidegate_edge.uplink.health import NO_BRIDGE, STALLED, Condition, Reporter, StatusSource
 from tidegate_edge.uplink.known_bridges import KnownBridges
 from tidegate_edge.uplink.latest_sender import LatestSender
-from tidegate_edge.uplink.link import MIN_MS, Attention
+from tidegate_edge.uplink.link import MIN_MS, FastPings
 from tidegate_edge.uplink.outputs import (
-    CutWanted,
+    BuildBatchSet,
     Notice,
     Output,
     Reconnect,
@@ -73,7 +73,7 @@ BROKER_LIMIT: Final = "the broker's maximum packet size (mosquitto: max_packet_s
 log = structlog.get_logger()
 
 
-class CommandTaker(Protocol):
+class CommandReceiver(Protocol):
     """Handles the command messages that bridges send."""
 
     def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
@@ -94,7 +94,7 @@ class Uplink:
     """Forwards the log's events and the edge's status reports to a bridge, until it is cancelled."""
 
     def __init__(
-        self, event_log: EventLog, status: StatusSource, options: UplinkOptions, commands: CommandTaker | None = None
+        self, event_log: EventLog, status: StatusSource, options: UplinkOptions, commands: CommandReceiver | None = None
     ) -> None:
         self._commands = commands
         self._log = event_log
@@ -105,9 +105,9 @@ class Uplink:
         if options.clock_repair:
             event_log.true_time = self.condition.true_time
         self._resumption = Resumption(event_log, options.by_device)
-        self.attention = Attention()
+        self.fast_pings = FastPings()
         self._connector = Connector(
-            options, self.attention, on_message=self._received, on_lost=self._lost, on_look=self._looked
+            options, self.fast_pings, on_message=self._received, on_lost=self._lost, on_look=self._looked
         )
         self._bridges = KnownBridges(options.data_dir, options.address)
         self._failover = Failover(options.address, self._bridges.uplinks)
@@ -139,7 +139,7 @@ class Uplink:
             has_batches=lambda: bool(self._backlog.batches),
             drain_s=lambda: self.drain_s,
         )
-        self._uncut: dict[str, int] = {}
+        self._unbatched: dict[str, int] = {}
         self._inbox: deque[Callable[[float], None]] = deque()
         self._lost_messages = 0
         self._wake = asyncio.Event()
@@ -314,9 +314,9 @@ class Uplink:
 
     def _take_inputs(self, now_ms: float) -> None:
         for name, state in self._log.stats.streams.items():
-            if self._uncut.get(name) != state.uncut:
-                self._uncut[name] = state.uncut
-                self._window.rows_available(now_ms, name, state.uncut)
+            if self._unbatched.get(name) != state.unbatched:
+                self._unbatched[name] = state.unbatched
+                self._window.rows_available(now_ms, name, state.unbatched)
         while self._inbox:
             self._inbox.popleft()(now_ms)
 
@@ -326,7 +326,7 @@ class Uplink:
                 await self._send_batch(output)
             case SendHello():
                 self._send_hello(output)
-            case CutWanted():
+            case BuildBatchSet():
                 self._ask_log(self._cut(output))
             case Settle():
                 # Here, not in the task: the log has to get settlements in their order.
@@ -396,12 +396,12 @@ class Uplink:
         message = Batch(stream=batch.stream, partition=batch.partition, record_batch=record_batch, sent_ms=sent_ms)
         client.publish(self._topics[UplinkKind.BATCH], message.encode(), partial(self._confirmed, send))
 
-    async def _cut(self, wanted: CutWanted) -> None:
+    async def _cut(self, wanted: BuildBatchSet) -> None:
         assert self._window.limit is not None
         if (made := await self._backlog.cut(wanted, self._window.limit)) is None:
-            self._input(lambda now_ms: self._window.cut_failed(now_ms, wanted.stream))
+            self._input(lambda now_ms: self._window.build_failed(now_ms, wanted.stream))
         else:
-            self._input(lambda now_ms: self._window.cut_made(now_ms, wanted.stream, *made))
+            self._input(lambda now_ms: self._window.batches_built(now_ms, wanted.stream, *made))
 
     async def _settle(self, settle: Settle, refused: Mapping[int, Refusal]) -> None:
         await self._backlog.settle(settle, refused)
@@ -418,7 +418,7 @@ class Uplink:
     def _committed(self, stats: LogStats) -> None:
         if self._client is None:  # the first step of a connection reads the counts
             return
-        if any(self._uncut.get(name) != state.uncut for name, state in stats.streams.items()):
+        if any(self._unbatched.get(name) != state.unbatched for name, state in stats.streams.items()):
             self._wake.set()
 
     def _confirmed(self, send: SendBatch, code: ReasonCode) -> None:
@@ -427,7 +427,7 @@ class Uplink:
             return
         self.condition.published(self._topics[UplinkKind.BATCH], code)  # if refused, it is sent again
         self._window.confirmed(_now_ms(), send.number)
-        if len(self._backlog.batches) > 1 or any(self._uncut.values()):
+        if len(self._backlog.batches) > 1 or any(self._unbatched.values()):
             self._wake.set()
         else:  # nothing waits for room, and the ack comes in a moment: spare a step
             self._wake_by(_now_ms() + MIN_MS)
@@ -480,7 +480,7 @@ class Uplink:
                 self._input(partial(self._welcomed, Welcome.decode(payload)))
             else:
                 self._reporter.called(call)
-                self.attention.watched(time.monotonic(), call.watched_for_ms / 1000)
+                self.fast_pings.watched(time.monotonic(), call.watched_for_ms / 1000)
         except UplinkMessageError as error:
             log.warning("uplink.malformed_message", topic=name, reason=str(error))
 

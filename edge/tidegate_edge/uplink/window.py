@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from tidegate_edge.event_log.batches import CutBatch
+from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy
 from tidegate_edge.uplink.in_flight import (
     TRIES_UNKNOWN,
@@ -21,7 +21,7 @@ from tidegate_edge.uplink.in_flight import (
     StreamWindow,
 )
 from tidegate_edge.uplink.link import FlowLimit
-from tidegate_edge.uplink.outputs import CutWanted, Output, Reconnect, SendBatch, SendHello, TakeProducer
+from tidegate_edge.uplink.outputs import BuildBatchSet, Output, Reconnect, SendBatch, SendHello, TakeProducer
 from tidegate_edge.uplink.sender import RETRY_MS, STREAM_NOT_ALLOWED, Sender, SizeLimit
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX
@@ -55,7 +55,7 @@ class PendingHello(NamedTuple):
     wants_producer_id: bool
 
 
-class Greeting:
+class Handshake:
     """Runs the handshake on one connection: when to send a `Hello`, and which `Welcome` counts.
 
     `session` is a random token that identifies the connection.
@@ -105,7 +105,7 @@ class Window:
         self,
         *,
         streams: Iterable[tuple[str, bool]],
-        in_flight: Sequence[CutBatch] = (),
+        in_flight: Sequence[RecordedBatch] = (),
         last_producer_id: ProducerId | None = None,
         cluster: str = "",
         linger_ms: float,
@@ -135,7 +135,7 @@ class Window:
         self._cluster = cluster
         self._used: deque[ProducerId] = deque(maxlen=PRODUCERS_REMEMBERED)
         self._next_base: dict[tuple[str, int], BatchSequence] = {}
-        self._greeting: Greeting | None = None
+        self._greeting: Handshake | None = None
         """None without a connection."""
         self._unanswered_since_ms: float | None = None
         self._now_ms = 0.0
@@ -154,7 +154,7 @@ class Window:
 
     def connected(self, now_ms: float, session: str, limit: SizeLimit | None = None) -> None:
         """The broker took our subscriptions; `session` is a random word for this connection."""
-        self._greeting = Greeting(session)
+        self._greeting = Handshake(session)
         self._broker_limit = limit
         self._sender.connected(now_ms)
         self._now_ms = now_ms
@@ -187,7 +187,7 @@ class Window:
             was_held, stream.is_held = stream.is_held, stream.name not in granted
             stream.partitions = granted.get(stream.name, 0)
             if is_new_producer:
-                stream.is_registered = not (stream.is_held or stream.cuts)
+                stream.is_registered = not (stream.is_held or stream.batch_sets)
             if stream.is_held:
                 greeting.again_by(now_ms + RECHECK_MS)
                 if not was_held:
@@ -233,7 +233,7 @@ class Window:
         self._streams[stream].count_rows(now_ms, count)
         self._now_ms = now_ms
 
-    def cut_made(self, now_ms: float, stream: str, batches: Sequence[CutBatch], encoded_bytes: int) -> None:
+    def batches_built(self, now_ms: float, stream: str, batches: Sequence[RecordedBatch], encoded_bytes: int) -> None:
         """Note that the requested batches are recorded. Their uncompressed size is `encoded_bytes`."""
         assert self._cutting == stream
         self._cutting = None
@@ -241,7 +241,7 @@ class Window:
         records = sum(batch.record_count for batch in batches)
         size_bytes = sum(batch.size_bytes for batch in batches)
         state.measured(records, encoded_bytes, size_bytes)
-        state.uncut_since_ms = now_ms
+        state.unbatched_since_ms = now_ms
         for batch in batches:
             self._sender.add(InFlightBatch(batch, 0, encoded_bytes=encoded_bytes * batch.size_bytes // size_bytes))
             if self._sender.producer is not None and batch.producer_id == self._sender.producer[0]:
@@ -249,7 +249,7 @@ class Window:
                 self._next_base[stream, batch.partition] = BatchSequence(following)
         self._now_ms = now_ms
 
-    def cut_failed(self, now_ms: float, stream: str) -> None:
+    def build_failed(self, now_ms: float, stream: str) -> None:
         """Note that no batch was built, because the rows were dropped meanwhile or the only one was too large."""
         assert self._cutting == stream
         self._cutting = None
@@ -274,7 +274,7 @@ class Window:
             self._say_hello(self._now_ms, self._greeting)
         if (welcome := self._sender.welcome) is not None:
             self._sender.send(self._now_ms, welcome, partial(self._is_outranked, welcome))
-            self._ask_for_cut(welcome)
+            self._request_batch_set(welcome)
         outputs = self._outputs.copy()
         self._outputs.clear()
         return outputs
@@ -286,8 +286,8 @@ class Window:
         times = [] if self._greeting.deadline_ms is None else [self._greeting.deadline_ms]
         if self._sender.welcome is not None:
             times += self._sender.deadlines_ms(self._now_ms)
-            lingering = [stream for stream in self._streams.values() if stream.uncut_rows > 0]
-            ends = [stream.uncut_since_ms + self._linger_ms for stream in lingering if stream.cuts]
+            lingering = [stream for stream in self._streams.values() if stream.unbatched_rows > 0]
+            ends = [stream.unbatched_since_ms + self._linger_ms for stream in lingering if stream.batch_sets]
             ends += [stream.gathered_ms() for stream in lingering]
             times += [end for end in ends if end > self._now_ms]  # one that has passed waits for room, not for time
         return min(times, default=None)
@@ -300,7 +300,7 @@ class Window:
         """Whether a stream has events that wait only for their turn on the link, and whose sequences are final."""
         stream = self._streams[name]
         is_ready = self.is_welcomed and self._sender.producer is not None and not stream.is_held
-        return is_ready and stream.uncut_rows > 0 and now_ms >= stream.gathered_ms()
+        return is_ready and stream.unbatched_rows > 0 and now_ms >= stream.gathered_ms()
 
     @property
     def is_welcomed(self) -> bool:
@@ -318,8 +318,8 @@ class Window:
         if self._unanswered_since_ms is None:
             self._unanswered_since_ms = now_ms
 
-    def _say_hello(self, now_ms: float, greeting: Greeting) -> None:
-        wants_producer_id = self._sender.producer is None and self._taking is None and not self._has_open_cuts()
+    def _say_hello(self, now_ms: float, greeting: Handshake) -> None:
+        wants_producer_id = self._sender.producer is None and self._taking is None and not self._has_open_batch_sets()
         output = greeting.next_output(now_ms, wants_producer_id=wants_producer_id)
         if isinstance(output, Reconnect):
             self._sender.reconnect(output.reason)
@@ -327,9 +327,11 @@ class Window:
             self._expect_answer(now_ms)
             self._outputs.append(output)
 
-    def _has_open_cuts(self) -> bool:
+    def _has_open_batch_sets(self) -> bool:
         """Whether a stream that the bridge accepts has an unanswered or unsettled batch set."""
-        return self._cutting is not None or any(stream.cuts and not stream.is_held for stream in self._streams.values())
+        return self._cutting is not None or any(
+            stream.batch_sets and not stream.is_held for stream in self._streams.values()
+        )
 
     def _enter(self, cluster: str) -> None:
         """Another cluster has none of the batches on their way, and may know their producer ids from somebody else, or
@@ -364,7 +366,7 @@ class Window:
 
     # Building batches -------------------------------------------------------------------------------------------------
 
-    def _ask_for_cut(self, welcome: Welcome) -> None:
+    def _request_batch_set(self, welcome: Welcome) -> None:
         producer, rank = self._sender.producer, self._sender.priorities.rank
         if self._cutting is not None or producer is None:
             return
@@ -377,9 +379,9 @@ class Window:
         self._turns.remove(name)
         self._turns.append(name)
         self._cutting = name
-        stream.due_rows = stream.uncut_rows
+        stream.due_rows = stream.unbatched_rows
         self._outputs.append(
-            CutWanted(
+            BuildBatchSet(
                 stream=name,
                 partitions=stream.partitions,
                 by_device=stream.by_device,
@@ -402,15 +404,15 @@ class Window:
     def _is_due(self, stream: StreamWindow, welcome: Welcome) -> bool:
         """Whether the stream's next batch is to be built as soon as the link has room."""
         now_ms, producer = self._now_ms, self._sender.producer
-        if stream.uncut_rows == 0 or producer is None or now_ms < stream.gathered_ms():
+        if stream.unbatched_rows == 0 or producer is None or now_ms < stream.gathered_ms():
             return False
-        if not self._may_cut(stream, producer[0], welcome):
+        if not self._may_build(stream, producer[0], welcome):
             return False
         # Nagle: at once if nothing of the stream is in flight, otherwise a full batch or none for `linger_ms`.
         return (
-            all(cut.is_stored() for cut in stream.cuts.values())
-            or now_ms >= stream.uncut_since_ms + self._linger_ms
-            or stream.uncut_rows * stream.event_bytes >= self._target_bytes(stream)
+            all(cut.is_stored() for cut in stream.batch_sets.values())
+            or now_ms >= stream.unbatched_since_ms + self._linger_ms
+            or stream.unbatched_rows * stream.event_bytes >= self._target_bytes(stream)
         )
 
     def _target_bytes(self, stream: StreamWindow) -> int:
@@ -418,13 +420,13 @@ class Window:
         ceiling_bytes = self.flow.ceiling_bytes(self._now_ms)
         return min(self.limit.size_bytes, ceiling_bytes, stream.target_bytes(self.flow.batch_bytes))
 
-    def _may_cut(self, stream: StreamWindow, producer_id: ProducerId, welcome: Welcome) -> bool:
+    def _may_build(self, stream: StreamWindow, producer_id: ProducerId, welcome: Welcome) -> bool:
         """Whether the stream may build another batch set: none of another producer is open, and others keep room."""
-        if stream.is_held or any(cut.producer_id != producer_id for cut in stream.cuts.values()):
+        if stream.is_held or any(cut.producer_id != producer_id for cut in stream.batch_sets.values()):
             return False
         if stream.has_unsent:
             return False
         if stream.span >= min(SPAN_BATCHES_MAX, welcome.partition_batches_max, welcome.window_batches_max):
             return False
-        active = sum(1 for other in self._streams.values() if other.cuts or other.uncut_rows > 0)
-        return len(stream.cuts) < max(1, welcome.window_batches_max - (active - 1))
+        active = sum(1 for other in self._streams.values() if other.batch_sets or other.unbatched_rows > 0)
+        return len(stream.batch_sets) < max(1, welcome.window_batches_max - (active - 1))

@@ -133,7 +133,7 @@ def _check_candidate(cluster: ClusterInfo, place: Place, partition: PartitionInf
         raise RefusedError(
             f"node {node} has no replica of {name}", hint=f"nodes {', '.join(map(str, partition.replicas))} have one"
         )
-    if node not in partition.in_step or node not in cluster.nodes:
+    if node not in partition.in_sync or node not in cluster.nodes:
         raise RefusedError(
             f"node {node} is not in sync with {name}, and would lack events", hint="wait until it has caught up"
         )

@@ -31,8 +31,13 @@ class PartitionInfo:
     leader_epoch: int
     """-1 if the cluster does not report it."""
     replicas: tuple[int, ...]
-    in_step: tuple[int, ...]
+    in_sync: tuple[int, ...]
     """The in-sync replicas (Kafka's ISR)."""
+
+    @property
+    def in_step(self) -> tuple[int, ...]:
+        """The earlier name of `in_sync`."""
+        return self.in_sync
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

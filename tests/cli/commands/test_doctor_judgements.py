@@ -182,10 +182,13 @@ def test_a_single_sample_is_every_percentile() -> None:
     assert sync_times(7).percentile_us(99) == 7
 
 
-def clock(*, in_step: bool, error_ms_max: int, year: int = 2026) -> ClockState:
+def clock(*, is_synchronized: bool, error_ms_max: int, year: int = 2026) -> ClockState:
     installed = datetime(2026, 3, 1, tzinfo=UTC)
     return ClockState(
-        in_step=in_step, error_ms_max=error_ms_max, now=datetime(year, 4, 1, tzinfo=UTC), installed=installed
+        is_synchronized=is_synchronized,
+        error_ms_max=error_ms_max,
+        now=datetime(year, 4, 1, tzinfo=UTC),
+        installed=installed,
     )
 
 
@@ -193,10 +196,10 @@ def clock(*, in_step: bool, error_ms_max: int, year: int = 2026) -> ClockState:
     ("state", "verdict"),
     [
         (None, Verdict.SKIPPED),
-        (clock(in_step=True, error_ms_max=20), Verdict.OK),
-        (clock(in_step=True, error_ms_max=16_000), Verdict.WARNING),
-        (clock(in_step=False, error_ms_max=0), Verdict.WARNING),
-        (clock(in_step=True, error_ms_max=20, year=1970), Verdict.FAILED),
+        (clock(is_synchronized=True, error_ms_max=20), Verdict.OK),
+        (clock(is_synchronized=True, error_ms_max=16_000), Verdict.WARNING),
+        (clock(is_synchronized=False, error_ms_max=0), Verdict.WARNING),
+        (clock(is_synchronized=True, error_ms_max=20, year=1970), Verdict.FAILED),
     ],
 )
 def test_the_clock(state: ClockState | None, verdict: Verdict) -> None:
@@ -295,9 +298,9 @@ def test_what_answers_to_a_connect(answer: MqttAnswer, verdict: Verdict, exit_co
 
 
 def cluster(
-    *, leader: int | None, in_step: tuple[int, ...], controller: int | None = 1, there: tuple[int, ...] = (1, 2)
+    *, leader: int | None, in_sync: tuple[int, ...], controller: int | None = 1, there: tuple[int, ...] = (1, 2)
 ) -> CoreReach:
-    partition = PartitionInfo(partition=0, leader=leader, leader_epoch=1, replicas=(1, 2), in_step=in_step)
+    partition = PartitionInfo(partition=0, leader=leader, leader_epoch=1, replicas=(1, 2), in_sync=in_sync)
     nodes = {node: Address("a", node) for node in there}
     topics = {"events": TopicInfo(name="events", internal=False, partitions=(partition,))}
     info = ClusterInfo(cluster_id="c", controller=controller, nodes=nodes, topics=topics)
@@ -307,11 +310,11 @@ def cluster(
 @pytest.mark.parametrize(
     ("reach", "verdicts"),
     [
-        (cluster(leader=1, in_step=(1, 2)), [Verdict.OK, Verdict.OK]),
-        (cluster(leader=1, in_step=(1,)), [Verdict.OK, Verdict.WARNING]),
-        (cluster(leader=None, in_step=()), [Verdict.OK, Verdict.FAILED]),
-        (cluster(leader=1, in_step=(1, 2), controller=None), [Verdict.OK, Verdict.FAILED, Verdict.OK]),
-        (cluster(leader=1, in_step=(1,), there=(1,)), [Verdict.OK, Verdict.FAILED]),
+        (cluster(leader=1, in_sync=(1, 2)), [Verdict.OK, Verdict.OK]),
+        (cluster(leader=1, in_sync=(1,)), [Verdict.OK, Verdict.WARNING]),
+        (cluster(leader=None, in_sync=()), [Verdict.OK, Verdict.FAILED]),
+        (cluster(leader=1, in_sync=(1, 2), controller=None), [Verdict.OK, Verdict.FAILED, Verdict.OK]),
+        (cluster(leader=1, in_sync=(1,), there=(1,)), [Verdict.OK, Verdict.FAILED]),
         (CoreReach(core="a:1", problem="refused"), [Verdict.FAILED]),
     ],
 )
@@ -347,7 +350,7 @@ ALL = frozenset(range(3, 13))
 def test_what_no_acl_allows_is_told_with_the_one_to_add(
     allowed: Allowed, component: str | None, options: list[str]
 ) -> None:
-    reach = replace(cluster(leader=1, in_step=(1, 2)), allowed=allowed, component=component, login=Login(username="x"))
+    reach = replace(cluster(leader=1, in_sync=(1, 2)), allowed=allowed, component=component, login=Login(username="x"))
     _, *about_access, _ = judge_core(reach)
     assert [finding.remedy.partition("acl add x ")[2].partition(" --core")[0] for finding in about_access] == options
     for finding in about_access:
@@ -358,7 +361,7 @@ def test_what_no_acl_allows_is_told_with_the_one_to_add(
 @pytest.mark.parametrize(("days", "is_enough"), [(1, False), (20, True), (None, True)])
 def test_edges_are_cut_off_for_longer_than_apache_kafka_remembers_producers(days: int | None, is_enough: bool) -> None:
     expiration_ms = None if days is None else days * 24 * 3_600_000
-    findings = judge_core(replace(cluster(leader=1, in_step=(1, 2)), producer_expiration_ms=expiration_ms))
+    findings = judge_core(replace(cluster(leader=1, in_sync=(1, 2)), producer_expiration_ms=expiration_ms))
     assert [finding.verdict for finding in findings][2:] == ([] if is_enough else [Verdict.WARNING])
     assert_helps(findings[-1])
 

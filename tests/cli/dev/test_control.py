@@ -15,7 +15,7 @@ from tidegate_cli.dev.errors import CommandRefusedError
 COMMANDS = st.one_of(
     st.just(control.Status()),
     st.just(control.Stop()),
-    st.just(control.MendUplink()),
+    st.just(control.RestoreUplink()),
     st.builds(
         control.Kill,
         part=st.text(),

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.edge.support import event, open_log
 from tidegate_cli.dev.data_dir import DataDir, EdgeLog, Stored
-from tidegate_edge.event_log import CutRows, EncodedBatch, EventLog, SettleCut
+from tidegate_edge.event_log import AddBatchSet, EncodedBatch, EventLog, SettleBatchSet
 from tidegate_edge.event_log.changes import Flush
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 
@@ -22,7 +22,7 @@ async def settle(log: EventLog, first: int, last: int) -> None:
         partition=0, base_sequence=BatchSequence(0), record_count=last - first + 1, record_batch=b"x", crc=1
     )
     (cut,) = await log.change(
-        CutRows(
+        AddBatchSet(
             stream="events",
             read_from=EventSequence(first),
             first_sequence=EventSequence(first),
@@ -33,7 +33,7 @@ async def settle(log: EventLog, first: int, last: int) -> None:
             batches=[batch],
         )
     )
-    await log.change(SettleCut(cut=cut.cut))
+    await log.change(SettleBatchSet(cut=cut.cut))
     await log.change(Flush())
 
 

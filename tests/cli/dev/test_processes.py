@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import wait_until
-from tidegate_cli.dev.process_supervisor import LOG_BYTES_MAX, PartState, ProcessSupervisor, bound_log
+from tidegate_cli.dev.process_supervisor import LOG_BYTES_MAX, ProcessState, ProcessSupervisor, bound_log
 from tidegate_cli.local.processes import (
     ComponentFailedError,
     ComponentProcess,
@@ -129,7 +129,7 @@ async def test_a_part_that_ends_by_itself_is_started_again_and_that_is_said(tmp_
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await told.keeper.stop()
-    assert told.keeper.state is PartState.STOPPED
+    assert told.keeper.state is ProcessState.STOPPED
     assert not told.keeper.part.running()
 
 
@@ -142,7 +142,7 @@ async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_coun
         await until(told.keeper.up)
         pid = told.keeper.part.pid
         await told.keeper.kill(0.1)
-        assert told.keeper.state is PartState.KILLED
+        assert told.keeper.state is ProcessState.KILLED
         assert not told.keeper.up.is_set()
         await until(told.keeper.up)
         assert told.keeper.part.pid != pid

@@ -1,4 +1,4 @@
-"""Nodes that look for their cluster: real `Greeter`s and `find_cluster`s, disks and a network in memory.
+"""Nodes that look for their cluster: real `HandshakeResponder`s and `find_cluster`s, disks and a network in memory.
 
 Every message goes through the codec. A process that dies takes its answers with it, as its connections would.
 """
@@ -11,7 +11,7 @@ from random import Random
 from typing import Self
 from uuid import UUID
 
-from tidegate_core.cluster.replication.bootstrap import Greeter, find_cluster
+from tidegate_core.cluster.replication.bootstrap import HandshakeResponder, find_cluster
 from tidegate_core.cluster.replication.transport.codec import PeerMessage, decode, encode
 from tidegate_core.cluster.replication.transport.messages import (
     Channel,
@@ -68,14 +68,14 @@ class Process:
         self.voters = tuple(map(NodeId, voters))
         self.incarnation = net.new_id()
         self.heard: dict[NodeId, tuple[UUID, float]] = {}
-        self.greeter = Greeter(
+        self.handshake_responder = HandshakeResponder(
             disk,
             voters=self.voters,
             incarnation=self.incarnation,
             heard=self.heard,
             clock_s=asyncio.get_running_loop().time,
         )
-        self.greeter.voters_of_today = lambda: () if disk.cluster_id is None else net.voters_of_today
+        self.handshake_responder.current_voters = lambda: () if disk.cluster_id is None else net.current_voters
         self.is_dead = False
         self.task = asyncio.create_task(self._run(net))
         self._announcing = asyncio.create_task(self._announce(net))
@@ -123,7 +123,7 @@ class Net:
         self.disks: dict[int, Disk] = {}
         self.processes: dict[int, Process] = {}
         self.everybody: list[Process] = []
-        self.voters_of_today: tuple[NodeId, ...] = ()
+        self.current_voters: tuple[NodeId, ...] = ()
         """What the metadata says, once there is any: whoever belongs to the cluster knows it then."""
         self.cut: set[tuple[int, int]] = set()
         self.loss = 0.0
@@ -182,7 +182,7 @@ class Net:
                     raise PeerUnreachable(f"node {to} refuses", is_down=True)
                 hello = _through_codec(message)
                 assert isinstance(hello, Hello)
-                answer = _through_codec(target.greeter.hello(hello))
+                answer = _through_codec(target.handshake_responder.hello(hello))
                 await self._hop(to, here)
         except TimeoutError:
             raise PeerTimeout(f"node {to} did not answer") from None

@@ -199,7 +199,7 @@ async def test_nodes_without_a_cluster_that_were_told_other_voters_are_refused_w
 async def test_a_node_finds_its_cluster_through_any_voter_that_it_was_told_of(told: tuple[int, ...]) -> None:
     async with Net() as net:
         await founded(net)
-        net.voters_of_today = (NodeId(2), NodeId(3), NodeId(5))
+        net.current_voters = (NodeId(2), NodeId(3), NodeId(5))
         net.start(4, voters=told)
         await net.all_found(4)
         assert len(net.cluster_ids()) == 1
@@ -210,7 +210,7 @@ async def test_a_node_finds_its_cluster_through_any_voter_that_it_was_told_of(to
 async def test_a_new_node_that_takes_itself_for_a_voter_is_refused() -> None:
     async with Net() as net:
         await founded(net)
-        net.voters_of_today = (NodeId(1), NodeId(2), NodeId(3))
+        net.current_voters = (NodeId(1), NodeId(2), NodeId(3))
         net.start(4, voters=(1, 2, 3, 4))
         with pytest.raises(ConfigError, match="the cluster's voters are 1, 2, 3, and node 4 is none of them") as caught:
             await net.all_found(4)
@@ -222,7 +222,7 @@ async def test_a_new_node_that_takes_itself_for_a_voter_is_refused() -> None:
 async def test_a_voter_that_was_added_later_and_wiped_joins_again_whatever_it_was_told() -> None:
     async with Net() as net:
         await founded(net)
-        net.voters_of_today = (NodeId(1), NodeId(2), NodeId(3), NodeId(4))
+        net.current_voters = (NodeId(1), NodeId(2), NodeId(3), NodeId(4))
         for told in (VOTERS, (*VOTERS, 4)):
             net.start(4, voters=told)
             await net.all_found(4)

@@ -29,7 +29,7 @@ def test_the_newest_epoch_wins_whatever_comes_later() -> None:
 
 def test_what_a_leader_says_of_who_is_in_step_is_not_replaced_by_what_its_follower_does_not_know() -> None:
     leaders = LeaderDirectory()
-    alone = replace(_led(5, 2), in_step=(NodeId(2),))
+    alone = replace(_led(5, 2), in_sync=(NodeId(2),))
     leaders.followed(alone)
     assert leaders.get(KEY) == alone
     leaders.heard(_led(5, 2))

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from uuid import UUID
 
-from tidegate_core.cluster.replication.bootstrap import Greeter
+from tidegate_core.cluster.replication.bootstrap import HandshakeResponder
 from tidegate_core.cluster.replication.transport.messages import PeerRequest, PeerResponse
 from tidegate_core.cluster.replication.transport.peers import PeerName, TcpPeerNetwork
 from tidegate_core.front.handlers.peer import PeerServer
@@ -58,7 +58,7 @@ async def serving(
     data_dir = DataDir.claim(directory / f"node {node_id}", node_id=NodeId(node_id))
     peers = PeerServer(cluster_id)
     peers.handler = handler = Answers(answer)
-    peers.greeter = Greeter(
+    peers.handshake_responder = HandshakeResponder(
         data_dir,
         voters=(NodeId(1), NodeId(2)),
         incarnation=UUID(int=node_id),

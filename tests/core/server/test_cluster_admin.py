@@ -361,11 +361,11 @@ async def test_records_that_a_replica_in_step_may_still_have_are_not_told_delete
     leader = await admin.leader_of("t")
     await admin[leader].produce("t", batch_of(b"a", b"b"))
 
-    async def in_step() -> bool | None:
+    async def in_sync() -> bool | None:
         (part,) = (await admin.topic("t", leader)).partitions
         return set(part.isr_nodes) == {1, 2, 3} or None
 
-    await eventually(in_step)
+    await eventually(in_sync)
     await admin.nodes.stop(next(node_id for node_id in admin.clients if node_id != leader))
     parts = [{"partition_index": 0, "offset": -1}]
     response = await admin[leader].ask(

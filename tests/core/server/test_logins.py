@@ -21,7 +21,7 @@ from tidegate.kafka_settings import login_settings
 from tidegate_core.cluster.metadata.image import MetadataImage, listeners_registered, node_unregistered, user_changed
 from tidegate_core.cluster.metadata.metadata_log import decode_snapshot, encode_snapshot
 from tidegate_core.cluster.replication.transport.messages import PEER_API
-from tidegate_core.errors import CutOff
+from tidegate_core.errors import NodeIsolated
 from tidegate_core.front.access.logins import LoginExchange
 from tidegate_core.protocol.versions import Api
 from tidegate_core.settings import CoreSettings
@@ -124,7 +124,7 @@ async def test_a_consumer_goes_on_when_a_connection_ends_in_its_login(core, offi
     async with admin_at(core) as admin:
         await add_acls(admin, [allow("read", "topic", "events")])
     assert await asyncio.to_thread(first_word_of_librdkafka, office, ANNA) is None
-    answer, cuts = LoginExchange.answer, [CutOff("it has just started") for _ in range(2)]
+    answer, cuts = LoginExchange.answer, [NodeIsolated("it has just started") for _ in range(2)]
 
     def cut_at_first(exchange, frame):
         if cuts:

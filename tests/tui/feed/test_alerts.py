@@ -91,9 +91,9 @@ def test_an_edge_in_trouble_is_told_with_its_numbers(world: FeedState, fields: d
 def test_a_partition_without_a_leader_and_replicas_behind_are_told(world: FeedState) -> None:
     _describe(world, partitions=3, leader=None)
     assert _only(world).text == "Stream events has no leader for partitions 0, 1, 2."
-    _describe(world, partitions=20, in_step=(1, 2))
+    _describe(world, partitions=20, in_sync=(1, 2))
     assert _only(world).text == "Stream events has lagging replicas in 20 partitions."
-    _describe(world, partitions=1, in_step=(1, 2))
+    _describe(world, partitions=1, in_sync=(1, 2))
     assert _only(world).text == "Stream events has lagging replicas in partition 0."
 
 

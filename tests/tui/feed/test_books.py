@@ -104,7 +104,7 @@ def test_the_audit_begins_at_the_beginning_if_it_is_told_to() -> None:
 
 def test_nodes_are_counted_what_they_lead_hold_and_lack() -> None:
     streams, nodes = StreamTracker(), NodeTracker()
-    described = cluster(topic("a", 3, leader=2), topic("b", 1, leader=1, in_step=(1, 2)))
+    described = cluster(topic("a", 3, leader=2), topic("b", 1, leader=1, in_sync=(1, 2)))
     streams.describe(described, NOW_MS)
     nodes.describe(described)
     for node in (1, 2, 3):
@@ -116,7 +116,7 @@ def test_nodes_are_counted_what_they_lead_hold_and_lack() -> None:
         (0, 4, 1),
     ]
     assert (views[1].is_controller, views[3].health) == (True, Health.WARNING)
-    nodes.describe(cluster(topic("a", 1, replicas=(1, 2), in_step=(1, 2)), nodes=2))
+    nodes.describe(cluster(topic("a", 1, replicas=(1, 2), in_sync=(1, 2)), nodes=2))
     assert [view.node_id for view in nodes.views(streams.views())] == [1, 2], "a node without replicas is forgotten"
 
 

@@ -24,7 +24,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as nodes:
         nodes.start()
         nodes.create_topic(STREAM, PARTITIONS)
-        nodes.wait_in_step(STREAM, PARTITIONS)
+        nodes.wait_in_sync(STREAM, PARTITIONS)
         nodes.wait_preferred(STREAM)
         yield nodes
 
@@ -38,7 +38,7 @@ def _is_well(picture: Snapshot) -> bool:
     parts = _partitions(picture)
     return (
         bool(parts)
-        and all(part.leader == part.replicas[0] and len(part.in_step) == 3 for part in parts)
+        and all(part.leader == part.replicas[0] and len(part.in_sync) == 3 for part in parts)
         and all(node.health is Health.OK for node in picture.nodes)
     )
 
@@ -72,7 +72,7 @@ async def test_a_leaders_death_is_an_election_and_a_node_down_and_nothing_that_i
             return (
                 not node.reachable
                 and elected >= set(led)
-                and all(part.leader not in (None, victim) and victim not in part.in_step for part in parts)
+                and all(part.leader not in (None, victim) and victim not in part.in_sync for part in parts)
             )
 
         picture = await see(feed, seen_dead)
@@ -118,7 +118,7 @@ async def test_a_leader_is_not_moved_to_a_node_that_is_down(cluster: Cluster) ->
         victim = next(node for node in part.replicas if node != part.leader)
         cluster.kill(victim)
         try:
-            await see(feed, lambda seen: victim not in _partitions(seen)[2].in_step)
+            await see(feed, lambda seen: victim not in _partitions(seen)[2].in_sync)
             with pytest.raises(RefusedError, match="is not in sync"):
                 await feed.move_leader(STREAM, 2, victim)
         finally:

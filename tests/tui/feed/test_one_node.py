@@ -62,7 +62,7 @@ async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gatewa
         stream = _stream(picture)
         assert stream is not None
         assert not stream.internal
-        assert all(part.leader == 1 and part.in_step == (1,) for part in stream.partitions)
+        assert all(part.leader == 1 and part.in_sync == (1,) for part in stream.partitions)
         assert max(stream.history) > 50
         picture = await see(feed, lambda seen: bool(seen.integrity) and seen.integrity[0].read == published)
         (row,) = picture.integrity

@@ -173,7 +173,7 @@ def _stream(stream: StreamView) -> Iterator[_Finding]:
     behind = [
         part.partition
         for part in stream.partitions
-        if part.leader is not None and len(part.in_step) < len(part.replicas)
+        if part.leader is not None and len(part.in_sync) < len(part.replicas)
     ]
     if behind:
         text = f"Stream {stream.name} has lagging replicas in {_partitions(behind)}."

@@ -240,7 +240,7 @@ def _partition_view(name: str, partition: _Partition) -> PartitionView:
         leader=info.leader,
         leader_epoch=info.leader_epoch,
         replicas=info.replicas,
-        in_step=info.in_step,
+        in_sync=info.in_sync,
         log_start=partition.start,
         high_watermark=partition.end,
         size_bytes=partition.size_bytes,
@@ -253,7 +253,7 @@ def _stream_health(partitions: Iterable[PartitionView]) -> Health:
     for view in partitions:
         if view.leader is None:
             return Health.DOWN
-        if len(view.in_step) < len(view.replicas):
+        if len(view.in_sync) < len(view.replicas):
             health = Health.WARNING
     return health
 
@@ -322,7 +322,7 @@ class NodeTracker:
                 for replica in part.replicas:
                     if replica in replicas:
                         replicas[replica] += 1
-                        behind[replica] += replica not in part.in_step
+                        behind[replica] += replica not in part.in_sync
         return tuple(
             self._view(node_id, node, leads, replicas, behind) for node_id, node in sorted(self._nodes.items())
         )

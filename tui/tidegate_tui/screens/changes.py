@@ -43,7 +43,7 @@ def ask_to_move_leader(screen: MonitorScreen, partition: PartitionView) -> None:
     name = f"{partition.stream}-{partition.partition}"
     if not _may_write(screen, f"move the leader of {safe_text(name, 60)}"):
         return
-    others = [node for node in partition.in_step if node != partition.leader]
+    others = [node for node in partition.in_sync if node != partition.leader]
     if not others:
         screen.refuse(f"No other replica of {safe_text(name, 60)} is in sync, so the leader can't move.")
         return

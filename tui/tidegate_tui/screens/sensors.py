@@ -137,7 +137,7 @@ class SensorsScreen(TableScreen):
     def rows(self, snapshot: Snapshot) -> list[Row]:  # noqa: ARG002 # readings come from events
         """Return a row for each sensor. Only the visible cells are ever formatted."""
         trend_width = self.table.width_of("trend_change") or _TREND_WIDTH
-        look = _Look(self._listed_ms, self.context.symbols, frozenset(self._marked), trend_width)
+        look = _RedrawContext(self._listed_ms, self.context.symbols, frozenset(self._marked), trend_width)
         return [Row(key, LazyCells((sensor, look), _CELLS), key) for key, sensor in self._listed.items()]
 
     def about(self, snapshot: Snapshot) -> Content:  # noqa: ARG002 # readings come from events
@@ -198,7 +198,7 @@ class SensorsScreen(TableScreen):
         return device_command(self.context.core, sensor.stream, sensor.key.edge, sensor.key.device)
 
 
-class _Look(NamedTuple):
+class _RedrawContext(NamedTuple):
     """Holds what all rows of one redraw share."""
 
     now_ms: int
@@ -207,7 +207,7 @@ class _Look(NamedTuple):
     trend_width: int
 
 
-_RowData = tuple[Sensor, _Look]
+_RowData = tuple[Sensor, _RedrawContext]
 
 
 def _name(text: str, tone: Tone = Tone.PLAIN) -> Cell:

@@ -85,7 +85,7 @@ class StreamsScreen(TableScreen):
         symbols = self.context.symbols
         partitions = [partition for stream in snapshot.streams for partition in stream.partitions]
         leaderless = sum(partition.leader is None for partition in partitions)
-        behind = sum(len(partition.replicas) - len(partition.in_step) for partition in partitions)
+        behind = sum(len(partition.replicas) - len(partition.in_sync) for partition in partitions)
         total = f"{units.number_of(len(partitions), 'partitions')}  "
         if leaderless:
             words, health = f"{symbols.healths[Health.DOWN]} {leaderless} without a leader", Health.DOWN
@@ -185,7 +185,7 @@ class StreamDetailScreen(DetailScreen):
 
 
 def _stream_row(stream: StreamView, symbols: Symbols) -> Row:
-    behind = sum(len(partition.replicas) - len(partition.in_step) for partition in stream.partitions)
+    behind = sum(len(partition.replicas) - len(partition.in_sync) for partition in stream.partitions)
     return Row(
         stream.name,
         (
@@ -204,7 +204,7 @@ def _stream_row(stream: StreamView, symbols: Symbols) -> Row:
 def _partition_row(partition: PartitionView, symbols: Symbols) -> Row:
     if partition.leader is None:
         health, word = Health.DOWN, "no leader"
-    elif len(partition.in_step) < len(partition.replicas):
+    elif len(partition.in_sync) < len(partition.replicas):
         health, word = Health.WARNING, "lagging"
     else:
         health, word = Health.OK, "ok"
@@ -219,8 +219,8 @@ def _partition_row(partition: PartitionView, symbols: Symbols) -> Row:
                 Tone.DOWN if partition.leader is None else Tone.PLAIN,
             ),
             Cell(
-                f"{len(partition.in_step)}/{len(partition.replicas)}: {_nodes(partition.in_step)}",
-                len(partition.in_step) - len(partition.replicas),
+                f"{len(partition.in_sync)}/{len(partition.replicas)}: {_nodes(partition.in_sync)}",
+                len(partition.in_sync) - len(partition.replicas),
                 health_tone(health) if health is Health.WARNING else Tone.PLAIN,
             ),
             Cell(_nodes(partition.replicas), _nodes(partition.replicas), Tone.MUTED),

@@ -42,7 +42,7 @@ ALIVE_S: Final = 3.0
 TAKEN_S: Final = 2 * ALIVE_S
 """How long a node retries when its id is taken, because the node that it replaces may have only just died."""
 
-GREETED_MAX: Final = 1000
+RECENT_SENDERS_MAX: Final = 1000
 """The most Hello senders to remember. It is more than any cluster has nodes."""
 
 _log = structlog.get_logger()
@@ -71,7 +71,7 @@ class Identity(Protocol):
         """Durably record that the node belongs to this cluster."""
 
 
-class Greeter:
+class HandshakeResponder:
     """Answers the Hello requests of starting nodes."""
 
     def __init__(
@@ -88,9 +88,9 @@ class Greeter:
         self._incarnation = incarnation
         self._heard = heard
         self._clock_s = clock_s
-        self.voters_of_today: Callable[[], tuple[NodeId, ...]] = tuple
+        self.current_voters: Callable[[], tuple[NodeId, ...]] = tuple
         """Returns the metadata's current voters, or none until this node has caught up."""
-        self._greeted: dict[NodeId, tuple[UUID, float]] = {}
+        self._recent_senders: dict[NodeId, tuple[UUID, float]] = {}
         """Like `heard`, for nodes without a cluster. It keeps two nodes with one id from each creating a cluster."""
 
     @property
@@ -110,7 +110,7 @@ class Greeter:
                 ErrorCode.inconsistent_cluster_id,
                 f"this is cluster {me.cluster_id}, and your data directory belongs to cluster {message.cluster_id}",
             )
-        voters = self.voters_of_today()
+        voters = self.current_voters()
         if message.cluster_id is None:
             refused = self._check_newcomer(message, voters)
             if refused is not None:
@@ -119,10 +119,10 @@ class Greeter:
             return Refused(
                 ErrorCode.duplicate_broker_registration, f"another node with the id {message.node_id} is running"
             )
-        self._greeted.pop(message.node_id, None)
-        self._greeted[message.node_id] = message.directory_id, self._clock_s()
-        if len(self._greeted) > GREETED_MAX:
-            del self._greeted[next(iter(self._greeted))]
+        self._recent_senders.pop(message.node_id, None)
+        self._recent_senders[message.node_id] = message.directory_id, self._clock_s()
+        if len(self._recent_senders) > RECENT_SENDERS_MAX:
+            del self._recent_senders[next(iter(self._recent_senders))]
         return Welcome(
             cluster_id=me.cluster_id,
             node_id=me.node_id,
@@ -144,7 +144,7 @@ class Greeter:
         return None
 
     def _is_taken(self, message: Hello) -> bool:
-        for known in (self._heard, self._greeted):
+        for known in (self._heard, self._recent_senders):
             directory_id, at_s = known.get(message.node_id, (message.directory_id, 0.0))
             if directory_id != message.directory_id and self._clock_s() - at_s < ALIVE_S:
                 return True

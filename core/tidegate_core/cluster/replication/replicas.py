@@ -375,8 +375,8 @@ class ReplicaManager:
 
     def _leadership(self, hosted: HostedReplica) -> Leadership:
         voters = hosted.partition.voters
-        in_step = tuple(voter for voter in voters if voter == self.node_id or self.followers.is_in_sync(hosted, voter))
-        return Leadership(hosted.key, hosted.replica.epoch, self.node_id, voters, in_step)
+        in_sync = tuple(voter for voter in voters if voter == self.node_id or self.followers.is_in_sync(hosted, voter))
+        return Leadership(hosted.key, hosted.replica.epoch, self.node_id, voters, in_sync)
 
     def is_alive(self, node: NodeId) -> bool:
         """Return whether a node, which may be this one, has answered within the last few seconds."""

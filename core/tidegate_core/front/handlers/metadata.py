@@ -193,8 +193,8 @@ def _partition_fields(node: Node, topic: Topic, index: int) -> Fields:
     return fields | {
         "leader_id": leadership.leader,
         "leader_epoch": leadership.epoch,
-        "isr_nodes": tuple(leadership.in_step),
-        "offline_replicas": tuple(replica for replica in replicas if replica not in leadership.in_step),
+        "isr_nodes": tuple(leadership.in_sync),
+        "offline_replicas": tuple(replica for replica in replicas if replica not in leadership.in_sync),
     }
 
 

@@ -7,7 +7,7 @@ import struct
 from typing import Final
 from uuid import UUID
 
-from tidegate_core.cluster.replication.bootstrap import Greeter
+from tidegate_core.cluster.replication.bootstrap import HandshakeResponder
 from tidegate_core.cluster.replication.transport.codec import decode, encode
 from tidegate_core.cluster.replication.transport.messages import Hello, PeerRequest, PeerResponse, Refused
 from tidegate_core.cluster.replication.transport.peers import PeerHandler, PeerName
@@ -25,7 +25,7 @@ class PeerServer:
 
     def __init__(self, cluster_id: str | None) -> None:
         self.cluster_id = cluster_id
-        self.greeter: Greeter | None = None
+        self.handshake_responder: HandshakeResponder | None = None
         self.handler: PeerHandler | None = None
         """None until the node has started replication."""
         self.heard: dict[NodeId, tuple[UUID, float]] = {}
@@ -48,12 +48,14 @@ class PeerServer:
         return [_FRAME.pack(sum(map(len, buffers)) + 4, header.correlation_id), *buffers]
 
     async def _answer(self, name: PeerName, asked: NodeId, message: PeerRequest | PeerResponse) -> PeerResponse:
-        if self.greeter is None:
+        if self.handshake_responder is None:
             return Refused(ErrorCode.broker_not_available, "this node has just started")
         if isinstance(message, Hello):
-            return self.greeter.hello(message)
-        if asked != self.greeter.node_id:
-            return Refused(ErrorCode.broker_not_available, f"this is node {self.greeter.node_id}, not node {asked}")
+            return self.handshake_responder.hello(message)
+        if asked != self.handshake_responder.node_id:
+            return Refused(
+                ErrorCode.broker_not_available, f"this is node {self.handshake_responder.node_id}, not node {asked}"
+            )
         if self.cluster_id is None or name.cluster_id != self.cluster_id:
             return Refused(
                 ErrorCode.inconsistent_cluster_id, f"this is cluster {self.cluster_id}, not {name.cluster_id or 'none'}"

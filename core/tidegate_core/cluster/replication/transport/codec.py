@@ -396,7 +396,7 @@ def _write_leaderships(writer: FieldWriter, message: Leaderships) -> None:
         writer.int32(item.epoch)
         writer.int32(item.leader)
         _write_nodes(writer, item.voters)
-        _write_nodes(writer, item.in_step)
+        _write_nodes(writer, item.in_sync)
 
     writer.each(message.leaderships, write)
     writer.int8(message.feature_level if message.begins else 0)  # nodes of level 1 read a flag here

@@ -112,7 +112,7 @@ class Leadership:
     epoch: LeaderEpoch
     leader: NodeId
     voters: Sequence[NodeId]
-    in_step: Sequence[NodeId]
+    in_sync: Sequence[NodeId]
 
 
 @dataclass(frozen=True, slots=True)
