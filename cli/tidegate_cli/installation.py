@@ -70,6 +70,11 @@ class Installation:
         return self.component.split("-")
 
     @property
+    def command(self) -> list[str]:
+        """The command that runs it without systemd."""
+        return ["tidegate", *self.words, "--config", str(self.config)]
+
+    @property
     def config(self) -> Path:
         """The settings file."""
         return self.root / "etc/tidegate" / f"{self.component}.toml"
@@ -128,7 +133,7 @@ class Installation:
             defaults = {key: value for key, value in defaults.items() if key not in before.values}
             text = read_text(self.config)
         text = _with_values(text, {**defaults, **values})
-        self._parse(text)
+        self.parse(text)
         return text
 
     def install(self, settings_text: str) -> None:
@@ -145,7 +150,7 @@ class Installation:
             raise ConfigError(
                 f"a service can't see {hidden[0]}", hint="install into /opt/tidegate (docs/how-to/install.md)"
             )
-        settings = self._parse(settings_text)
+        settings = self.parse(settings_text)
         self._check_paths(settings)
         certificate = self._newest_certificate(settings)
         self._check_key_pairs(settings, certificate)
@@ -154,7 +159,7 @@ class Installation:
         if in_use != dict(settings).get("tls_certificate"):
             settings_text = _with_values(settings_text, {"tls_certificate": str(in_use)})
         mode = self._config_mode(settings_text)
-        unit_text = self._unit_text(program, self._parse(settings_text), is_config_private=_is_private_mode(mode))
+        unit_text = self._unit_text(program, self.parse(settings_text), is_config_private=_is_private_mode(mode))
 
         for directory in (self.config.parent, self.unit.parent):
             directory.mkdir(parents=True, exist_ok=True)
@@ -193,7 +198,8 @@ class Installation:
         if self.has_systemd:
             self._systemctl("daemon-reload")
 
-    def _parse(self, settings_text: str) -> BaseModel:
+    def parse(self, settings_text: str) -> BaseModel:
+        """Load the settings from the text of a settings file. Raises `ConfigError` if they are invalid."""
         with tempfile.NamedTemporaryFile(buffering=0) as draft:
             draft.write(settings_text.encode())
             try:
@@ -280,7 +286,7 @@ class Installation:
         Those are the private files, and all files with a relative path if the service reads a copy of the properties.
         """
         properties = ClientProperties.read(client_properties)
-        files = {name: properties.original_files(name) for name in properties.file_names()}
+        files = {name: properties.copies(name) or properties.original_files(name) for name in properties.file_names()}
         private = {name for name, paths in files.items() if [path for path in paths if self._is_private(path)]}
         if not private and not self._is_private(client_properties):
             return {}

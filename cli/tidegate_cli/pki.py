@@ -193,12 +193,16 @@ def read_authority(directory: Path) -> Signer:
         ConfigError: there is none, or it can't be read.
     """
     files = directory / f"{AUTHORITY}.crt", directory / f"{AUTHORITY}.key"
-    for file in files:
-        if not file.exists():
-            raise ConfigError(
-                f"there is no CA in {directory}: {file} is missing",
-                hint=f"create one with `tidegate pki init {directory}`",
-            )
+    if not files[0].exists():
+        raise ConfigError(
+            f"there is no CA in {directory}: {files[0]} is missing",
+            hint=f"if the CA's folder is elsewhere, name it with --dir; `tidegate pki init {directory}` makes a new CA",
+        )
+    if not files[1].exists():
+        raise ConfigError(
+            f"this command needs the CA's key, and {files[1]} is not there",
+            hint="if you moved the key off this machine, mount its drive or copy it back for this command",
+        )
     return Signer.read(*files)
 
 

@@ -28,6 +28,7 @@ from cryptography import x509
 
 from tidegate_cli.bridge_client import PAUSES_S, BridgeClient
 from tidegate_cli.pki import AUTHORITY, CLOCK_SLACK, check_name, read_authority, site_authority
+from tidegate_cli.rollback import Rollback
 from tidegate_cli.site_sync import SITE_LIST_FILE, BridgeTooOldError, Difference, SiteListSync, starts_now_s
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.csv_tables import read_rows
@@ -315,13 +316,20 @@ def enrol(token: str, directory: Path) -> None:
     address = _join_address(claimed.join)
     bridge = BridgeClient([address], _pinned(address, claimed.authority))
     authorities = bridge.ask({"ask": "authorities"})["authorities"].encode()
-    nonce = Statement.verified(token, x509.load_pem_x509_certificates(authorities)).nonce
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    try:
+        nonce = Statement.verified(token, x509.load_pem_x509_certificates(authorities)).nonce
+    except RefusedError as error:
+        raise RefusedError(
+            "the token is incomplete or was changed: its signature is wrong", hint="copy the whole line again"
+        ) from error
     pending = directory / f"token-{nonce}.key"
-    if not pending.exists():
-        replace_file(pending, pem(new_key()), mode=0o600)
-    key = read_key(pending)
-    answer = bridge.ask({"ask": "join", "statement": token, "key": pem(key.public_key()).decode()})
+    with Rollback(on=RefusedError) as rollback:  # after any other failure, the token may be bound to this key
+        rollback.protect(directory, pending)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not pending.exists():
+            replace_file(pending, pem(new_key()), mode=0o600)
+        key = read_key(pending)
+        answer = bridge.ask({"ask": "join", "statement": token, "key": pem(key.public_key()).decode()})
     replace_file(directory / "authority.crt", authorities + answer["devices"].encode(), mode=0o644)
     replace_file(directory / "site.key", pem(key), mode=0o600)
     replace_file(directory / "site.crt", answer["certificate"].encode(), mode=0o644)

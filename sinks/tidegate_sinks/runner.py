@@ -62,7 +62,7 @@ class Runner:
         self.sources: dict[str, Source] = {}
         """The streams that are being read, by name."""
         digest = hashlib.sha256(target.identity.encode(errors="backslashreplace")).hexdigest()[:8]
-        self._group = settings.group or f"tidegate-sink-{kind}-{digest}"
+        self._group = settings.group or f"{settings.group_prefix()}tidegate-sink-{kind}-{digest}"
         self._settings = settings
         self._login = settings.login()
         self._target = target

@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from tidegate import Login
 from tidegate_runtime.address import Address
 from tidegate_runtime.files import read_text
+from tidegate_runtime.kafka_client.client_files import GROUP_PREFIX_KEY, ClientProperties
 from tidegate_runtime.kafka_client.login import bootstrap_servers
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import ConfigError
@@ -38,7 +39,7 @@ class SinkSettings(BaseModel):
         min_length=1,
         examples=["tidegate-sink-reports"],
         description="The consumer group. Sinks in one group share the partitions, so they need the same destination. "
-        "Unset: tidegate-sink-KIND- and a hash of the destination.",
+        "Unset: tidegate-sink-KIND- and a hash of the destination, after the name of the reader in client_properties.",
     )
     until_end: bool = Field(default=False, description="Copy the events that the streams hold now, then exit.")
     batch_events_max: int = Field(default=20_000, ge=1, le=5_000_000, description="The most events in one batch.")
@@ -109,6 +110,10 @@ class SinkSettings(BaseModel):
         examples=["127.0.0.1:9467"],
         description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, in clear text; unset: not served.",
     )
+
+    def group_prefix(self) -> str:
+        """The start of the default group's name, which a file from `tidegate reader add` sets."""
+        return ClientProperties.read(self.client_properties).get(GROUP_PREFIX_KEY) if self.client_properties else ""
 
     def login(self) -> Login:
         """The login to the core.

@@ -292,15 +292,14 @@ def _rules(
 
 
 def _acls(who: str, host: str, rules: Iterable[tuple[str, ...]]) -> list[Acl]:
-    from tidegate_wire.kafka.acls import CLUSTER, OPERATIONS, Acl, Operation, PatternType, Permission, ResourceType
+    from tidegate_wire.kafka.acls import CLUSTER, OPERATIONS, Acl, Operation, Permission, ResourceType, parse_pattern
 
     acls = []
     for permission, operations, kind, pattern in rules:
         resource = ResourceType[kind]
         if "*" in pattern[:-1]:
             raise ConfigError(f"{pattern!r}: * is allowed only at the end of a name")
-        name = CLUSTER if resource is ResourceType.CLUSTER else pattern.removesuffix("*") or pattern
-        matching = PatternType.PREFIXED if pattern == f"{name}*" else PatternType.LITERAL
+        matching, name = parse_pattern(CLUSTER if resource is ResourceType.CLUSTER else pattern)
         possible = {one.name.replace("_", ""): one for one in (*OPERATIONS[resource], Operation.ALL)}
         for word in operations.split(","):
             operation = possible.get("".join(filter(str.isalpha, word.upper())))

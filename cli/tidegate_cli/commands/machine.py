@@ -15,6 +15,7 @@ import typer
 
 from tidegate_cli.commands.components import COMPONENTS, ComponentName
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_runtime.address import Address, MqttUrl
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ Examples:
 Write the alert rules and a scrape configuration for Prometheus, and the dashboard for Grafana.
 """
 
-_SYSTEM: Final = Path("/")
+SYSTEM: Final = Path("/")
 _METRICS_LISTEN: Final = "127.0.0.1:9466"
 """The default `metrics_listen` of an edge that joins. `doctor` reads the edge's status there."""
 
@@ -83,15 +84,15 @@ Config = Annotated[Path, typer.Option(help="The edge's settings file.", envvar="
 _CONFIG: Final = Path("/etc/tidegate/edge.toml")
 
 
-def install(context: typer.Context, *, values: Values = None, root: Root = _SYSTEM, debug: Debug = False) -> None:
+def install(context: typer.Context, *, values: Values = None, root: Root = SYSTEM, debug: Debug = False) -> None:
     """Install a component as a service."""
     with failures_reported(debug=debug):
         installation = _installation(context, root)
-        installation.install(installation.settings_with(_parsed(values), {}))
+        installation.install(installation.settings_with(parse_settings(values), {}))
         _start(installation)
 
 
-def uninstall(context: typer.Context, *, root: Root = _SYSTEM, debug: Debug = False) -> None:
+def uninstall(context: typer.Context, *, root: Root = SYSTEM, debug: Debug = False) -> None:
     """Remove a component's service."""
     with failures_reported(debug=debug):
         installation = _installation(context, root)
@@ -104,19 +105,23 @@ def join(
     token: Annotated[str, typer.Argument(help="The token from `tidegate site add`.", show_default=False)],
     *,
     values: Values = None,
-    root: Root = _SYSTEM,
+    root: Root = SYSTEM,
     debug: Debug = False,
 ) -> None:
     """Enrol this machine as a site."""
     with failures_reported(debug=debug), extra_required("edge join", "edge"):
         from tidegate_cli.commands.doctor import examine
         from tidegate_cli.doctor.running import send_first_event
+        from tidegate_cli.preflight import check_ports, check_resolves
         from tidegate_cli.sites import enrol, site_settings
 
         installation = _installation(context, root)
         files = installation.state / "tls"
         own = site_settings(token, files)
-        text = installation.settings_with(_parsed(values) | own, {"metrics_listen": _METRICS_LISTEN})
+        text = installation.settings_with(parse_settings(values) | own, {"metrics_listen": _METRICS_LISTEN})
+        for address in (Address.parse(own["join"]), MqttUrl.parse(own["uplink"]).address):
+            check_resolves(address.host)
+        check_ports(installation, text)
         enrol(token, files)
         installation.install(text)
         say(f"{own['id']} has joined; its settings are in {installation.config}")
@@ -169,15 +174,21 @@ def monitoring(
         typer.echo("\n".join(map(str, copy_monitoring(directory, force=force))))
 
 
+def prepare_root(context: typer.Context, root: Path) -> Path:
+    """Return the absolute root to install into. Raises `ConfigError` if it is the system's and the user is not root."""
+    if root == SYSTEM and os.geteuid() != 0:
+        raise ConfigError("only root may change the services of this machine", hint=f"sudo {context.command_path} ...")
+    os.umask(0o022)  # the services run as other users, who have to read the settings and certificates
+    return root.absolute()
+
+
 def _installation(context: typer.Context, root: Path) -> Installation:
     from tidegate_cli.commands.component_command import settings_model
     from tidegate_cli.installation import Installation
 
-    if root == _SYSTEM and os.geteuid() != 0:
-        raise ConfigError("only root may change the services of this machine", hint=f"sudo {context.command_path} ...")
     assert context.parent is not None
     component = next(component for component in COMPONENTS if component.words[-1] == context.parent.info_name)
-    return Installation(component.name, settings_model(component), root.absolute())
+    return Installation(component.name, settings_model(component), prepare_root(context, root))
 
 
 def _start(installation: Installation) -> bool:
@@ -185,12 +196,12 @@ def _start(installation: Installation) -> bool:
         installation.start()
         say(f"{installation.unit.stem} is running, and starts at every boot")
     else:
-        command = shlex.join(["tidegate", *installation.words, "--config", str(installation.config)])
-        say(f"systemd is not running here; start it with: {command}")
+        say(f"systemd is not running here; start it with: {shlex.join(installation.command)}")
     return installation.has_systemd
 
 
-def _parsed(values: list[str] | None) -> dict[str, str]:
+def parse_settings(values: list[str] | None) -> dict[str, str]:
+    """Parse the values of --set. Raises `ConfigError` if one is not NAME=VALUE."""
     parsed = {}
     for text in values or ():
         name, equals, value = text.partition("=")

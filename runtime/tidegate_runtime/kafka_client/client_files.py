@@ -43,6 +43,8 @@ _WITHOUT_BACKSLASHES: Final = (".pem", ".url", ".servers")
 """No valid value of these keys has a backslash, so one that is there is Java's escape in any file."""
 TRUST_FILE_KEYS: Final = ("ssl.truststore.location", "ssl.ca.location")
 IDENTITY_FILE_KEYS: Final = ("ssl.keystore.location", "ssl.certificate.location", "ssl.key.location")
+GROUP_PREFIX_KEY: Final = "tidegate.group.prefix"
+"""Tidegate's own key: the start of the group names that this login may use. A sink's default group starts with it."""
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _JKS_MAGIC: Final = bytes.fromhex("feedfeed")
 _JKS_KEY_ENTRY: Final = 1
@@ -122,9 +124,13 @@ class ClientProperties:
 
     def files(self, name: str) -> list[Path]:
         """The files to read for a path in the properties: a service's copies of them, or else the originals."""
-        if copies := sorted(self.path.parent.glob(self.credential_name(name, "*"))):
+        if copies := self.copies(name):
             return copies
         return _files_in(Path(name)) if Path(name).exists() else self.original_files(name)
+
+    def copies(self, name: str) -> list[Path]:
+        """The copies of a path's files that lie next to the properties, if there are any."""
+        return sorted(self.path.parent.glob(self.credential_name(name, "*")))
 
     def original_files(self, name: str) -> list[Path]:
         """The files that a path stands for; a relative path starts at the folder of the properties."""

@@ -269,7 +269,7 @@ def _fields_of(path: Path) -> dict[str, Any]:
         raise ConfigError("it has neither bootstrap.servers nor security.protocol: is it a Kafka client's file?")
 
     def store(files: tuple[str, ...], texts: tuple[str, ...], password: str, key_password: str = "") -> KeyStore | None:
-        named = [get(key) for key in files if get(key) not in ("", "probe")]
+        named = dict.fromkeys(get(key) for key in files if get(key) not in ("", "probe"))
         sources: list[Path | str] = [each for name in named for each in file.files(name)]
         sources += [get(key) for key in texts if get(key)]
         return KeyStore(tuple(sources), password, key_password) if sources else None

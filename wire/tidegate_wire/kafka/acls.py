@@ -35,6 +35,13 @@ class PatternType(IntEnum):
     PREFIXED = 4
 
 
+def parse_pattern(text: str) -> tuple[PatternType, str]:
+    """Parse a name as commands take it: `plant-*` is a prefix, and `*` alone matches every name."""
+    if text.endswith("*") and text != ANY_NAME:
+        return PatternType.PREFIXED, text[:-1]
+    return PatternType.LITERAL, text
+
+
 class Operation(IntEnum):
     """An operation that an ACL allows or denies."""
 
