@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import gc
+import os
+import tempfile
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
 from tests.support import peers
+from tests.support.homes import private_home
 
 # A busy machine is no failure. All else stays as Hypothesis has it: in CI it tries the same examples each time.
 settings.register_profile("tidegate", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -57,6 +61,12 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     peers.are_forbidden = config.getoption("quick")
+    # Each worker gets an empty home and /etc, so no test finds a real context, or another worker's `tidegate dev`.
+    home = tempfile.TemporaryDirectory(prefix="tidegate-home-")
+    config.add_cleanup(home.cleanup)
+    os.environ.update(private_home(Path(home.name)))
+    for name in ("TIDEGATE_CONTEXT", "TIDEGATE_DEV_DATA_DIR"):
+        os.environ.pop(name, None)
 
 
 def pytest_ignore_collect(collection_path, config):

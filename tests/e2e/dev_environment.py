@@ -13,6 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from tests.support.homes import clean_environment
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 
@@ -28,7 +29,7 @@ class Dev:
         self.data_dir = directory / "data"
         self.log_path = directory / "dev.log"
         self._mark = f"TIDEGATE_TEST_MARK={uuid.uuid4()}"
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("TIDEGATE_")}
+        environment = clean_environment()
         name, _, value = self._mark.partition("=")
         self.environment = environment | {
             name: value,

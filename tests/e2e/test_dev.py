@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.commands.tidegate import tidegate
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
@@ -93,6 +94,11 @@ def test_a_second_one_on_the_same_data_is_refused_and_says_where_the_first_is(de
     assert f"process {dev.status()['pid']}" in result.stderr
     assert dev.status()["kafka"] in result.stderr
     assert "tidegate dev stop" in result.stderr
+
+
+def test_other_commands_find_it_without_options(dev: Dev) -> None:
+    result = tidegate("tail", "events", "--count", "1", "--from", "earliest", env=dev.environment)
+    assert (result.returncode, "dev-edge" in result.stdout) == (0, True), result.stderr
 
 
 def test_status_names_every_process(dev: Dev) -> None:

@@ -12,6 +12,7 @@ import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from tests.support.homes import private_home
 from tests.support.netns import CLIENTS, Network
 
 COMMAND_TIMEOUT_S = 600
@@ -19,6 +20,7 @@ COMMAND_TIMEOUT_S = 600
 _PROGRAMS = {
     "ssh": """home=$FLEET/$1; shift; line=$*; cd "$home"; unset ${!TIDEGATE_*}
         export TIDEGATE_EDGE_CONFIG=$home/etc/tidegate/edge.toml TIDEGATE_CORE_CONFIG=$home/etc/tidegate/core.toml
+        export XDG_CONFIG_HOME=$home/home/.config XDG_STATE_HOME=$home/home/.local/state
         line=${line//\\/mnt\\//$FLEET/mnt/}
         TIDEGATE_ROOT=$home exec nsenter --net=netns bash -ec "${line//\\/etc\\//$home/etc/}" """,
     "scp": 'to=${!#}; cp "${@:1:$#-1}" "$FLEET/${to/://}"',
@@ -33,7 +35,7 @@ class Fleet:
         self.directory, self._network, self._profile = directory, network, ""
         own = {name: value for name, value in os.environ.items() if not re.match(r"(?i)TIDEGATE_|.*_proxy$", name)}
         path = f"{directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self._environment = own | {"FLEET": str(directory), "PATH": path, "COLUMNS": "200"}
+        self._environment = own | private_home(directory) | {"FLEET": str(directory), "PATH": path, "COLUMNS": "200"}
         (directory / "bin").mkdir()
         for name, text in _PROGRAMS.items():
             (directory / "bin" / name).write_text(f"#!/bin/bash -e\n{text}\n")

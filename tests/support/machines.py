@@ -20,6 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from tests.support.homes import clean_environment
 from tests.support.processes import Process, wait_until
 
 UNITS: Final = Path(__file__).parents[2] / "packaging" / "systemd"
@@ -93,7 +94,7 @@ class Machines:
         self._directory = directory
         self._network = _free_network()
         self._services: dict[tuple[str, str], Process] = {}
-        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("TIDEGATE_")} | {
+        self._environment = clean_environment() | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "COLUMNS": "120",
         }

@@ -44,6 +44,7 @@ COMMANDS: Final = {
     "verify": ("verify.verify", "Check that every simulated event arrived exactly once."),
     "demo": ("dev.demo", "Simulate an outage and check that no event is lost."),
     "passwd": ("passwd.passwd", "Set a device's MQTT password."),
+    "context": ("context.make_app", "Save clusters with their credentials, and choose one."),
     "doctor": ("doctor.doctor", "Check the machine, settings and connections."),
     "version": ("version.version", "Show this version, or that of every component."),
     "init": ("config.init", "Write a commented configuration file."),

@@ -25,7 +25,8 @@ from tidegate_cli.commands.component_spec import Component
 from tidegate_cli.commands.failures import extra_required, failures_reported, left_out, run_until_stopped
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.logs import LogSettings, configure_logs
-from tidegate_cli.configuration.loading import GatheredSettings, flag_for, gather_settings, load_settings, variable_for
+from tidegate_cli.commands.tls_options import ContextName, LoginOptions, find_cluster
+from tidegate_cli.configuration.loading import GatheredSettings, flag_for, gather_settings, variable_for
 from tidegate_cli.configuration.shapes import SettingKind, former_names, shape_of
 from tidegate_runtime.files import allow_open_files
 from tidegate_runtime.readiness import feed_watchdog
@@ -49,6 +50,8 @@ class ComponentCall:
     model: type[BaseModel]
     flags: Mapping[str, Any]
     file: Path | None
+    context_name: str | None = None
+    """The value of a sink's --context."""
 
     def gather(self) -> GatheredSettings[BaseModel]:
         """Collect the settings and every mistake in them.
@@ -57,7 +60,12 @@ class ComponentCall:
             ConfigError: the file can't be read.
         """
         return gather_settings(
-            self.model, component=self.component.name, flags=self.flags, environment=os.environ, file=self.file
+            self.model,
+            component=self.component.name,
+            flags=self.flags,
+            environment=os.environ,
+            file=self.file,
+            from_context=self._from_context if self.component.is_sink else None,
         )
 
     def load(self) -> BaseModel:
@@ -66,10 +74,25 @@ class ComponentCall:
         Raises:
             ConfigError: a setting is missing or invalid.
         """
-        loaded = load_settings(
-            self.model, component=self.component.name, flags=self.flags, environment=os.environ, file=self.file
-        )
-        return loaded.settings
+        gathered = self.gather()
+        if gathered.settings is None:
+            raise ConfigError("\n".join(gathered.mistakes))
+        return gathered.settings
+
+    def _from_context(self, values: Mapping[str, Any]) -> tuple[str, Mapping[str, str]]:
+        """Return the context's name, and the address and login that it adds to a sink's settings."""
+        from tidegate_cli.contexts import LOGIN_OPTIONS  # noqa: PLC0415 # the other components use no context
+
+        given = {name: str(values[name]) for name in LOGIN_OPTIONS if name in values}
+        core = values.get("core")
+        if "client_properties" in given or not isinstance(core, list | None):
+            return "", {}
+        addresses = None if core is None else ",".join(map(str, core))
+        _, login = find_cluster(addresses, LoginOptions(given, self.context_name))
+        if login.context is None:
+            return "", {}
+        saved = {"core": login.context.core, **login.given}
+        return login.context.name, {name: value for name, value in saved.items() if name not in values}
 
 
 def make(component: Component, called: Sequence[str] = ()) -> Callable[..., None]:
@@ -155,8 +178,10 @@ def make_function(
                 return
             mine = {parameter.name: options.pop(parameter.name) for parameter in own.values()}
             file = config or config_file_from_environment(component)
+            context_name = options.pop("context_name", None)
             flags = {name: ",".join(value) if isinstance(value, list) else value for name, value in options.items()}
-            act(ComponentCall(component=component, model=model, flags=flags, file=file), **mine)
+            call = ComponentCall(component=component, model=model, flags=flags, file=file, context_name=context_name)
+            act(call, **mine)
 
     settings = [_option(name, field) for name, field in model.model_fields.items() if flag_for(name) not in own]
     settings += [_option(former, model.model_fields[name], hidden=True) for former, name in former_names(model).items()]
@@ -167,6 +192,7 @@ def make_function(
             keyword("context", typer.Context, None),
             keyword("config", Annotated[Path | None, config_option], None),
             *_needed([option for option in settings if option is not None], called),
+            *([keyword("context_name", ContextName, None)] if component.is_sink else []),
             *own.values(),
             keyword("debug", Annotated[bool, debug_flag], False),
         ]

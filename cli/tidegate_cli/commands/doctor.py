@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -19,8 +20,8 @@ import typer
 from tidegate_cli.commands.components import ComponentName, component_named
 from tidegate_cli.commands.failures import extra_required, failures_reported, say
 from tidegate_cli.commands.terminal import is_live, printable, styled
-from tidegate_cli.commands.tls_options import LoginOptions, with_login
-from tidegate_wire.errors import ConfigError
+from tidegate_cli.commands.tls_options import LoginOptions, find_cluster, with_login
+from tidegate_wire.errors import ConfigError, TidegateError
 
 if TYPE_CHECKING:
     from tidegate_cli.doctor.findings import Finding
@@ -37,8 +38,8 @@ Find problems before they cause an outage, and print how to fix each one. The ch
 directory and whether its disk really syncs, the clock, ports and resource limits. They also send a real MQTT CONNECT
 and real Kafka requests.
 
-If you name a component, its settings determine what is checked. Otherwise the options do. A component without any
-option means the one that is installed in /etc/tidegate.
+If you name a component, its settings determine what is checked. Otherwise the options and the current context do. A
+component without any option means the one that is installed in /etc/tidegate.
 
 \b
 The exit code is that of the first check that failed:
@@ -85,7 +86,15 @@ def doctor(
     with failures_reported(debug=debug, prints_data=True):
         if component is not None:  # TIDEGATE_TLS_* and the like identify the operator; components ignore them
             sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
-            login = LoginOptions({name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"})
+            flags = {name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"}
+            login = replace(login, given=flags)
+        is_about_this_machine = any(value is not None for value in (config, uplink, listen, data_dir, edge_id, node_id))
+        if component is None and (core or login.context_name or not is_about_this_machine):
+            core, login = _cluster(core, login)
+        elif login.context_name and component is not None and component_named(component).is_sink:
+            core, login = find_cluster(core, login)
+        elif login.context_name:
+            raise ConfigError("--context is for clusters and sinks, and this component has its own settings")
         given = {
             "id": edge_id,
             "node_id": None if node_id is None else str(node_id),
@@ -108,6 +117,19 @@ def doctor(
                 as_json=as_json,
             )
         )
+
+
+def _cluster(core: str | None, login: LoginOptions) -> tuple[str | None, LoginOptions]:
+    """Find the cluster to check. If the current context can't be used, the machine is still checked."""
+    try:
+        return find_cluster(core, login)
+    except TidegateError as error:
+        if core or login.context_name:
+            raise
+        say(f"warning: no cluster is checked, because {error}")
+        if error.hint:
+            say(f"hint: {error.hint}")
+        return None, login
 
 
 def _file_of(component: ComponentName, options: dict[str, str]) -> Path | None:
@@ -193,14 +215,13 @@ def _settings(
     from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
     from tidegate_cli.commands.config import with_wanted  # noqa: PLC0415 # as above
     from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # as above
-    from tidegate_cli.configuration.loading import gather_settings  # noqa: PLC0415 # as above
     from tidegate_cli.doctor.findings import EXIT_SETTINGS, failed, ok, skipped  # noqa: PLC0415 # as above
 
     chosen = component_named(component)
     try:
         model = component_command.settings_model(chosen)
         mine = {name: value for name, value in options.items() if name in model.model_fields}
-        gathered = gather_settings(model, component=chosen.name, flags=mine, environment=os.environ, file=file)
+        gathered = component_command.ComponentCall(component=chosen, model=model, flags=mine, file=file).gather()
     except ConfigError as error:
         return [failed("settings", str(error), error.hint, EXIT_SETTINGS)], dict(options)
     if chosen.name == "edge":

@@ -11,7 +11,7 @@ HEADINGS: Final = {
     "Run a component": ("edge", "bridge", "core", "sink", "init"),
     "Read events and send commands": ("tail", "tui", "command"),
     "Operate": ("doctor", "config", "site", "cluster", "node", "quorum", "monitoring", "version", "completion"),
-    "Control access": ("pki", "passwd", "user", "acl"),
+    "Control access": ("context", "pki", "passwd", "user", "acl"),
 }
 """The commands under each heading, in the order in which they are shown."""
 

@@ -11,6 +11,7 @@ import typer
 
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
 from tidegate_cli.commands.terminal import printable
+from tidegate_cli.commands.tls_options import with_ca_dir
 
 if TYPE_CHECKING:
     from tidegate_cli.pki import CertificateFacts
@@ -79,10 +80,11 @@ def init(
         say(f"copy {certificate} to every machine; keep authority.key, in the same folder, here and secret")
 
 
+@with_ca_dir
 def issue(
     name: Annotated[str, typer.Argument(help="The certificate's name; for an edge, its id.", show_default=False)],
     *,
-    directory: Annotated[Path, typer.Option("--dir", metavar="DIR", help="The CA's folder.", show_default=False)],
+    directory: Path,
     host: Annotated[
         list[str] | None,
         typer.Option(help="A DNS name or IP address that clients connect to; may be repeated."),

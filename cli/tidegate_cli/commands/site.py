@@ -13,7 +13,7 @@ import typer
 
 from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
-from tidegate_cli.commands.tls_options import LoginOptions, ask_core, with_login
+from tidegate_cli.commands.tls_options import LoginOptions, ask_core, find_cluster, with_ca_dir, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
 
 if TYPE_CHECKING:
@@ -94,13 +94,11 @@ have a certificate are skipped. A device's certificate gives access to its own s
 """
 
 Name = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
-Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="The CA's folder.")]
 Force = Annotated[bool, typer.Option("--force", help="Accept a name that the CA's folder does not know.")]
 Bridges = Annotated[
     list[str] | None,
     typer.Option("--bridge", metavar="HOST:PORT", help="Ask this join_listen, not the known ones; may be repeated."),
 ]
-_PKI = Path("pki")
 
 
 def make_app() -> typer.Typer:
@@ -124,17 +122,19 @@ def _office(directory: Path, bridges: list[str] | None = None, *, debug: bool) -
         yield SiteOffice(directory, bridges=bridges or (), warn=lambda text: say(f"warning: {text}"))
 
 
+@with_ca_dir
 def _init(
     *,
     join: Annotated[str, typer.Option(metavar="HOST:PORT", help="The bridges' join_listen, as sites reach it.")],
     uplink: Annotated[str, typer.Option(metavar="mqtts://HOST:PORT", help="The uplink URL that the sites will use.")],
-    directory: Directory = _PKI,
+    directory: Path,
     debug: Debug = False,
 ) -> None:
     with _office(directory, debug=debug) as office:
         say(f"copy {office.open(join=join, uplink=uplink)} to every bridge, as its site_authority, and nowhere else")
 
 
+@with_ca_dir
 def _add(
     name: Name,
     *,
@@ -143,7 +143,7 @@ def _add(
         typer.Option(help="A DNS name or IP address that devices connect to with TLS; may be repeated."),
     ] = None,
     hours: Annotated[float, typer.Option(min=0, max=24 * 365, help="How many hours the token is valid for.")] = 24,
-    directory: Directory = _PKI,
+    directory: Path,
     debug: Debug = False,
 ) -> None:
     with _office(directory, debug=debug) as office:
@@ -155,12 +155,13 @@ def _add(
             typer.echo(office.device_line(name, hours=hours))
 
 
+@with_ca_dir
 def _devices(
     file: Annotated[Path, typer.Argument(help="The CSV file that lists the devices.", show_default=False)],
     *,
     days: Annotated[int, typer.Option(min=1, max=36_500, help="How many days the certificates are valid for.")] = 3_650,
     renew: Annotated[bool, typer.Option("--renew", help="Also replace existing certificates.")] = False,
-    directory: Directory = _PKI,
+    directory: Path,
     debug: Debug = False,
 ) -> None:
     with _office(directory, debug=debug) as office:
@@ -169,10 +170,11 @@ def _devices(
         say(f"{sum(issued.values())} of {len(issued)} are new; each .key is in the same folder as its certificate")
 
 
+@with_ca_dir
 def _list(
     *,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
-    directory: Directory = _PKI,
+    directory: Path,
     bridges: Bridges = None,
     debug: Debug = False,
 ) -> None:
@@ -182,16 +184,18 @@ def _list(
             typer.echo(line)
 
 
-def _sync(*, directory: Directory = _PKI, bridges: Bridges = None, debug: Debug = False) -> None:
+@with_ca_dir
+def _sync(*, directory: Path, bridges: Bridges = None, debug: Debug = False) -> None:
     with _office(directory, bridges, debug=debug) as office:
         say(f"the cluster's site list: {office.sync().describe_repair()}")
 
 
+@with_ca_dir
 def _revoke(
     name: Annotated[str, typer.Argument(help="SITE, SITE/DEVICE, or another certificate's name.", show_default=False)],
     *,
     force: Force = False,
-    directory: Directory = _PKI,
+    directory: Path,
     bridges: Bridges = None,
     debug: Debug = False,
 ) -> None:
@@ -201,6 +205,7 @@ def _revoke(
 
 
 @with_login
+@with_ca_dir
 def _remove(
     name: Name,
     *,
@@ -210,7 +215,7 @@ def _remove(
     ] = None,
     core: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The core, for --delete-events.")] = None,
     force: Force = False,
-    directory: Directory = _PKI,
+    directory: Path,
     bridges: Bridges = None,
     login: LoginOptions,
     debug: Debug = False,
@@ -220,8 +225,7 @@ def _remove(
             office.revoke(name, remove=True, force=force)
             say(f"{name} is revoked and removed; its events are kept")
             return
-        if core is None:
-            raise ConfigError("--delete-events needs --core, and the certificate or login of an administrator")
+        core, login = _cluster_of(directory, core, login)
         with extra_required("site remove --delete-events", "admin"):
             from tidegate_cli.site_events import (  # noqa: PLC0415 # nor a Kafka client
                 delete_events,
@@ -243,3 +247,13 @@ def _remove(
                 f"some events of {name} come after other sites' events in their partitions, and {obstacle}",
                 hint="run this again when all nodes run this version; otherwise retention will delete those events",
             )
+
+
+def _cluster_of(directory: Path, given: str | None, login: LoginOptions) -> tuple[str, LoginOptions]:
+    """Find the cluster to delete events in. The current context counts only if this is its CA's folder."""
+    core, login = find_cluster(given, login)
+    ca_dir = login.context and login.context.ca_dir
+    is_meant = given or login.context_name or (ca_dir and ca_dir.resolve() == directory.resolve())
+    if core is None or not is_meant:
+        raise ConfigError("--delete-events needs --core, and the certificate or login of an administrator")
+    return core, login

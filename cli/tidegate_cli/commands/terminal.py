@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, TextIO
 
@@ -40,6 +40,17 @@ def printable(data: bytes | str) -> str:
 
 def _escaped(char: str) -> str:
     return char.encode("unicode_escape").decode("ascii")
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[object]], *, right: Container[str] = ()) -> str:
+    """Lay out rows in columns, and escape their text. Columns whose header is in `right` are aligned to the right."""
+    cells = [[printable(str(cell)) for cell in row] for row in (header, *rows) if row]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    pads = [str.rjust if name in right else str.ljust for name in header or [""] * len(widths)]
+    return "\n".join(
+        "  ".join(pad(cell, width) for pad, cell, width in zip(pads, row, widths, strict=True)).rstrip()
+        for row in cells
+    )
 
 
 PLAIN_INTERVAL_S: Final = 2.0

@@ -1,28 +1,31 @@
-"""Defines the options for connecting to the core (address, TLS and login), and opens a client from them."""
+"""Defines the options for connecting to the core (address, TLS, login and context), and opens a client from them."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+import os
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
-from tidegate_cli.commands.failures import failures_reported, run_until_stopped
+from tidegate_cli.commands.failures import USAGE_ERROR, failures_reported, run_until_stopped, say
 from tidegate_runtime.address import Address, AddressError
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
+    from tidegate_cli.contexts import Context
     from tidegate_runtime.kafka_client.login import Login
     from tidegate_runtime.tls.identity import TlsIdentity
 
 DEFAULT_TIMEOUT_S: Final = 30.0
 
 T = TypeVar("T")
+Command = Callable[..., None]
 
 Core = Annotated[
     str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT", show_default=False)
@@ -50,6 +53,20 @@ Authorities = Annotated[
         show_default=False,
     ),
 ]
+ContextName = Annotated[
+    str | None,
+    typer.Option("--context", metavar="NAME", help="Use this saved context, not the current one.", show_default=False),
+]
+_CONTEXT: Final = inspect.Parameter(
+    "context_name", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=ContextName
+)
+_CaDir = Annotated[
+    Path | None,
+    typer.Option(
+        "--dir", metavar="DIR", help="The CA's folder; by default, ./pki or the context's.", show_default=False
+    ),
+]
+_PKI: Final = Path("pki")
 
 
 def tls_identity(certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
@@ -108,6 +125,10 @@ class LoginOptions:
 
     given: Mapping[str, str]
     """The values by option name. None of them is a secret."""
+    context_name: str | None = None
+    """The value of --context."""
+    context: Context | None = None
+    """The context that `find_cluster` has applied, if any."""
 
     def resolve(self) -> Login:
         """Build the login from the options.
@@ -141,13 +162,53 @@ class LoginOptions:
         return [word for name, value in self.given.items() for word in (f"--{name.replace('_', '-')}", value)]
 
 
-def with_login(command: Callable[..., None]) -> Callable[..., None]:
+def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, LoginOptions]:
+    """Complete a command's address and login from its context. The address is None if nothing names a cluster.
+
+    Raises:
+        ConfigError: the context or one of its files can't be used.
+        UnreachableError: the context is a `tidegate dev` that is not running.
+    """
+    from tidegate_cli import contexts  # noqa: PLC0415 # `tidegate --help` needs no context
+
+    context, given = contexts.complete(core, login.given, login.context_name)
+    if context is None:
+        if login.context_name is not None and not given:
+            say(f"note: --core is not an address of the context {login.context_name}, so its credentials are not used")
+        return core, login
+    if core is None and login.context_name is None and context.name != contexts.DEV and contexts.running_core():
+        say(f"note: this uses the context {context.name}; for the running `tidegate dev`, add --context dev")
+    return context.core if core is None else core, replace(login, given=given, context=context)
+
+
+def with_login(command: Command) -> Command:
+    """Give a command the options of `with_login_options` and --context, and fill in `core` and `login` from a context.
+
+    If the command's `core` has a default, it needs a cluster only sometimes, and calls `find_cluster` itself.
+    """
+    parameters = _parameters(command)
+    needs_core = parameters["core"].default is inspect.Parameter.empty
+    has_context = _CONTEXT.name in parameters  # from `with_ca_dir`
+
+    def run(*, core: str | None, login: LoginOptions, context_name: str | None, **arguments: Any) -> None:
+        login = replace(login, context_name=context_name)
+        if needs_core:
+            with failures_reported(debug=arguments.get("debug", False)):
+                core, login = find_cluster(core, login)
+            if core is None:
+                raise USAGE_ERROR("missing option '--core', and no context is current (see `tidegate context --help`)")
+        command(**arguments, core=core, login=login, **({_CONTEXT.name: context_name} if has_context else {}))
+
+    parameters |= {"core": parameters["core"].replace(default=None), _CONTEXT.name: _CONTEXT}
+    return with_login_options(_declared(run, command, parameters.values()))
+
+
+def with_login_options(command: Command) -> Command:
     """Replace a command's keyword parameter `login: LoginOptions` with all the TLS and login options.
 
     The command's `--core` may then be repeated, and the command receives the addresses as one comma-separated string.
     """
 
-    @functools.wraps(command)
     def run(**arguments: Any) -> None:
         given = {name: str(value) for name, _ in _OPTIONS if (value := arguments.pop(name, None)) is not None}
         if isinstance(arguments.get("core"), list):
@@ -155,15 +216,59 @@ def with_login(command: Callable[..., None]) -> Callable[..., None]:
         command(**arguments, login=LoginOptions(given))
 
     parameters: list[inspect.Parameter] = []
-    for one in inspect.signature(command, eval_str=True).parameters.values():
+    for one in _parameters(command).values():
         if one.name == "login":
             parameters += [one.replace(name=name, annotation=kind, default=None) for name, kind in _OPTIONS]
         elif one.name == "core":
             parameters.append(one.replace(annotation=Annotated[list[str] | None, one.annotation.__metadata__[0]]))
         else:
             parameters.append(one)
-    vars(run)["__signature__"] = inspect.Signature(parameters)
-    run.__annotations__ = {one.name: one.annotation for one in parameters}
+    return _declared(run, command, parameters)
+
+
+def with_ca_dir(command: Command) -> Command:
+    """Replace a command's keyword parameter `directory: Path` with the options --dir and --context.
+
+    The CA's folder is --dir, or else ./pki if that holds a CA and no context is named, or else the context's.
+    """
+
+    def run(*, directory: Path | None, context_name: str | None, **arguments: Any) -> None:
+        with failures_reported(debug=arguments.get("debug", False)):
+            directory = directory or _ca_dir(context_name)
+        command(**arguments, directory=directory)
+
+    parameters = _parameters(command)
+    parameters["directory"] = parameters["directory"].replace(annotation=_CaDir, default=None)
+    return _declared(run, command, [*parameters.values(), _CONTEXT])
+
+
+def _ca_dir(context_name: str | None) -> Path:
+    from tidegate_cli import contexts  # noqa: PLC0415 # as above
+
+    is_named = context_name or os.environ.get(contexts.CONTEXT_VARIABLE)
+    if not is_named and os.access(_PKI / "authority.crt", os.F_OK):
+        return _PKI
+    context = contexts.find(context_name)
+    if context is None:
+        return _PKI
+    if context.ca_dir is None:
+        raise ConfigError(
+            f"the context {context.name} has no CA's folder",
+            hint="run this command on the machine that has the CA's folder, or name the folder with --dir",
+        )
+    context.require_readable(context.ca_dir)
+    return context.ca_dir
+
+
+def _parameters(command: Command) -> dict[str, inspect.Parameter]:
+    return dict(inspect.signature(command, eval_str=True).parameters)
+
+
+def _declared(run: Command, command: Command, parameters: Iterable[inspect.Parameter]) -> Command:
+    """Give `run` the name of `command`, and the parameters from which Typer builds the options."""
+    functools.update_wrapper(run, command)
+    signature = vars(run)["__signature__"] = inspect.Signature(list(parameters))
+    run.__annotations__ = {name: one.annotation for name, one in signature.parameters.items()}
     return run
 
 

@@ -18,7 +18,7 @@ import typer
 
 from tidegate_cli.commands.failures import extra_required, failures_reported
 from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import Debug, LoginOptions, ask_core, with_login
+from tidegate_cli.commands.tls_options import Debug, LoginOptions, ask_core, find_cluster, with_login
 from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
 
 if TYPE_CHECKING:
@@ -66,8 +66,9 @@ def version(
             own = metadata.version("tidegate")
             typer.echo(json.dumps({"version": own}) if as_json else f"tidegate {own}")
             return
+        core, login = find_cluster(core, login)
         if not core:
-            raise ConfigError("--all needs the core's address", hint="give --core HOST:PORT")
+            raise ConfigError("--all needs the core's address", hint="give --core HOST:PORT, or save a context")
         found = ask_core(core, login, lambda admin: _ask(admin, core, login))
         typer.echo("\n".join(json.dumps(one._asdict()) for one in found) if as_json else _table(found))
 

@@ -103,6 +103,7 @@ def _source(provenance: Provenance) -> str:
         Origin.FLAG: f"option {provenance.name}",
         Origin.ENVIRONMENT: f"environment variable {provenance.name}",
         Origin.FILE: f"file {provenance.name}",
+        Origin.CONTEXT: f"the saved {provenance.name}",
         Origin.DEFAULT: "its default",
     }
     return words[provenance.origin]

@@ -15,7 +15,7 @@ import difflib
 import re
 import tomllib
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -163,6 +163,7 @@ class Origin(Enum):
     FLAG = "flag"
     ENVIRONMENT = "environment"
     FILE = "file"
+    CONTEXT = "context"
     DEFAULT = "default"
 
 
@@ -257,8 +258,11 @@ def gather_settings(
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
     file: Path | None,
+    from_context: Callable[[Mapping[str, Any]], tuple[str, Mapping[str, str]]] | None = None,
 ) -> GatheredSettings[Settings]:
     """Like `load_settings`, but return the mistakes with the values instead of raising them.
+
+    `from_context` receives the values that were given, and returns a context's name and the values that it adds.
 
     Raises:
         ConfigError: the file can't be read.
@@ -289,6 +293,10 @@ def gather_settings(
     for name, value in flags.items():
         if value is not None:
             take(name, value, Provenance(Origin.FLAG, flag_for(name)))
+    if from_context is not None:
+        context, added = from_context(values)
+        for name, value in added.items():
+            take(name, value, Provenance(Origin.CONTEXT, f"context {context}"))
 
     settings = None
     try:

@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import quote
 
 from tidegate_cli.dev.errors import AlreadyRunningError, NotADevDirectoryError
-from tidegate_cli.dev.state import DevState, load_state, save_state
+from tidegate_cli.dev.state import STATE_FILE, DevState, load_state, save_state
 from tidegate_cli.local.topology import STREAM
 
 EDGE: Final = "dev-edge"
@@ -45,7 +45,7 @@ class DataDir:
     @property
     def state_file(self) -> Path:
         """Ports, and who runs."""
-        return self.path / "dev.json"
+        return self.path / STATE_FILE
 
     @property
     def socket(self) -> Path:

@@ -17,6 +17,7 @@ from typing import Final
 from rich.text import Text
 
 from tidegate_cli.dev.data_dir import DataDir, EdgeLog, Stored, total
+from tidegate_cli.dev.discovery import announced
 from tidegate_cli.dev.options import DevOptions, choose_ports, is_free
 from tidegate_cli.dev.process_supervisor import bound_log
 from tidegate_cli.dev.state import DevState, Ports
@@ -148,7 +149,8 @@ async def run(options: DevOptions) -> None:
     data_dir = DataDir(options.data_dir)
     data_dir.lock()
     try:
-        await _Environment(options, data_dir).run()
+        with announced(data_dir.path):
+            await _Environment(options, data_dir).run()
     finally:
         data_dir.release()
 

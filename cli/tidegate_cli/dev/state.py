@@ -12,6 +12,7 @@ from tidegate_cli.dev.errors import NotADevDirectoryError
 from tidegate_cli.local.processes import ProcessIdentity
 
 FORMAT: Final = 1
+STATE_FILE: Final = "dev.json"
 SECOND_MQTT_PORT: Final = 11_885
 
 _PORT_MAX: Final = 65_535

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
+
+from typer.testing import CliRunner, Result
+
+from tests.support.homes import clean_environment
+from tidegate_cli.commands import make_app
 
 
 def tidegate(
     *arguments: str, env: dict[str, str] | None = None, cwd: Path | None = None, timeout_s: float = 30, typed: str = ""
 ) -> subprocess.CompletedProcess[str]:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("TIDEGATE_")}
+    environment = clean_environment()
     return subprocess.run(
         [sys.executable, "-m", "tidegate", *arguments],
         capture_output=True,
@@ -23,6 +28,16 @@ def tidegate(
         env=environment | (env or {}),
         cwd=cwd,
     )
+
+
+def in_process(*arguments: str, typed: str = "") -> Result:
+    """Run a command in the test's own process, which saves the start-up time."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        return CliRunner().invoke(make_app(called=arguments), arguments, input=typed, catch_exceptions=False)
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
 
 def without_progress(stderr: str) -> str:

@@ -1,0 +1,274 @@
+"""Implements `tidegate context`, which saves clusters with their credentials, and chooses the one that commands use."""
+
+# ruff: noqa: PLC0415  # `tidegate --help` must not load the contexts
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from tidegate_cli.commands.components import command_group
+from tidegate_cli.commands.failures import Debug, failures_reported, say
+from tidegate_cli.commands.terminal import printable, table
+from tidegate_cli.commands.tls_options import LoginOptions, with_login_options
+from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate_cli.contexts import Context, ContextFile
+
+HELP = """\b
+Examples:
+  tidegate context list
+  tidegate context add prod --client-properties admin.properties
+  tidegate context use prod
+
+A context is a name for a cluster's addresses, your credentials and the CA's folder. Commands use the current context,
+so they need no --core and no TLS options. A running `tidegate dev` is the context `dev`.
+
+A command uses the first of these: --context, TIDEGATE_CONTEXT, your current context, the machine's current context,
+and a running `tidegate dev`. Options and environment variables override a context. If --core names another cluster,
+the context's credentials are not sent.
+"""
+
+ADD_HELP = """\b
+Examples:
+  tidegate context add lab --core 10.0.0.1:9092
+  tidegate context add prod --client-properties admin.properties --use
+  tidegate context add prod --core 10.0.0.1:9092 --dir pki --tls-certificate pki/admin.crt --tls-key pki/admin.key
+
+Save a context. It holds the paths of your files, and no secret. The context becomes the current one if no saved context
+is current yet, or if you give --use.
+"""
+
+LIST_HELP = """\b
+Examples:
+  tidegate context list
+
+List your contexts, the machine's, and a running `tidegate dev`. A star marks the current one.
+"""
+
+SHOW_HELP = """\b
+Examples:
+  tidegate context show
+  tidegate context show prod --json
+
+Print a context's addresses and files. Without a name, print the current context.
+"""
+
+USE_HELP = """\b
+Examples:
+  tidegate context use prod
+  tidegate context use dev
+
+Choose the context that your commands use from now on.
+"""
+
+REMOVE_HELP = """\b
+Examples:
+  tidegate context remove lab
+
+Remove a context. The cluster and your own files stay. Credentials that `tidegate context import` stored are deleted.
+"""
+
+EXPORT_HELP = """\b
+Examples:
+  tidegate context export prod > prod.json
+  sudo tidegate context export | tidegate context import
+
+Print a context together with its credentials, for `tidegate context import`. Keep the output secret: whoever has it has
+the context's rights on the cluster. It does not contain the CA's key.
+"""
+
+IMPORT_HELP = """\b
+Examples:
+  tidegate context import prod.json
+  ssh root@gw.example.com tidegate context export | tidegate context import --name prod
+
+Save an exported context as your own, and store its credentials in a folder that only you can read. Import it again
+after its certificate has been renewed.
+"""
+
+Name = Annotated[str, typer.Argument(help="The context's name.", show_default=False)]
+OptionalName = Annotated[str | None, typer.Argument(help="The context's name; by default, the current one.")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object for each context.")]
+System = Annotated[bool, typer.Option("--system", help="Change the machine's contexts, in /etc/tidegate.")]
+Use = Annotated[bool, typer.Option("--use", help="Make it the current context.")]
+Force = Annotated[bool, typer.Option("--force", help="Replace a different context of this name.")]
+
+
+def make_app() -> typer.Typer:
+    """Build the `tidegate context` command group."""
+    app = command_group(HELP)
+    app.command("list", help=LIST_HELP, short_help="List the contexts.")(_list)
+    app.command("show", help=SHOW_HELP, short_help="Print a context's addresses and files.")(_show)
+    app.command("add", help=ADD_HELP, short_help="Save a cluster with its credentials.")(_add)
+    app.command("use", help=USE_HELP, short_help="Choose the current context.")(_use)
+    app.command("remove", help=REMOVE_HELP, short_help="Remove a context.")(_remove)
+    app.command("export", help=EXPORT_HELP, short_help="Print a context with its credentials.")(_export)
+    app.command("import", help=IMPORT_HELP, short_help="Save an exported context.")(_import)
+    return app
+
+
+def _list(*, as_json: Json = False, debug: Debug = False) -> None:
+    from tidegate_cli import contexts
+
+    with failures_reported(debug=debug, prints_data=True):
+        saved = contexts.visible()
+        found = [_fields(context, saved.current) for _, context in sorted(saved.contexts.items())]
+        if as_json:
+            sys.stdout.writelines(f"{json.dumps(one)}\n" for one in found)
+        elif found:
+            rows = [("*" * one["current"], one["name"], one["core"], one["file"] or "tidegate dev") for one in found]
+            typer.echo(table(("", "context", "core", "from"), rows))
+        else:
+            say("there are no contexts; save one with `tidegate context add`, or start `tidegate dev`")
+        if saved.current and saved.current not in saved.contexts:
+            say(
+                f"warning: the current context, {printable(saved.current)}, is missing; run `tidegate context use NAME`"
+            )
+
+
+def _show(name: OptionalName = None, *, as_json: Json = False, debug: Debug = False) -> None:
+    from tidegate_cli import contexts
+
+    with failures_reported(debug=debug, prints_data=True):
+        fields = _fields(_required(name), contexts.visible().current)
+        words = fields | {"current": "yes" if fields["current"] else "no"}
+        text = table((), [(key, value) for key, value in words.items() if value])
+        typer.echo(json.dumps(fields) if as_json else text)
+
+
+@with_login_options
+def _add(
+    name: Name,
+    *,
+    core: Annotated[str, typer.Option(help="Addresses of the core.", metavar="HOST:PORT", show_default=False)],
+    ca_dir: Annotated[
+        Path | None, typer.Option("--dir", metavar="DIR", help="The CA's folder, for `tidegate site` and `pki issue`.")
+    ] = None,
+    use: Use = False,
+    force: Force = False,
+    system: System = False,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    from tidegate_cli import contexts
+
+    with failures_reported(debug=debug):
+        given = dict(login.given)
+        if ca_dir is not None:
+            if not os.access(authority := ca_dir / "authority.crt", os.F_OK):
+                raise ConfigError(f"--dir: {authority} does not exist", hint="give the folder of `tidegate pki init`")
+            if "tls_certificate" in given:
+                given.setdefault("tls_authorities", str(authority))
+        LoginOptions(given).resolve()
+        given |= {option: str(Path(given[option]).absolute()) for option in contexts.FILE_OPTIONS if option in given}
+        context = contexts.Context(name=name, core=core, login=given, ca_dir=ca_dir and ca_dir.absolute())
+        if not force and _file(system=system).read().contexts.get(name, context) != context:
+            raise ConfigError(f"the context {name} already exists", hint="give --force to replace it")
+        _save(context, use=use, system=system)
+
+
+def _use(name: Name, *, system: System = False, debug: Debug = False) -> None:
+    from tidegate_cli import contexts
+
+    with failures_reported(debug=debug):
+        context, file = _required(name), _file(system=system)
+        if system and name not in file.read().contexts:
+            raise ConfigError(f"{name} is not one of the machine's contexts", hint="leave out --system")
+        file.use(context.name)
+        say(f"commands now use the context {context.name} ({printable(context.core)})")
+        if (other := contexts.visible().current) != context.name:
+            why = "TIDEGATE_CONTEXT" if os.environ.get(contexts.CONTEXT_VARIABLE) else "your own current context"
+            say(f"warning: {why} overrides it with {printable(str(other))}")
+
+
+def _remove(name: Name, *, system: System = False, debug: Debug = False) -> None:
+    from tidegate_cli import context_export, contexts
+
+    with failures_reported(debug=debug):
+        file = _file(system=system)
+        if name in file.read().contexts:
+            file.remove(name)
+            context_export.delete_imported(file, name)
+        elif file.read().current == name and (name == contexts.DEV or name not in contexts.visible().contexts):
+            file.use(None)
+        else:
+            source = _required(name).source
+            other_file = "leave out --system" if system else "run it with sudo and --system"
+            raise ConfigError(
+                f"the context {name} is not in {file.path}",
+                hint=other_file if source else "stop it with `tidegate dev stop`",
+            )
+        current = contexts.visible().current
+        say(f"the context {name} is removed; the current context is {printable(current or 'none')}")
+
+
+def _export(name: OptionalName = None, *, debug: Debug = False) -> None:
+    from tidegate_cli import context_export
+
+    with failures_reported(debug=debug, prints_data=True):
+        typer.echo(context_export.export(_required(name)))
+
+
+def _import(
+    file: Annotated[Path | None, typer.Argument(help="The exported context; by default, standard input.")] = None,
+    *,
+    name: Annotated[str | None, typer.Option(help="Save it under this name.", show_default=False)] = None,
+    use: Use = False,
+    force: Force = False,
+    debug: Debug = False,
+) -> None:
+    from tidegate_cli import context_export
+    from tidegate_runtime.files import decode_text, read_text
+
+    with failures_reported(debug=debug):
+        if file is not None and file != Path("-"):
+            text = read_text(file, bytes_max=context_export.BYTES_MAX)
+        elif sys.stdin.isatty():
+            raise ConfigError("there is nothing to import", hint="name a file, or pipe `tidegate context export` in")
+        else:
+            text = decode_text(sys.stdin.buffer.read(context_export.BYTES_MAX), source="standard input")
+        context = context_export.store(text, _file(system=False), name=name, force=force)
+        _save(context, use=use, system=False)
+
+
+def _file(*, system: bool) -> ContextFile:
+    from tidegate_cli.contexts import ContextFile
+
+    return ContextFile.of_machine() if system else ContextFile.of_user()
+
+
+def _required(name: str | None) -> Context:
+    from tidegate_cli import contexts
+
+    if (context := contexts.find(name)) is None:
+        raise ConfigError("no context is current", hint="see `tidegate context list`, or run `tidegate context add`")
+    return context
+
+
+def _save(context: Context, *, use: bool, system: bool) -> None:
+    from tidegate_cli import contexts
+
+    file = _file(system=system)
+    is_first = not file.read().current and not _file(system=True).read().current
+    file.save(context, use=use or is_first)
+    if contexts.visible().current == context.name:
+        say(f"the context {context.name} is saved, and commands now use it")
+    else:
+        say(f"the context {context.name} is saved; choose it with `tidegate context use {context.name}`")
+
+
+def _fields(context: Context, current: str | None) -> dict[str, Any]:
+    return {
+        "name": context.name,
+        "current": context.name == current,
+        "core": context.core,
+        **context.login,
+        "ca_dir": context.ca_dir and str(context.ca_dir),
+        "file": context.source and str(context.source),
+    }
