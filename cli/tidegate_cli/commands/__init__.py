@@ -56,6 +56,8 @@ COMMANDS: Final = {
     "user": ("access.make_user_app", "Manage the users who can log in to the core."),
     "acl": ("access.make_acl_app", "Manage the core's access control lists (ACLs)."),
     "monitoring": ("machine.monitoring", "Write Prometheus alert rules and a Grafana dashboard."),
+    "server": ("server.make_app", "Install a secured gateway, and add machines to it."),
+    "reader": ("reader.make_app", "Give consumers a login and read access."),
     "site": ("site.make_app", "Add, list and revoke sites and their devices."),
     "pki": ("pki.make_app", "Create a certificate authority and TLS certificates."),
 }

@@ -8,10 +8,10 @@ from typer.core import TyperGroup
 
 HEADINGS: Final = {
     "Try it": ("demo", "dev", "sim", "verify"),
-    "Run a component": ("edge", "bridge", "core", "sink", "init"),
+    "Run a component": ("server", "edge", "bridge", "core", "sink", "init"),
     "Read events and send commands": ("tail", "tui", "command"),
     "Operate": ("doctor", "config", "site", "cluster", "node", "quorum", "monitoring", "version", "completion"),
-    "Control access": ("context", "pki", "passwd", "user", "acl"),
+    "Control access": ("reader", "context", "pki", "passwd", "user", "acl"),
 }
 """The commands under each heading, in the order in which they are shown."""
 

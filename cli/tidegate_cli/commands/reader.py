@@ -1,0 +1,162 @@
+"""Implements `tidegate reader`, which gives consumers their credentials and read access."""
+
+# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from tidegate_cli.commands.components import command_group
+from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_cli.commands.terminal import printable, table
+from tidegate_cli.commands.tls_options import Core, LoginOptions, ask_core, with_login
+
+if TYPE_CHECKING:
+    from tidegate.kafka_admin import KafkaAdmin
+    from tidegate_cli.readers.office import ReaderOffice
+
+T = TypeVar("T")
+
+HELP = """\b
+Examples:
+  tidegate reader add dashboards --stream events
+  tidegate reader list
+  tidegate reader remove dashboards
+
+Manage readers. A reader is a consumer with its own login, which may read some streams and change none.
+"""
+
+ADD_HELP = """\b
+Examples:
+  tidegate reader add dashboards --stream events
+  tidegate reader add reports --stream 'plant-*' --group nightly --output /etc/reports/client.properties
+  tidegate reader add dashboards --stream events --renew
+
+Create a login that may read the streams, and write it to NAME.properties. The SDK, the sinks, `kcat -F` and Java
+clients all accept that file. The reader may use the consumer group NAME, and every group that starts with NAME-.
+
+If the reader exists, it gets the additional streams and groups, and keeps its credentials.
+"""
+
+LIST_HELP = """\b
+Examples:
+  tidegate reader list --json
+
+List the users and certificates that may only read, with their streams and consumer groups.
+"""
+
+REMOVE_HELP = """\b
+Examples:
+  tidegate reader remove dashboards
+
+Delete a reader's password and ACLs, and revoke its certificate if it has one. Its groups' offsets are kept.
+"""
+
+Name = Annotated[str, typer.Argument(help="The reader's name.", show_default=False)]
+Directory = Annotated[
+    Path | None,
+    typer.Option("--dir", metavar="DIR", help="The CA's folder, if readers get certificates; as for `tidegate site`."),
+]
+
+
+def make_app() -> typer.Typer:
+    """Build the `tidegate reader` command group."""
+    app = command_group(HELP)
+    app.command("add", help=ADD_HELP, short_help="Give a consumer a login and read access.")(_add)
+    app.command("list", help=LIST_HELP, short_help="List the readers.")(_list)
+    app.command("remove", help=REMOVE_HELP, short_help="Remove a reader.")(_remove)
+    return app
+
+
+@with_login
+def _add(
+    name: Name,
+    *,
+    streams: Annotated[
+        list[str],
+        typer.Option(
+            "--stream", metavar="NAME", help="A stream that it may read, or a prefix with *; may be repeated."
+        ),
+    ],
+    groups: Annotated[
+        list[str] | None,
+        typer.Option("--group", metavar="NAME", help="Another group that it may use; may be repeated."),
+    ] = None,
+    completeness: Annotated[
+        bool,
+        typer.Option("--completeness", help="Also allow the edges' status reports, which show when data is complete."),
+    ] = False,
+    output: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="The file to write; by default, NAME.properties.")
+    ] = None,
+    renew: Annotated[bool, typer.Option("--renew", help="Replace its credentials; the old ones stop working.")] = False,
+    core: Core,
+    directory: Directory = None,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    with failures_reported(debug=debug), extra_required("reader", "admin,pki"):
+        from tidegate_cli.readers.rights import reader_acls
+
+        streams = [one.strip() for names in streams for one in names.split(",")]
+        acls = reader_acls(name, streams, groups or (), completeness=completeness)
+        file = output or Path(f"{name}.properties")
+
+        async def add(office: ReaderOffice) -> tuple[list[Path], list[str]]:
+            return await office.add(name, acls, file, renew=renew), await office.missing_streams(streams)
+
+        paths, missing = _ask(core, login, directory, add)
+        for stream in missing:
+            say(f"note: the stream {stream} does not exist yet")
+        if not paths:
+            say(f"{name} may read {', '.join(streams)}, and keeps its credentials; --renew writes new ones")
+            return
+        say(f"{name} may read {', '.join(streams)}; its login is in {' and '.join(map(str, paths))}")
+        example = next((stream for stream in streams if not stream.endswith("*")), "STREAM")
+        say(f"try it: {shlex.join(['tidegate', 'tail', example, '--client-properties', str(file)])}")
+
+
+@with_login
+def _list(
+    *,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    core: Core,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    with failures_reported(debug=debug, prints_data=True), extra_required("reader", "admin,pki"):
+        readers = _ask(core, login, None, lambda office: office.readers())
+        if as_json:
+            typer.echo(json.dumps({"readers": [asdict(reader) for reader in readers]}))
+        else:
+            rows = [(reader.name, ", ".join(reader.streams), ", ".join(reader.groups)) for reader in readers]
+            typer.echo(table(("name", "streams", "groups"), rows))
+
+
+@with_login
+def _remove(name: Name, *, core: Core, directory: Directory = None, login: LoginOptions, debug: Debug = False) -> None:
+    with failures_reported(debug=debug), extra_required("reader", "admin,pki"):
+        _ask(core, login, directory, lambda office: office.remove(name))
+        say(f"{printable(name)} is removed")
+
+
+def _ask(core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderOffice], Awaitable[T]]) -> T:
+    from tidegate_cli.readers.office import ReaderOffice
+
+    ca_dirs = [directory or Path("pki")]
+    if directory is None and login.context is not None and login.context.ca_dir is not None:
+        ca_dirs.append(login.context.ca_dir)
+
+    def with_office(admin: KafkaAdmin) -> Awaitable[T]:
+        office = ReaderOffice(
+            admin, login.resolve(), core=core, ca_dirs=ca_dirs, warn=lambda text: say(f"warning: {text}")
+        )
+        return ask(office)
+
+    return ask_core(core, login, with_office)

@@ -1,0 +1,219 @@
+"""Adds and removes a reader's credentials and ACLs in a cluster.
+
+A reader gets a password if the cluster offers a login. Otherwise it gets a certificate from the gateway's CA.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_admin.access import add_acls, list_acls, list_users, remove_acls, remove_user, set_password
+from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, LoginRefused
+from tidegate_cli import pki
+from tidegate_cli.readers.properties import ReaderLogin, companion_paths, reader_files
+from tidegate_cli.readers.rights import Reader, principal, readers_in
+from tidegate_cli.rollback import Rollback
+from tidegate_cli.server.settings import READERS_LISTENER
+from tidegate_cli.sites import SiteOffice
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.certificates import pem_blocks
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+from tidegate_wire.kafka.acls import Acl, AclFilter, Operation
+
+CERTIFICATE_DAYS: Final = 365
+_LOGIN_ATTEMPTS: Final = 20
+"""Half a second apart. A new password needs a moment to reach every node."""
+
+
+class ReaderOffice:
+    """Manages the readers of one cluster. All methods raise `TidegateError` with a hint, or `OSError`."""
+
+    def __init__(
+        self, admin: KafkaAdmin, operator: Login, *, core: str, ca_dirs: Sequence[Path], warn: Callable[[str], None]
+    ) -> None:
+        """Of `ca_dirs`, the folder whose CA the operator trusts for this cluster is used."""
+        self._admin, self._operator, self._core, self._warn = admin, operator, core, warn
+        self._authorities = operator.believed.certificates() if operator.is_tls and operator.believed else ""
+        self._ca_dir = next(filter(self._trusts, ca_dirs), None)
+
+    async def readers(self) -> list[Reader]:
+        """All readers, by name."""
+        return list(readers_in(await list_acls(self._admin, AclFilter())).values())
+
+    async def missing_streams(self, streams: Sequence[str]) -> list[str]:
+        """The streams that don't exist. Prefixes are left out."""
+        existing = (await self._admin.describe_cluster()).topics
+        return [stream for stream in streams if not stream.endswith("*") and stream not in existing]
+
+    async def _users(self) -> set[str]:
+        with suppress(ApiMissing):
+            return set(await list_users(self._admin))
+        return set()
+
+    async def add(self, name: str, acls: Sequence[Acl], output: Path, *, renew: bool) -> list[Path]:
+        """Add the ACLs, and return the files with new credentials. A reader keeps its credentials unless `renew`."""
+        pki.check_name(name)
+        before = await list_acls(self._admin, AclFilter(principal=principal(name)))
+        has_password = name in await self._users()
+        has_credentials = has_password or self._certificate_of(name) is not None
+        if name == self._operator.name() or ((before or has_credentials) and name not in readers_in(before)):
+            raise RefusedError(
+                f"the name {name} belongs to a user or certificate that is not a reader",
+                hint=f"choose another name, or change its rights with `tidegate acl add {name}`",
+            )
+        if has_credentials and not renew:
+            await add_acls(self._admin, acls)
+            return []
+        _check_output(output, replaces=renew)
+        login = await self._way_to_log_in(name)
+        try:
+            await add_acls(self._admin, acls)  # first, so that the name counts as a reader's if this is interrupted
+            paths = await self._issue(login, output)
+            await self._try_out(output, acls)
+        except (TidegateError, OSError):
+            if not before:
+                with suppress(TidegateError):
+                    await self._take_away(name)
+            raise
+        return paths
+
+    async def remove(self, name: str) -> None:
+        """Delete a reader's password and ACLs, and revoke its certificate."""
+        if name not in readers_in(await list_acls(self._admin, AclFilter(principal=principal(name)))):
+            raise RefusedError(f"there is no reader {name!r}", hint="`tidegate reader list` shows the readers")
+        if name == self._operator.name():
+            raise RefusedError(f"{name} is the login that this command uses")
+        if not await self._take_away(name):
+            self._warn(f"{name} had no password; if it has a certificate, run `tidegate site revoke {name}` at the CA")
+
+    async def _take_away(self, name: str) -> bool:
+        """Return whether any credentials were found."""
+        if has_password := name in await self._users():
+            await remove_user(self._admin, name)
+        await remove_acls(self._admin, [AclFilter(principal=principal(name))])
+        if certificate := self._certificate_of(name):
+            await asyncio.to_thread(self._revoke, certificate)
+        return has_password or certificate is not None
+
+    def _revoke(self, certificate: Path) -> None:
+        """A certificate that can't be revoked stays in the CA's folder, as a record that it is still valid."""
+        name = certificate.stem
+        try:
+            SiteOffice(certificate.parent).revoke(name, remove=False, force=False)
+        except TidegateError as error:
+            self._warn(f"the certificate of {name} is not revoked: {error}; see docs/how-to/revoke.md")
+        else:
+            certificate.unlink()
+            certificate.with_suffix(".key").unlink(missing_ok=True)
+
+    async def _way_to_log_in(self, name: str) -> ReaderLogin:
+        operator = self._operator
+        login = ReaderLogin(
+            name=name,
+            servers=self._core,
+            protocol=operator.protocol,
+            authorities_pem=self._authorities,
+            checks_hostname=operator.checks_hostname,
+        )
+        with_password = replace(login, mechanism="SCRAM-SHA-512", password=secrets.token_hex(16))
+        if operator.is_tls and (servers := await self._readers_listeners()):
+            return replace(with_password, servers=",".join(servers), protocol="SASL_SSL")
+        if operator.mechanism:
+            is_scram = operator.mechanism.startswith("SCRAM")
+            return replace(with_password, mechanism=operator.mechanism) if is_scram else with_password
+        if not operator.is_tls:
+            raise ConfigError(
+                f"the cluster at {self._core} accepts clients without a login, so a reader needs no credentials",
+                hint="give a consumer only that address; `tidegate server install` sets up a gateway with logins",
+            )
+        if self._ca_dir is None:
+            raise ConfigError(
+                f"the cluster has no listener `{READERS_LISTENER}` for passwords, and its CA's folder is not here",
+                hint="name the folder with --dir, so that the reader can get a certificate",
+            )
+        pki.read_authority(self._ca_dir)
+        return login
+
+    async def _readers_listeners(self) -> list[str]:
+        """The address of each node's listener for readers. Only the built-in core has one."""
+        addresses = []
+        for node in sorted((await self._admin.describe_cluster()).nodes):
+            with suppress(CoreUnreachable, RefusedError):
+                settings = await self._admin.describe_settings(node, "advertised.listeners", "tidegate.version")
+                entries = settings.get("advertised.listeners", "").split(",") if "tidegate.version" in settings else ()
+                addresses += [one.partition("://")[2] for one in entries if one.startswith(f"{READERS_LISTENER}://")]
+        return addresses
+
+    async def _issue(self, login: ReaderLogin, output: Path) -> list[Path]:
+        if certificate := self._certificate_of(login.name):
+            await asyncio.to_thread(self._revoke, certificate)
+        if not login.password:
+            assert self._ca_dir is not None
+            is_left = self._certificate_of(login.name) is not None
+            issued = pki.issue(self._ca_dir, login.name, days=CERTIFICATE_DAYS, renew=is_left)
+            login = replace(login, identity_pem=issued.key.read_text() + issued.certificate.read_text())
+        files = reader_files(login, output)
+        with Rollback() as rollback:
+            rollback.protect(*files)
+            for path, content in files.items():
+                _write_for_caller(path, content)
+            if login.password:
+                await set_password(self._admin, login.name, login.password)
+        return list(files)
+
+    async def _try_out(self, output: Path, acls: Sequence[Acl]) -> None:
+        """Log in with the new file, as a consumer will."""
+        login = Login.from_properties(output)
+        for attempts_left in reversed(range(_LOGIN_ATTEMPTS)):
+            try:
+                async with KafkaAdmin(login.core, login=login) as reader:
+                    allowed = await reader.allowed([acls[0].name])
+            except CoreUnreachable as error:
+                self._warn(f"the new login could not be tried from this machine: {error}")
+                return
+            except LoginRefused as error:
+                if not attempts_left:
+                    for path in (output, *companion_paths(output)):
+                        path.unlink(missing_ok=True)
+                    hint = f"check that the cluster offers {login.mechanism or 'certificate'} logins at {login.core}"
+                    raise RefusedError(f"the cluster rejects the new reader: {error}", hint=hint) from error
+                await asyncio.sleep(0.5)
+            else:
+                if Operation.ALTER in allowed.cluster or any(Operation.WRITE in one for one in allowed.topics.values()):
+                    self._warn("the cluster lets this reader do more than read; see docs/how-to/access-control.md")
+                return
+
+    def _certificate_of(self, name: str) -> Path | None:
+        file = self._ca_dir and self._ca_dir / f"{name}.crt"
+        return file if file and file.exists() else None
+
+    def _trusts(self, ca_dir: Path) -> bool:
+        with suppress(OSError, ValueError):
+            own = pem_blocks((ca_dir / f"{pki.AUTHORITY}.crt").read_bytes())
+            return not set(own).isdisjoint(pem_blocks(self._authorities.encode()))
+        return False
+
+
+def _check_output(output: Path, *, replaces: bool) -> None:
+    if output.is_dir() or not os.access(output.parent, os.W_OK):
+        raise ConfigError(f"{output} can't be written", hint="give --output a file in a folder that you may write to")
+    companion_paths(output)
+    if output.exists() and not replaces:
+        raise ConfigError(f"{output} already exists", hint="move it away, or give another file with --output")
+
+
+def _write_for_caller(path: Path, content: str) -> None:
+    """A file belongs to the user who called sudo, and only that user can read a secret in it."""
+    replace_file(path, content.encode(), mode=0o644 if path.suffix == ".crt" else 0o600)
+    user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
+    if os.geteuid() == 0 and user.isdecimal() and group.isdecimal():
+        os.chown(path, int(user), int(group), follow_symlinks=False)

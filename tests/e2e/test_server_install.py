@@ -1,0 +1,171 @@
+"""`server install`, `edge join` and `reader` as an operator types them, with real services."""
+
+import json
+import shutil
+import socket
+import subprocess
+
+import pytest
+
+from tests.support.apache_kafka import TOOLS, ApacheKafka, java_command
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.server import PATIENCE_S, Machine
+from tidegate import Consumer, Login
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+FIRST_EVENT = '{"edge": "plant-1"}'
+FROM_START = ("--from", "earliest", "--count", "1")
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory):
+    """A server, the token with which plant-1 has joined, and the reader `dashboards`."""
+    directory = tmp_path_factory.mktemp("gateway")
+    with Machine(directory / "server") as server, Machine(directory / "plant-1") as plant:
+        told = server.must(*server.server_install()).stderr
+        assert "sudo tidegate site add" in told
+        token = server.token("plant-1")
+        assert "the first event has arrived in the core" in plant.must(*plant.edge_join(token)).stderr
+        assert "warning" not in server.must("reader", "add", "dashboards", "--stream", "events").stderr
+        yield server, token
+
+
+@pytest.fixture
+def server(gateway):
+    return gateway[0]
+
+
+def kcat(file, *options):
+    command = [require_peer("kcat"), "-F", file.name, *options]
+    return subprocess.run(command, cwd=file.parent, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+
+
+def read_with_java(file, servers):
+    options = ["--consumer.config", file.name, "--topic", "events", "--from-beginning", "--max-messages", "1"]
+    command = java_command(TOOLS["kafka-console-consumer"], "--bootstrap-server", servers, *options)
+    done = subprocess.run(command, cwd=file.parent, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert done.stdout, done.stderr
+    return done.stdout
+
+
+def test_keys_are_private_and_no_service_needs_the_cas_folder(server):
+    for file in (*server.etc.glob("tls/*.key"), *server.etc.glob("tls/*.pem"), server.home / "dashboards.properties"):
+        assert file.stat().st_mode & 0o077 == 0, file
+    files = [*server.etc.glob("[bc][ro][ir]*.toml"), *server.root.glob("etc/systemd/system/*")]
+    assert [b"/pki" in file.read_bytes() for file in files] == 4 * [False]
+
+
+@pytest.mark.peer("kcat")
+def test_kcat_reads_with_the_readers_file_and_may_do_nothing_else(server):
+    file = server.home / "dashboards.properties"
+    assert FIRST_EVENT in kcat(file, "-G", "dashboards-2", "-X", "auto.offset.reset=earliest", "-c1", "events").stdout
+    assert "authorization failed" in kcat(file, "-C", "-e", "-t", "tidegate.sites").stderr
+    assert "authorization failed" in kcat(file, "-P", "-t", "events", "dashboards-ca.crt").stderr
+
+
+@pytest.mark.peer("java")
+def test_java_reads_with_the_readers_file(server):
+    assert FIRST_EVENT in read_with_java(server.home / "dashboards.properties", f"localhost:{server.ports['readers']}")
+
+
+async def test_the_sdk_reads_with_the_readers_files_in_another_folder(server, tmp_path):
+    shutil.copytree(server.home, tmp_path / "copy")
+    login = Login.from_properties(tmp_path / "copy/dashboards.properties")
+    async with Consumer("events", core=login.core, login=login, group="dashboards-sdk", start="earliest") as consumer:
+        assert (await anext(aiter(consumer))).topic == "edge/joined"
+
+
+def test_a_sink_reads_with_the_readers_file(server, tmp_path):
+    server.must("sink", "parquet", "--client-properties", "dashboards.properties", "--to", tmp_path, "--until-end")
+    assert list(tmp_path.rglob("*.parquet"))
+
+
+def test_a_reader_keeps_its_password_until_it_is_renewed_or_removed(server):
+    def tail(file):
+        return server.run("tail", "events", "--client-properties", file, *FROM_START)
+
+    server.must("reader", "add", "ops", "--stream", "events")
+    assert "keeps its credentials" in server.must("reader", "add", "ops", "--stream=plant-*", "--group=night").stderr
+    readers = json.loads(server.must("reader", "list", "--json").stdout)["readers"]
+    assert readers[1] == {"name": "ops", "streams": ["events", "plant-*"], "groups": ["night", "ops", "ops-*"]}
+    assert FIRST_EVENT in tail("ops.properties").stdout
+    server.must("reader", "add", "ops", "--stream", "events", "--renew", "--output", "new.properties")
+    assert tail("ops.properties").returncode == 4
+    server.must("reader", "remove", "ops")
+    assert tail("new.properties").returncode == 4
+    assert "not a reader" in server.run("reader", "add", "bridge-1", "--stream", "events", "--renew").stderr
+
+
+def test_a_join_that_fails_leaves_nothing(gateway, tmp_path):
+    server, used = gateway
+    fresh, expired = server.token("plant-2"), server.token("plant-3", "--hours", "0")
+    with Machine(tmp_path) as plant:
+        with socket.create_server(("127.0.0.1", plant.ports["devices"])):
+            assert f"port {plant.ports['devices']}, which is in use" in plant.run(*plant.edge_join(fresh)).stderr
+        for token, reason in {
+            used: "another machine has joined as plant-1",
+            expired: "the token expired",
+            fresh[:-8]: "incomplete or was changed",
+            "TOKEN": "this is not a token",
+        }.items():
+            done = plant.run(*plant.edge_join(token))
+            assert (done.returncode, reason in done.stderr, plant.installed()) == (4, True, {}), done.stderr
+
+
+def test_installing_again_changes_no_file_and_needs_no_ca_key(server, tmp_path):
+    def in_etc():
+        return {path: content for path, content in server.installed().items() if path.startswith("etc/")}
+
+    key = server.etc / "pki/authority.key"
+    shutil.move(key, tmp_path / "key")
+    before = in_etc()
+    server.must("server", "install", "--host", "localhost")
+    assert in_etc() == before
+    server.must("reader", "add", "late", "--stream", "events")
+    assert FIRST_EVENT in server.must("tail", "events", "--client-properties", "late.properties", *FROM_START).stdout
+    assert "this command needs the CA's key" in server.run("site", "add", "plant-9").stderr
+    key.symlink_to(tmp_path / "key")
+    server.token("plant-9")
+
+
+def test_a_service_that_does_not_start_undoes_the_installation(tmp_path):
+    with Machine(tmp_path) as server:
+        script = server.systemctl.read_text().replace("exec", '[ "$*" != "restart tidegate-bridge.service" ] &&\nexec')
+        server.systemctl.write_text(script)
+        done = server.run(*server.server_install())
+        assert "tidegate-core is running" in done.stderr
+        assert "the installation was undone" in done.stderr
+        assert (done.returncode, server.installed(), server.services()) == (4, {}, [])
+
+
+@pytest.mark.peer("java")
+def test_a_server_on_apache_kafka_has_no_core_node_and_its_readers_get_passwords(tmp_path):
+    port = free_port()
+    properties = {
+        "sasl.enabled.mechanisms": "SCRAM-SHA-512",
+        "listener.name.sasl_plaintext.scram-sha-512.sasl.jaas.config": (
+            "org.apache.kafka.common.security.scram.ScramLoginModule required;"
+        ),
+        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "super.users": "User:ANONYMOUS;User:gateway",
+    }
+    with (
+        ApacheKafka(tmp_path, listeners={"SASL_PLAINTEXT": port}, properties=properties) as kafka,
+        Machine(tmp_path / "server") as server,
+        Machine(tmp_path / "plant-1") as plant,
+    ):
+        (server.home / "password").write_text("wet")
+        server.must("user", "add", "gateway", "--password-file", "password", "--core", kafka.address)
+        (server.home / "secrets").write_text("password=wet")
+        (server.home / "kafka.properties").write_text(
+            f"bootstrap.servers=127.0.0.1:{port}\nsecurity.protocol=SASL_PLAINTEXT\n"
+            "sasl.username=gateway\nsasl.password=${file:secrets:password}\n"
+        )
+        server.must(*server.server_install("--client-properties", "kafka.properties", core=False))
+        assert server.services() == ["tidegate-bridge"]
+        (server.home / "secrets").unlink()
+        plant.must(*plant.edge_join(server.token("plant-1")))
+        assert "warning" not in server.must("reader", "add", "dashboards", "--stream", "events").stderr
+        assert FIRST_EVENT in kcat(server.home / "dashboards.properties", "-C", "-e", "-t", "events").stdout
