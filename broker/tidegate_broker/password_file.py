@@ -30,7 +30,7 @@ MISTAKES_MAX: Final = 100
 _HASH_BYTES: Final = 64
 _SHA512: Final = "6"
 _PBKDF2: Final = "7"
-_AGAIN: Final = "write the password anew with `tidegate passwd`, or `mosquitto_passwd -H sha512-pbkdf2`"
+_AGAIN: Final = "set the password again with `tidegate passwd`, or `mosquitto_passwd -H sha512-pbkdf2`"
 
 
 class UnsupportedAccountError(ConfigError):
@@ -67,11 +67,12 @@ class PasswordHash:
         iterations = int(fields.pop(0)) if counts else None
         if len(fields) != 2 or kind != (_SHA512 if iterations is None else _PBKDF2) or not text.startswith("$"):
             raise ConfigError(
-                "it is no hash of mosquitto_passwd: $7$iterations$salt$hash, or $6$salt$hash", hint=_AGAIN
+                "it is not a mosquitto_passwd hash, which has the form $7$iterations$salt$hash, or $6$salt$hash",
+                hint=_AGAIN,
             )
         if iterations is not None and not 0 < iterations <= ITERATIONS_MAX:
             failure = UnsupportedAccountError if iterations else ConfigError
-            raise failure(f"it has {iterations} iterations; 1 to {ITERATIONS_MAX} are taken", hint=_AGAIN)
+            raise failure(f"it has {iterations} iterations; 1 to {ITERATIONS_MAX} are allowed", hint=_AGAIN)
         try:
             salt, digest = (b64decode(field, validate=True) for field in fields)
         except ValueError:
@@ -147,7 +148,7 @@ def _add_account(accounts: dict[str, PasswordHash], line: str, where: str) -> No
     is_duplicate = name in accounts
     accounts[name] = account
     if is_duplicate:
-        raise ConfigError(f"{where}: {name} is there twice", hint="delete the line that is not meant")
+        raise ConfigError(f"{where}: {name} is there twice", hint="delete one of the two lines")
 
 
 def with_password(text: str, username: str, password_hash: PasswordHash) -> str:
@@ -167,8 +168,8 @@ def check_username(name: str, where: str) -> None:
     """
     if not name or len(name.encode()) > USERNAME_BYTES_MAX or ":" in name or not name.isprintable() or name[0] == "#":
         raise ConfigError(
-            f"{where}: {name[:40]!r} is no user name: 1 to {USERNAME_BYTES_MAX} bytes, no colon, no control character, "
-            "and no # at its beginning"
+            f"{where}: {name[:40]!r} is not a valid user name: use 1 to {USERNAME_BYTES_MAX} bytes, no colon, "
+            "no control character, and no # at its beginning"
         )
 
 

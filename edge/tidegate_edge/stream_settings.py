@@ -37,7 +37,7 @@ _OWN_STREAMS: Final = frozenset(
 def check_stream_name(name: str) -> str:
     """Return `name`, or raise `ValueError` if it is invalid or is reserved for Tidegate's own streams."""
     if _STREAM_NAME.fullmatch(name) is None:
-        raise ValueError(f"{name!r} is not a stream: letters, digits, `.`, `_` and `-`, at most 249")
+        raise ValueError(f"{name!r} is not a stream name: use up to 249 letters, digits, `.`, `_` and `-`")
     if name in _OWN_STREAMS or f"{name}.".startswith(f"{COMMANDS_STREAM}."):
         raise ValueError(f"{name} is written by Tidegate itself")
     return name
@@ -110,7 +110,7 @@ class StreamSettings(BaseModel):
     )
     latest: bool = Field(
         default=False,
-        description="While the stream is behind, a copy of each device's and topic's newest event goes first",
+        description="While the stream has a backlog, a copy of the newest event of each device and topic is sent first",
     )
     device_topic: str | None = Field(
         default=None,

@@ -258,7 +258,7 @@ class _Connection(asyncio.Protocol):
                 self._unanswered -= isinstance(packet, (Puback, Pubrec, Pubcomp))
                 self._on_packet(packet)
         except (MqttError, UnexpectedAcknowledgementError) as error:
-            self.abort(f"the broker broke the protocol: {error}")
+            self.abort(f"the broker violated the protocol: {error}")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._closed.set()
@@ -333,7 +333,7 @@ class _Connection(asyncio.Protocol):
             self.abort(f"the broker refused the connection: {packet.reason_code.name.lower()}")
             return
         if properties.maximum_qos is not None and properties.maximum_qos < self._network.qos:
-            self.abort(f"the broker takes no QoS {self._network.qos}")
+            self.abort(f"the broker does not support QoS {self._network.qos}")
             return
         self.accepted.set_result(None)
         self._keep_alive(self._client.keep_alive_s)

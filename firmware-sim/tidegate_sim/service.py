@@ -69,7 +69,9 @@ async def run(settings: SimSettings) -> None:
         try:
             await _drive(settings, fleet)
         except OSError as error:
-            raise FleetFilesError(f"ledger, flash or status can't be written: {error}", hint="free the disk") from error
+            raise FleetFilesError(
+                f"ledger, flash or status can't be written: {error}", hint="free up disk space"
+            ) from error
         finally:
             await asyncio.gather(*(link.close() for link in links))
             fleet.commit()

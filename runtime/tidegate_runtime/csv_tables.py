@@ -101,7 +101,7 @@ def read_numbers(rows: Sequence[Row], column: int, *, source: str) -> list[float
         text = row.cell(column)
         number = _number(text, mark or ".")
         if number is None:
-            why = "has another decimal mark than the rows before" if is_number(text) else "is not a number"
+            why = "has a different decimal mark than the earlier rows" if is_number(text) else "is not a number"
             raise ConfigError(f"{source}:{row.line}: {text!r} {why}")
         if mark is None and "," in text:
             raise ConfigError(

@@ -35,7 +35,7 @@ def read_text(path: Path, *, bytes_max: int = TEXT_BYTES_MAX, code_page: str | N
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {error.strerror}") from error
     if len(content) > bytes_max:
-        raise ConfigError(f"{path}: is larger than such a file may be ({bytes_max} bytes)")
+        raise ConfigError(f"{path}: is larger than the limit of {bytes_max} bytes")
     return decode_text(content, source=str(path), code_page=code_page)
 
 

@@ -134,7 +134,7 @@ class Consumer:
         )
         kafka_settings.check(self._options, auto_commit=auto_commit)
         if handler_timeout_s is not None and not (group and handler_timeout_s > 0):
-            raise ConfigError("handler_timeout_s: more than 0, and only with a group")
+            raise ConfigError("handler_timeout_s: must be more than 0, and needs a group")
         if sparkplug:
             require_protobuf()
         self._sparkplug = sparkplug
@@ -166,7 +166,7 @@ class Consumer:
     # --- opening and closing
 
     async def __aenter__(self) -> Self:
-        assert self._thread is None, "a consumer is opened once"
+        assert self._thread is None, "a consumer can be opened only once; create a new one"
         self._reader = KafkaReader(self._options, wait_for_streams=self._wait_for_streams)
         if self._sparkplug:
             from tidegate.sparkplug_reader import SparkplugReader  # noqa: PLC0415 # protobuf is optional
@@ -350,7 +350,7 @@ class Consumer:
             try:
                 await self.commit()
             except (CommitRefusedError, UnreachableError) as error:  # the next commit covers these events too
-                _log.warning("an automatic commit failed, events may come again: %s", error)
+                _log.warning("an automatic commit failed, so events may be delivered again: %s", error)
                 self._committed_s = time.monotonic()
         self._record(self._yielded)
         if self._reading is None:
@@ -445,7 +445,11 @@ class Consumer:
             holds_on = self._handler_timeout_s is None or busy_s < self._handler_timeout_s
             if min(busy_s, now_s - named_s) >= patience_s and not self._awaited:
                 named_s = now_s
-                outcome = "its partitions wait" if holds_on else "beyond handler_timeout_s, its partitions go to others"
+                outcome = (
+                    "its partitions are not being read"
+                    if holds_on
+                    else "after handler_timeout_s, other members take over its partitions"
+                )
                 _log.warning(
                     "group %r: no event was asked for in %.0f s, since %s; %s",
                     self._options.group,

@@ -370,9 +370,9 @@ class KafkaReader:
         elif self._is_about_no_group(error):
             pass
         elif code == KafkaError._MAX_POLL_EXCEEDED:
-            _log.warning("left the group: this consumer did not take part for longer than max.poll.interval.ms")
+            _log.warning("left the group: this consumer did not poll for longer than max.poll.interval.ms")
         elif kafka_errors.is_passing(error):
-            _log.debug("passing error of %s[%d]: %s", *partition, error)
+            _log.debug("transient error of %s[%d]: %s", *partition, error)
             if topic is None:  # a group error: librdkafka does not retry a failed request for the group's offsets
                 self._displaced.update(ours for ours, offset in self._positions.items() if offset == OFFSET_STORED)
         else:
@@ -455,7 +455,7 @@ class KafkaReader:
                 self._still_ours({p: self._revoke_commits[p] for p in partitions if p in self._revoke_commits})
             )
         except KafkaException as error:
-            _log.warning("a commit failed, the last events of revoked partitions come again: %s", error)
+            _log.warning("a commit failed, so the last events of revoked partitions will be delivered again: %s", error)
         self._give_up(partitions)
 
     def _on_lost(self, _client: KafkaConsumer, lost: list[TopicPartition]) -> None:

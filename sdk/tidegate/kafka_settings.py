@@ -168,9 +168,9 @@ def check(options: ReaderOptions, *, auto_commit: bool) -> None:
             raise ConfigError(f"start: {start} has no time zone; give an aware datetime, such as datetime.now(UTC)")
     elif isinstance(start, Mapping):
         if len(streams) > 1:
-            raise ConfigError("start: offsets by partition are for one stream")
+            raise ConfigError("start: offsets by partition can be given for only one stream")
         if any(partition < 0 or offset < 0 for partition, offset in start.items()):
-            raise ConfigError("start: partitions and offsets are 0 or more")
+            raise ConfigError("start: partitions and offsets must be 0 or more")
     elif start not in ("earliest", "latest"):
         raise ConfigError(f"start: {start!r} is not 'earliest', 'latest', a datetime or {{partition: offset}}")
     taken = sorted(required(options).keys() & options.client_options.keys())

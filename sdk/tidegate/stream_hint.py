@@ -14,7 +14,7 @@ def streams_hint(wanted: str, streams: Iterable[str]) -> str:
     """The streams there are, the likeliest first."""
     named = sorted(stream for stream in streams if not stream.startswith("__"))
     if not named:
-        return "it has no streams yet: they begin with their first event"
+        return "it has no streams yet: a stream is created by its first event"
     near = difflib.get_close_matches(wanted, named, _STREAMS_NAMED_MAX)
     shown = list(dict.fromkeys((*near, *named)))
     more = f" and {len(shown) - _STREAMS_NAMED_MAX} more" if len(shown) > _STREAMS_NAMED_MAX else ""

@@ -63,7 +63,9 @@ class Table(Mapping[Any, Event]):
         **options: Any,
     ) -> None:
         if refused := sorted(_NOT_FOR_TABLES & options.keys()):
-            raise ConfigError(f"{refused[0]}: a table reads all of its stream, by itself")
+            raise ConfigError(
+                f"{refused[0]}: a table does not take this option, because it reads its whole stream without a group"
+            )
         self._consumer = partial(Consumer, stream, **options)
         options["wait_for_streams"] = True  # a side stream is created when its stream first falls behind
         self._copies = partial(Consumer, latest_stream(stream), **options)
@@ -140,7 +142,7 @@ class Table(Mapping[Any, Event]):
         except (UnknownStreamError, UnreachableError, IntegrityError) as error:
             _log.info("the latest values can't be read now: %s", error)
         except RefusedError as error:
-            _log.info("the table goes without latest values: %s", error)
+            _log.info("the table continues without latest values: %s", error)
             self._uses_copies = False
         return {}
 

@@ -108,7 +108,7 @@ class SinkSettings(BaseModel):
     metrics_listen: str | None = Field(
         default=None,
         examples=["127.0.0.1:9467"],
-        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, in clear text; unset: not served.",
+        description="HOST:PORT for /metrics (Prometheus), /healthz and /readyz, without TLS. Off if unset.",
     )
 
     def group_prefix(self) -> str:

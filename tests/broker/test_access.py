@@ -296,7 +296,7 @@ def test_refusals_are_logged_once_a_minute_for_a_client_and_counted() -> None:
         "client_id": "noisy",
         "username": "ann",
         "peer": "test",
-        "reason": "'forbidden' is not for this client",
+        "reason": "this client may not publish to 'forbidden'",
         "left_out_before": 0,
     }
     assert len(lines) + sum(line["left_out_before"] for line in lines) == 101 + 2 * stats.LINES_MAX

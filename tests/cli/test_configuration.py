@@ -192,7 +192,7 @@ def test_a_missing_setting_is_answered_with_the_ways_to_give_it() -> None:
         ),
         (b"\nnode_id = 1 2", ":2: is not TOML: Expected newline or end of document after a statement in column 13"),
         (b"\xff", ":1: byte 1 of the line is not UTF-8; save the file as UTF-8"),
-        (b"#" * (1024 * 1024 + 1), ": is larger than such a file may be (1048576 bytes)"),
+        (b"#" * (1024 * 1024 + 1), ": is larger than the limit of 1048576 bytes"),
     ],
 )
 def test_a_file_that_is_no_configuration_is_one_line(tmp_path: Path, content: bytes, words: str) -> None:

@@ -127,7 +127,7 @@ def test_a_part_that_does_not_come_up_is_shown_with_its_log(tmp_path: Path) -> N
     code, stdout, stderr = demo.finish()
     assert code == 3, stderr
     assert stdout == ""
-    assert "bridge ended before it was ready" in stderr
+    assert "bridge exited before it was ready" in stderr
     assert "TIDEGATE_BRIDGE_WINDOW_BATCHES_MAX" in stderr, "the end of the bridge's log"
     demo.assert_nothing_left()
 

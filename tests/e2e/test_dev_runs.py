@@ -139,7 +139,7 @@ def test_a_part_that_does_not_come_up_is_shown_with_its_log_and_everything_ends(
         dev.environment["TIDEGATE_BRIDGE_WINDOW_BATCHES_MAX"] = "0"
         result = dev.command()
         assert result.returncode == 3
-        assert "bridge ended before it was ready" in result.stderr
+        assert "bridge exited before it was ready" in result.stderr
         assert "TIDEGATE_BRIDGE_WINDOW_BATCHES_MAX" in result.stderr, "the end of the bridge's log"
         assert dev.pids() == []
 

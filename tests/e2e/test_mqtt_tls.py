@@ -102,7 +102,7 @@ def test_events_come_from_devices_to_the_core_and_nobody_else_s(site: Site, tmp_
     believing = TlsIdentity(stranger.certificate, stranger.key, site.authority.certificate)
     for options, reason in (
         ([], "it does not speak TLS"),
-        (device[:2], "it shows no certificate"),
+        (device[:2], "it presented no certificate"),
         (as_mosquitto_takes_it(believing), "its certificate is not signed by a CA in tls_authorities"),
         (as_mosquitto_takes_it(stranger), "it does not trust the CA that signed our certificate"),
         (as_mosquitto_takes_it(late), "its certificate is not accepted: certificate has expired"),
@@ -134,7 +134,7 @@ def test_an_edge_speaks_for_itself_alone(site: Site) -> None:
     for client in ("tidegate-edge-bergen-1", "anybody"):
         spoken = mosquitto_pub(bridge, "{}", *certificate, "-i", client, "-t", "tidegate/v1/oslo-3/hello", "-V", "5")
         assert "Not authorized" in spoken.stderr
-    site.wait_for_log("bridge", "'tidegate/v1/oslo-3/hello' is not for this client")
+    site.wait_for_log("bridge", "this client may not publish to 'tidegate/v1/oslo-3/hello'")
 
 
 def test_a_certificate_that_is_renewed_is_used_at_once(site: Site) -> None:

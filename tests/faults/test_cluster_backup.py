@@ -62,7 +62,7 @@ def test_three_copies_of_three_moments_give_all_that_the_newest_has_and_say_what
         assert report[0].endswith("gets 207 records from newer copies")
         assert report[1].endswith("gets 107 records from newer copies")
         newest = report[2].removeprefix("node 3: copied ")
-        assert f"lacks: what was stored after {newest} in events[0], late[0]" in report[3]
+        assert f"lacks: records stored after {newest} in events[0], late[0]" in report[3]
         assert any(line.startswith("lacks: all of unshared[") for line in report)
         assert "which node" in typed("cluster", "restore", backup, "--data-dir", tmp_path / "new", code=2)
         for node, plan in cluster.plans.items():
@@ -104,8 +104,8 @@ def test_a_node_is_copied_under_load_and_mistakes_change_nothing(tmp_path):
             copied.set()
             load.join()
         assert "already exists" in typed("cluster", "backup", backup, "--config", config, code=2)
-        assert "holds no node" in typed("cluster", "backup", backup, "--data-dir", tmp_path / "none", code=2)
-        assert "lies in the data" in typed("cluster", "backup", data_dir / "copy", "--config", config, code=2)
+        assert "not the data directory" in typed("cluster", "backup", backup, "--data-dir", tmp_path / "none", code=2)
+        assert "is inside the data" in typed("cluster", "backup", data_dir / "copy", "--config", config, code=2)
         assert "a node runs" in typed("cluster", "restore", backup, "--config", config, "--replace", code=2)
         cluster.stop(1)
         assert "--replace" in typed("cluster", "restore", backup, "--config", config, code=2)

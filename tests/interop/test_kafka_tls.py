@@ -134,7 +134,7 @@ def test_who_has_no_certificate_of_the_authority_is_refused_in_one_line(
         assert is_answered(honest)
         for context, reason in (
             (None, "it does not speak TLS"),
-            (nobody, "it shows no certificate"),
+            (nobody, "it presented no certificate"),
             (stranger, "its certificate is not signed by a CA in tls_authorities"),
             (expired, "its certificate is not accepted: certificate has expired"),
         ):

@@ -157,7 +157,7 @@ async def test_who_is_refused_is_told_why_and_so_are_we(
     certificate_required = "ALERT_CERTIFICATE_REQUIRED" if version is ssl.TLSVersion.TLSv1_3 else "ALERT_HANDSHAKE"
     async with listening(authority.identity("server")) as listener:
         for context, told, reason in (
-            (nobody, certificate_required, "it shows no certificate"),
+            (nobody, certificate_required, "it presented no certificate"),
             (
                 stranger,
                 "ALERT_UNKNOWN_CA",

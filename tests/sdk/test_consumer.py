@@ -224,10 +224,10 @@ async def test_a_core_that_does_not_answer_is_unreachable_in_time() -> None:
         (("a",), {"core": "nowhere"}, "core: 'nowhere' is not HOST:PORT"),
         (("a",), {"start": "first"}, "'first' is not 'earliest'"),
         (("a",), {"start": datetime(2026, 1, 1)}, "has no time zone"),  # noqa: DTZ001 # that is the point
-        (("a", "b"), {"start": {0: 1}}, "for one stream"),
+        (("a", "b"), {"start": {0: 1}}, "only one stream"),
         (("a",), {"start": {0: -1}}, "0 or more"),
         (("a",), {"auto_commit": True}, "without a group"),
-        (("a",), {"handler_timeout_s": 5}, "only with a group"),
+        (("a",), {"handler_timeout_s": 5}, "needs a group"),
         (("a",), {"group": ""}, "must not be empty"),
         (("a",), {"client_options": {"group.id": "g"}}, "group.id is set by Consumer itself"),
     ],

@@ -63,7 +63,7 @@ def test_a_trace_replays_from_any_row_and_begins_again(tmp_path: Path) -> None:
         (b"timestamp,value\n2020,1\n2021,nan\n", ":3: 'nan' is not a number"),
         (b"timestamp,value\n2020,1,5\n2021,2,5", ":2: has more cells"),
         (b"timestamp;value\n2020;1,234\n", ":2: the comma in"),
-        (b"timestamp;value\n2020;1,5\n2021;1.5", ":3: '1.5' has another decimal mark"),
+        (b"timestamp;value\n2020;1,5\n2021;1.5", ":3: '1.5' has a different decimal mark"),
         (b'timestamp,value\n2020,1\n"2021,2\n2022,3', ':3: a " is opened'),
         (b"2020,1\n\0\0,2\n", ":2: holds a zero byte"),
     ],

@@ -86,9 +86,9 @@ class ClusterLimits:
         if expiration_ms is not None and expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
             _log.warning(
                 "core_limit",
-                limit=f"producers are forgotten after {expiration_ms / 3_600_000:.3g} hours: an edge that is offline "
+                limit=f"idle producers expire after {expiration_ms / 3_600_000:.3g} hours: an edge that is offline "
                 "for longer may store its last batches twice",
-                remedy=f"set {_EXPIRATION} to {2**31 - 1}, or have consumers skip a sequence that they have seen",
+                remedy=f"set {_EXPIRATION} to {2**31 - 1}, or make consumers skip duplicate sequence numbers",
             )
 
     def not_created(self, topic: str, spec: TopicSpec, refusal: CoreRefused) -> None:

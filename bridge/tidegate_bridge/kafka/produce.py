@@ -62,7 +62,7 @@ def decode_produce_response(frame: bytes | memoryview) -> ProduceResult:
         position = _RESPONSE_HEAD.size + name_bytes
         partitions, _, code, base_offset, _, _, record_errors = _PARTITION.unpack_from(frame, position)
         if topics != 1 or partitions != 1 or name_bytes < 0 or record_errors < 0:
-            raise MessageError("a Produce response for another request")
+            raise MessageError("the Produce response belongs to another request")
         position += _PARTITION.size
         details: list[str] = []
         for _ in range(record_errors):
@@ -88,5 +88,5 @@ def _text(frame: bytes | memoryview, position: int, size_bytes: int) -> str:
     if size_bytes <= 0:
         return ""
     if position + size_bytes > len(frame):
-        raise MessageError("a Produce response that ends inside a text")
+        raise MessageError("the Produce response is truncated inside a string")
     return str(frame[position : position + size_bytes], "utf-8")

@@ -252,4 +252,4 @@ def _with_the_first(error: AckError | None) -> AckError | None:
     """Return the error for the batches after a failed one. They are retriable even if that batch was refused."""
     if error is None or error.retriable:
         return error
-    return AckError(code=error.code, reason=f"a batch before this one: {error.reason}", retriable=True)
+    return AckError(code=error.code, reason=f"an earlier batch failed: {error.reason}", retriable=True)

@@ -140,4 +140,4 @@ class _Connection(asyncio.BufferedProtocol):
         try:
             return dict(json.loads(self._buffer[: self._filled]))
         except (ValueError, TypeError, RecursionError) as error:
-            raise RefusedError("a question is a JSON object on one line") from error
+            raise RefusedError("a request must be a JSON object on one line") from error

@@ -67,10 +67,10 @@ class EdgeRoles:
         """
         name = certificate.name or ""
         if certificate.device_of is not None:
-            raise RefusedError(f"the certificate of {name} is a device's, and only an edge's opens an uplink")
+            raise RefusedError(f"the certificate of {name} is a device's, but an uplink needs an edge's certificate")
         if certificate.role not in (None, "edge"):
             raise RefusedError(
-                f"the certificate of {name} has the role {certificate.role}, and only an edge's opens an uplink"
+                f"the certificate of {name} has the role {certificate.role}, but an uplink needs an edge's certificate"
             )
         if certificate.role == "edge" or any(fnmatchcase(name, pattern) for pattern in self._patterns):
             return

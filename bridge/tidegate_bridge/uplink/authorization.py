@@ -100,7 +100,7 @@ class Admission:
     def _refusal(self, batch: CheckedBatch) -> AckError | None:
         owner = self._producers.owner(batch.header.producer_id)
         if owner is None:
-            return refuse(UNKNOWN_PRODUCER, f"nobody was given the producer id {batch.header.producer_id}")
+            return refuse(UNKNOWN_PRODUCER, f"no edge was assigned the producer id {batch.header.producer_id}")
         if owner != batch.edge:
             return refuse(UNKNOWN_PRODUCER, f"the producer id {batch.header.producer_id} is not this edge's")
         error = check_stream(batch, self._policy)

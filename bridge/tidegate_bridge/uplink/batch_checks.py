@@ -43,11 +43,11 @@ class StreamPolicy:
         if stream in _FROM_EDGES:
             return None
         if stream.startswith("__"):
-            return "streams whose names begin with __ are the core's own"
+            return "stream names that begin with __ are reserved for the core"
         if stream.startswith("tidegate."):
-            return "streams whose names begin with tidegate. are the gateway's own"
+            return "stream names that begin with tidegate. are reserved for Tidegate"
         if not any(fnmatchcase(stream, pattern) for pattern in self._patterns):
-            return f"this bridge takes only {', '.join(self._patterns)}"
+            return f"this bridge accepts only the streams {', '.join(self._patterns)}"
         return None
 
     def spec(self, stream: str) -> TopicSpec:
@@ -151,9 +151,9 @@ def check_form(edge: str, batch: Batch, batch_bytes_max: int, records_bytes_max:
 
 def _check_header(header: BatchHeader) -> None:
     if header.is_control or header.is_transactional:
-        raise BatchError("control and transactional batches are not for edges")
+        raise BatchError("an edge may not send control or transactional batches")
     if not header.has_producer_id or header.producer_epoch < 0 or header.base_sequence < 0:
-        raise BatchError("a batch needs producer id, epoch and base sequence, or it can't be recognised again")
+        raise BatchError("a batch needs producer id, epoch and base sequence, so that duplicates can be detected")
     if header.record_count == 0 or header.has_gaps:
         raise BatchError(f"{header.record_count} records with a last offset delta of {header.last_offset_delta}")
     if header.attributes not in (Compression.NONE, Compression.ZSTD):

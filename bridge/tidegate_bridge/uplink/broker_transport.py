@@ -154,7 +154,7 @@ class BrokerTransport:
             _log.warning(
                 "shared_subscription_unavailable",
                 broker=str(self._broker),
-                hint="several bridges will each take every batch; shared_subscription = false silences this",
+                hint="every bridge will receive every batch; shared_subscription = false silences this warning",
             )
         prefix = f"$share/{SHARE_GROUP}/" if is_shared else ""
         if is_shared:  # a shared subscription brings no retained messages, such as wills that no bridge has heard

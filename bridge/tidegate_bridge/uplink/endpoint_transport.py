@@ -104,7 +104,9 @@ class EndpointTransport:
         for message in messages:
             parsed = parse_topic(message.topic)
             if parsed is None or parsed[1] not in FROM_EDGE:
-                strangers[message.client_id] = f"{message.topic!r} is no uplink topic; devices publish to an edge"
+                strangers[message.client_id] = (
+                    f"{message.topic!r} is not an uplink topic; connect devices to an edge, not to a bridge"
+                )
                 continue
             if not service.has_room:
                 await service.room()

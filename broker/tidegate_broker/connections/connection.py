@@ -214,7 +214,7 @@ class ServerConnection:
             is_stalled = host.refuses_some or not host.has_room
             if is_stalled and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
                 stats.keep_alive_timeouts += 1
-                self.disconnect(ReasonCode.SERVER_BUSY, "no room for what it publishes", now_s)
+                self.disconnect(ReasonCode.SERVER_BUSY, "there is no room to store the client's messages", now_s)
         elif not self.output.is_held and self not in self._clients.yielded:
             silent_s = now_s - self._last_received_s
             if 0 < self._keep_alive_timeout_s < silent_s:
@@ -245,7 +245,7 @@ class ServerConnection:
         """Apply changed access rules. The connection is closed if its user is in `revoked`."""
         self._publisher.judge_again()
         if self._session.client.username in revoked:
-            self.disconnect(ReasonCode.NOT_AUTHORIZED, "its account is gone or has changed", now_s)
+            self.disconnect(ReasonCode.NOT_AUTHORIZED, "the client's account was removed or changed", now_s)
 
     def refuse(self, text: str, *, until_s: float) -> None:
         """Stop reading. Close once the earlier messages are acknowledged, but not before `until_s`."""
@@ -388,7 +388,7 @@ class ServerConnection:
                 self._session.acknowledge(packet_ids, now_s)
                 return True
             if first_byte in _OF_SERVERS:
-                raise ProtocolViolationError(f"{PacketType(first_byte >> 4).name} may not come from a client")
+                raise ProtocolViolationError(f"{PacketType(first_byte >> 4).name} may not be sent by a client")
         packet = self._decoder.next_received()
         if packet is None:
             return False
@@ -428,7 +428,9 @@ class ServerConnection:
         self.output.packet_bytes_max = packet.properties.maximum_packet_size or self.output.packet_bytes_max
         self.client_id = choose_client_id(packet, self._limits, self._clients.make_client_id)
         if packet.properties.authentication_method is not None:
-            raise ProtocolViolationError("enhanced authentication is not offered", ReasonCode.BAD_AUTHENTICATION_METHOD)
+            raise ProtocolViolationError(
+                "enhanced authentication is not supported", ReasonCode.BAD_AUTHENTICATION_METHOD
+            )
         if self._clients.rules[self.rules] is None:
             self._begin(Client(self.client_id, None), now_s)
         else:
@@ -504,7 +506,7 @@ class ServerConnection:
         expiry_s = packet.properties.session_expiry_interval_s
         if expiry_s is not None:
             if expiry_s and not session.expiry_interval_s:
-                raise ProtocolViolationError("DISCONNECT prolongs a session that CONNECT ended with the connection")
+                raise ProtocolViolationError("DISCONNECT may not set a session expiry interval if it was 0 in CONNECT")
             session.expiry_interval_s = min(expiry_s, self._limits.session_expiry_max_s)
         self._publisher.on_disconnect(now_s)
         publish_will = packet.reason_code is not ReasonCode.SUCCESS

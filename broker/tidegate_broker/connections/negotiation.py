@@ -51,12 +51,14 @@ def check_will(packet: Connect, client_id: str, limits: EndpointLimits, topics: 
     if will is None:
         return
     if will.retain and packet.version is ProtocolVersion.V5 and not limits.retain_available:
-        raise ProtocolViolationError("a retained will, and retain_available is off", ReasonCode.RETAIN_NOT_SUPPORTED)
+        raise ProtocolViolationError(
+            "the will is retained, but retain_available is off", ReasonCode.RETAIN_NOT_SUPPORTED
+        )
     topics.decode(will.topic.encode())
     size = will_message(client_id, will).content_bytes
     if size > limits.will_bytes_max:
         raise ProtocolViolationError(
-            f"a will of {size} bytes; at most {limits.will_bytes_max} are kept", ReasonCode.QUOTA_EXCEEDED
+            f"the will has {size} bytes; the limit is {limits.will_bytes_max}", ReasonCode.QUOTA_EXCEEDED
         )
 
 

@@ -440,7 +440,7 @@ class Publisher:
         if message.qos and self._is_v5:
             self._refuse(message, reason_code)
         elif message.qos and not self._ingress.is_second_try(topic, dup=message.dup):
-            self._connection.refuse("published more than is taken", until_s=now_s)
+            self._connection.refuse("published a message above the size limit", until_s=now_s)
         else:
             self._drop(message, Loss(self.client_id, topic, reason, 1, size_bytes))
 
@@ -455,7 +455,7 @@ class Publisher:
             now_s,
             username=self._session.client.username,
             peer=self._connection.peer,
-            reason=f"{topic!r} is not for this client",
+            reason=f"this client may not publish to {topic!r}",
         )
         if not message.qos:
             return
@@ -464,9 +464,11 @@ class Publisher:
         elif is_the_brokers(message.topic):
             self._drop(message, None)
         elif not self._journal.is_durable:
-            self._connection.refuse("published what it may not", until_s=now_s + self._limits.refusal_pause_ms / 1000)
+            self._connection.refuse(
+                "published to a forbidden topic", until_s=now_s + self._limits.refusal_pause_ms / 1000
+            )
         elif not self._ingress.is_second_try(topic, dup=message.dup):
-            self._connection.refuse("published what it may not", until_s=now_s)
+            self._connection.refuse("published to a forbidden topic", until_s=now_s)
         else:
             self._drop(message, Loss(self.client_id, topic, FORBIDDEN, 1, len(message.payload)))
 
@@ -486,7 +488,7 @@ class Publisher:
         """Set the alias if a topic came with it, and return the alias's topic (MQTT 5, section 3.3.2.3.4)."""
         if alias > self._limits.topic_alias_maximum:
             raise ProtocolViolationError(
-                f"topic alias {alias}; at most {self._limits.topic_alias_maximum} was granted",
+                f"topic alias {alias} is above the Topic Alias Maximum of {self._limits.topic_alias_maximum}",
                 ReasonCode.TOPIC_ALIAS_INVALID,
             )
         if topic:

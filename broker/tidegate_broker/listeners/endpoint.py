@@ -375,7 +375,7 @@ class MqttEndpoint:
         if not isinstance(error, asyncio.CancelledError) and (pending := [task for task in earlier if not task.done()]):
             await asyncio.wait(pending)
         if error is None and self._keeping and self._keeping[0].done():
-            error = TidegateError("what the messages changed in sessions was not kept")
+            error = TidegateError("the messages' changes to sessions were not stored")
         self._appending.popleft()
         now_s = asyncio.get_running_loop().time()
         if error is None:

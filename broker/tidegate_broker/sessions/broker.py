@@ -157,7 +157,7 @@ class Broker:
         is_full = len(self._sessions) >= self._limits.sessions_max
         if not self._away and (is_full or self._budget.session_memory.refusal(client.client_id, size)):
             raise ProtocolViolationError(
-                f"{len(self._sessions)} sessions are connected; no more are kept", ReasonCode.QUOTA_EXCEEDED
+                f"{len(self._sessions)} sessions are connected, which is the limit", ReasonCode.QUOTA_EXCEEDED
             )
         if is_full:
             self._evict(next(iter(self._away)), "sessions_max", now_s)
@@ -307,7 +307,7 @@ class Broker:
             len(session.subscriptions) >= limits.subscriptions_per_session_max
             or session.filter_bytes + size > budget.topic_memory.capacity // 2
         ):
-            reason = "the session has as many subscriptions as it may"
+            reason = "the session has reached its limit of subscriptions"
         if reason is None:
             return None
         self._warnings.add("mqtt_subscription_refused", session.client_id, now_s, reason=reason)

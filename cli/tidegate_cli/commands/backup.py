@@ -79,7 +79,7 @@ def restore(
                 raise IntegrityError(
                     f"{folder} lacks whole partitions", hint="put the copies of all nodes into that folder"
                 )
-            typer.echo(f"{folder}: every file is as it was written")
+            typer.echo(f"{folder}: every file is intact")
             return
         settings = _settings(config) if data_dir is None else {}
         directory = data_dir or Path(str(settings["data_dir"]))

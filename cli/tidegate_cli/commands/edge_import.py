@@ -34,10 +34,11 @@ def convert(
     file: Annotated[Path, typer.Argument(help="A mosquitto.conf.", show_default=False)],
     *,
     mosquitto_version: Annotated[
-        MosquittoVersion | None, typer.Option(help="The version that ran it; by default 2.0, unless FILE needs 2.1.")
+        MosquittoVersion | None,
+        typer.Option(help="The mosquitto version that used FILE; by default 2.0, unless FILE needs 2.1."),
     ] = None,
     ignore: Annotated[
-        list[str] | None, typer.Option(metavar="DIRECTIVE", help="A directive to do without; may be repeated.")
+        list[str] | None, typer.Option(metavar="DIRECTIVE", help="A directive to ignore; may be repeated.")
     ] = None,
     debug: Debug = False,
 ) -> None:

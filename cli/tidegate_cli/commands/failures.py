@@ -92,7 +92,7 @@ def report_usage(error: Any) -> int:
     say(f"error: {message[:1].lower()}{message[1:]}")
     lines = (line.strip() for line in (context.command.help or "").splitlines())
     example = next((f"for example `{line}`; " for line in lines if line.startswith("tidegate ")), "")
-    say(f"hint: {example}`{context.command_path} --help` says more")
+    say(f"hint: {example}`{context.command_path} --help` shows the usage")
     return int(error.exit_code)
 
 

@@ -32,7 +32,7 @@ Examples:
   tidegate tail events --core 127.0.0.1:9092 --from 2026-05-01T06:00 --json | jq .payload
 
 Print the events of a stream as they come, until Ctrl-C. A line is: event time, partition and offset, edge, device,
-MQTT topic, payload. What a terminal would obey is shown escaped. With --json a line is an object whose payload is
+MQTT topic, payload. Control characters are shown escaped. With --json a line is an object whose payload is
 text, or payload_base64 where it is not UTF-8.
 
 With the extra `sparkplug` installed, a Sparkplug B payload is shown as its metrics. With --json they are in the
@@ -49,12 +49,12 @@ def tail(
         str,
         typer.Option(
             "--from",
-            help="Where to begin; a time is ISO 8601, UTC if it names no zone.",
+            help="Where to start. A time is ISO 8601, in UTC unless it has a zone.",
             metavar="earliest|latest|TIME",
         ),
     ] = "latest",
-    count: Annotated[int | None, typer.Option(min=1, help="End after this many events.", show_default=False)] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")] = False,
+    count: Annotated[int | None, typer.Option(min=1, help="Exit after this many events.", show_default=False)] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")] = False,
     skip_unreadable: Annotated[
         bool, typer.Option("--skip-unreadable", help="Skip and report record batches that can't be read.")
     ] = False,

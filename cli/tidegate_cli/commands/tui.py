@@ -227,7 +227,7 @@ async def _serve(listen: Address, command: str) -> None:
         from tidegate_tui.web import WebSettings, serve  # noqa: PLC0415 # an extra of its own
 
     def ready(url: str) -> None:
-        say(f"the monitor is at {url} (Ctrl-C ends it)")
+        say(f"the monitor is at {url} (Ctrl-C stops it)")
         if listen.host not in (_LOOPBACK, "localhost", "::1"):
             say("warning: there is no password, so anyone who can reach this address can see the cluster")
 

@@ -194,7 +194,7 @@ def _report(verdict: Verdict) -> str:
     if verdict.in_loss_records:
         rows.insert(4, ("recorded", verdict.in_loss_records, "of those lost, covered by loss records"))
     if verdict.filtered:
-        rows.insert(3, ("filtered", verdict.filtered, "left out by report by exception, as the edges count"))
+        rows.insert(3, ("filtered", verdict.filtered, "left out by report by exception, as counted by the edges"))
     if verdict.not_in_ledger:
         rows.append(("not in ledger", verdict.not_in_ledger, "read, but published by others"))
     lines = [f"{name:<13} {count:>12,}  {meaning}" for name, count, meaning in rows]

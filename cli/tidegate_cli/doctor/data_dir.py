@@ -149,7 +149,9 @@ def judge_file_system(found: DataDir) -> Finding | None:
     words = f"{found.mount.kind} at {found.mount.mount_point}"
     elsewhere = "choose a directory on a local disk with --data-dir"
     if found.mount.kind in RAM_KINDS:
-        return warning("file system", f"{words} is in memory: a power cut loses every acknowledged event", elsewhere)
+        return warning(
+            "file system", f"{words} is a RAM file system: a power cut loses every acknowledged event", elsewhere
+        )
     if found.mount.kind in NETWORK_KINDS:
         return warning(
             "file system", f"{words} is a network file system: its locks and syncs are unreliable", elsewhere

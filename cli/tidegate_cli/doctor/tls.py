@@ -20,7 +20,7 @@ _REMEDIES: Final = {
     "not signed by a CA": "put the authority.crt that signed its certificate into tls_authorities",
     "does not trust the CA": "it needs our CA in its tls_authorities, or as its site_authority",
     "not valid for": "use a name that its certificate has, or `tidegate pki issue NAME --renew --host HOST` for it",
-    "our certificate has expired": "renew ours, unless its clock is wrong",
+    "our certificate has expired": "renew this machine's certificate, unless the server's clock is wrong",
     "has expired": "renew its certificate, unless the clock here is wrong",
     "not yet valid": "set the clock here: sudo timedatectl set-ntp true",
     "wants a certificate": "`tidegate site add` or `tidegate pki issue` makes one",

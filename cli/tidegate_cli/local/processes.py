@@ -128,7 +128,7 @@ class Process:
             return self._popen.wait(timeout_s)
         except subprocess.TimeoutExpired:
             self.kill()
-            raise self.failure(f"did not end in {timeout_s:g} s") from None
+            raise self.failure(f"did not exit within {timeout_s:g} s") from None
 
     async def ended(self) -> int:
         """Wait for the process without blocking the event loop, and return its exit code."""
@@ -210,7 +210,7 @@ class ComponentProcess(Process):
         deadline_s = time.monotonic() + timeout_s
         while not self.ready_path.exists():
             if not self.running():
-                raise self.failure("ended before it was ready")
+                raise self.failure("exited before it was ready")
             if time.monotonic() > deadline_s:
                 raise self.failure(f"is not ready after {timeout_s:.0f} s")
             time.sleep(_POLL_INTERVAL_S)

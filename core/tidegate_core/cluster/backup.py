@@ -107,7 +107,9 @@ def back_up(data_dir: Path, backup: Path) -> NodeCopy:
         node_id = node_of(data_dir)
         meta = None if node_id is None else read_meta(data_dir, NodeId(node_id))
         if meta is None or not meta.get("cluster_id"):
-            raise ConfigError(f"{data_dir} holds no node of a cluster", hint="give the core's --data-dir or --config")
+            raise ConfigError(
+                f"{data_dir} is not the data directory of a cluster node", hint="give the core's --data-dir or --config"
+            )
         copy = NodeCopy(cluster_id=meta["cluster_id"], node_id=meta["node_id"], time_ms=time.time_ns() // 1_000_000)
         _keep_apart(backup, data_dir)
         if (backup / copy.name).exists():
@@ -307,7 +309,7 @@ def describe(copies: Sequence[NodeCopy]) -> tuple[list[str], bool]:
     lines += [f"node {node}: no copy here; if there is none, start it on an empty directory" for node in sorted(absent)]
     for moment, names in sorted(as_of.items()):
         which = "all partitions" if len(names) == len(newest.placement) else _some(names)
-        lines.append(f"lacks: what was stored after {moment} in {which}")
+        lines.append(f"lacks: records stored after {moment} in {which}")
     lines.append(f"lacks: changes to streams, users and rights after {newest.moment}")
     if f"{SITES_STREAM}-0" in newest.placement:
         lines.append(f"lacks: joins and revocations after the backup; when a bridge runs again, {SYNC_HINT}")
@@ -413,7 +415,7 @@ def _give(data_dir: Path, paths: Iterable[Path]) -> None:
 
 def _keep_apart(backup: Path, data_dir: Path) -> None:
     if backup.resolve().is_relative_to(data_dir.resolve()):
-        raise ConfigError(f"{backup} lies in the data directory", hint="keep a backup on another disk")
+        raise ConfigError(f"{backup} is inside the data directory", hint="keep a backup on another disk")
 
 
 def _checked(path: Path, expected_crc: int) -> Iterator[bytes]:

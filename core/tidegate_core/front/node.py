@@ -128,7 +128,9 @@ class Node:
             raise self._missing(topic, index)
         if 0 <= leader_epoch != partition.leader_epoch:
             if leader_epoch < partition.leader_epoch:
-                raise KafkaError(ErrorCode.fenced_leader_epoch, f"the leader epoch is {partition.leader_epoch} by now")
+                raise KafkaError(
+                    ErrorCode.fenced_leader_epoch, f"the leader epoch has advanced to {partition.leader_epoch}"
+                )
             raise KafkaError(ErrorCode.unknown_leader_epoch, f"the leader epoch is still {partition.leader_epoch}")
         if not partition.is_leader:
             if partition.failure is not None:

@@ -55,7 +55,7 @@ def read_string(frame: memoryview, offset: int) -> tuple[str, int]:
     """A string with an int16 length, and the offset after it; raises as `read_nullable` does, and where it is null."""
     text, offset = read_nullable(frame, offset)
     if text is None:
-        raise MessageError("null where a string has to be")
+        raise MessageError("a required string is null")
     return text, offset
 
 

@@ -164,7 +164,7 @@ def _decode_flexible(frame: memoryview, offset: int) -> _Body:
 
 def _check_count(count: int) -> None:
     if count > PARTITIONS_MAX:
-        raise MessageError(f"{count} partitions in one request; at most {PARTITIONS_MAX} are taken")
+        raise MessageError(f"{count} partitions in one request; the limit is {PARTITIONS_MAX}")
 
 
 def encode_produce(correlation_id: int, version: int, results: list[ProduceResult]) -> bytes:

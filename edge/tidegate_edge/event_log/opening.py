@@ -179,7 +179,7 @@ def owner_of(connection: sqlite3.Connection, path: Path) -> str:
     version = _version(connection)
     if version > SCHEMA_VERSION:
         raise EventLogTooNew(
-            f"{path} has schema {version}; this Tidegate knows up to {SCHEMA_VERSION}",
+            f"{path} has schema version {version}, but this Tidegate reads only versions up to {SCHEMA_VERSION}",
             hint="start the version of Tidegate that wrote it, or a later one",
         )
     owner = connection.execute("SELECT value FROM meta WHERE key = 'edge'").fetchone()

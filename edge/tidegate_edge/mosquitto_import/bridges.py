@@ -34,7 +34,7 @@ def _forwarded(line: Line, report: Report) -> str | None:
     if direction not in ("out", "in", "both"):
         raise line.error("out, in or both")
     if direction != "out":
-        text = "the uplink brings no topics in; send commands, or let the other broker bridge to the edge"
+        text = "the uplink does not import topics; send commands, or let the other broker bridge to the edge"
         report.add("warning", line, text)
     if direction == "in":
         return None

@@ -107,7 +107,9 @@ class _Limits:
                 self.settings["queue_total_bytes_max"] = found[0]
             self._report.add("warning", found[1], "queue_bytes_max also counts each message's topic and 300 bytes")
         elif line:
-            text = f"a queue also ends at queue_bytes_max = {self.settings['queue_bytes_max']}; raise it if you need to"
+            text = (
+                f"a queue is also limited by queue_bytes_max = {self.settings['queue_bytes_max']}; raise it if needed"
+            )
             self._report.add("warning", line, text)
 
     def message_size(self) -> None:

@@ -18,7 +18,7 @@ Table = dict[str, Any]
 Obstacle = tuple[Line, str]
 """A line that keeps a listener from being carried over, and the reason."""
 
-_ACCEPT: Final = "to do without it, add --ignore"
+_ACCEPT: Final = "to accept that, add --ignore"
 _MISSING: Final = {
     "psk_hint": "an edge has no TLS-PSK; give the devices passwords or certificates",
     "mount_point": "an edge has no mount points, so the clients would reach all topics; use an acl_file",
@@ -54,7 +54,7 @@ def convert_listener(listener: Listener, version: Version, report: Report) -> li
     if obstacles:
         return []
     if cause := _why_nobody_connects(listener, table):
-        report.add("warning", place, f"left out, since mosquitto lets nobody in there either: {cause}")
+        report.add("warning", place, f"left out, since no client can log in there with mosquitto either: {cause}")
         return []
     try:
         return [{"listen": str(address), **table} for address in addresses_of(listener, report)]

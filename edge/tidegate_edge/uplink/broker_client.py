@@ -198,7 +198,7 @@ class BrokerClient(asyncio.BufferedProtocol):
             for packet in self.mqtt.receive(bytes(self._buffer[:nbytes])):
                 self._handle(packet)
         except MqttError as error:
-            self._fail(f"it does not answer in MQTT: {error}")
+            self._fail(f"its response is not valid MQTT: {error}")
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell why."""
@@ -296,7 +296,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         oldest_bytes, _ = next(iter(self._unanswered.values()), (0, None))
         self.liveness.look(now_s, self._read_tcp(), oldest_bytes)
         if self.liveness.is_dead:
-            self._fail("the link is down: nothing that was sent is answered")
+            self._fail("the link is down: the other side acknowledges nothing")
         elif self._wants_ping(now_s + LOOK_INTERVAL_S):
             self._held.append((_PING, encode(Pingreq(), self._connect.version), None))
             self._send_held()
@@ -340,7 +340,7 @@ class BrokerClient(asyncio.BufferedProtocol):
 def in_words(code: ReasonCode | ConnectReturnCode) -> str:
     """A reason code for people."""
     if code in (ReasonCode.UNSPECIFIED_ERROR, ReasonCode.SUCCESS):
-        return "it does not say why; its log may"
+        return "it gave no reason; see its log"
     if code is ReasonCode.SESSION_TAKEN_OVER:
         return "another client connected with this edge's id"
     return code.name.replace("_", " ").capitalize()
@@ -381,11 +381,11 @@ def _cause(error: Exception) -> str:
     if isinstance(error, socket.gaierror | UnicodeError):
         return f"its host name can't be resolved: {error}"
     if isinstance(error, TimeoutError):
-        return "no answer: the link is down, or a firewall drops what is sent"
+        return "no answer: the link is down, or a firewall drops the packets"
     return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
 
 
 def _handshake_failure(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         return f"no TLS: {tls_failure(error)}"
-    return "no TLS: the handshake was not answered; if it speaks plain text: mqtt://"
+    return "no TLS: the handshake was not answered; if the server does not use TLS, set uplink to mqtt://"

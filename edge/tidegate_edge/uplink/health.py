@@ -36,8 +36,10 @@ DRAIN_S_MAX: Final = 3_650 * 86_400
 REASONS_MAX: Final = 100
 """That are remembered as logged."""
 
-NO_BRIDGE: Final = "connected, but no bridge answers: is one running, does it reach the core, does the broker let it?"
-STALLED: Final = "the link seems to be down: what was sent is not answered"
+NO_BRIDGE: Final = (
+    "connected, but no bridge answers: check that a bridge runs, reaches the core, and is allowed by the broker's ACL"
+)
+STALLED: Final = "the link seems to be down: sent data is not acknowledged"
 
 log = structlog.get_logger()
 

@@ -73,7 +73,7 @@ class SizeLimit(NamedTuple):
 
     def exceeded_by(self, size_bytes: int) -> str:
         """For logs and loss records."""
-        return f"{size_bytes} bytes, where {self.size_bytes} are taken; for more, raise {self.name}"
+        return f"{size_bytes} bytes, but the limit is {self.size_bytes}; to allow more, raise {self.name}"
 
 
 class Sender:
@@ -423,7 +423,7 @@ class Sender:
             if size_bytes > limit.size_bytes:
                 self._hold(chain, flight, limit.exceeded_by(size_bytes))
             elif size_bytes > self.flow.ceiling_bytes(now_ms) and flight.batch.record_count > 1:
-                self._hold(chain, flight, f"batches of {size_bytes} bytes do not get through broker or link")
+                self._hold(chain, flight, f"batches of {size_bytes} bytes do not get through the broker or the link")
         while chain.flights:
             first = chain.flights[0]
             if not (first.too_large or first.is_probing) or (first.is_probing and self._can_probe):
@@ -491,7 +491,7 @@ class Sender:
         assert first.first_sent_ms is not None
         if chain.retries + 1 >= SILENT_ROUNDS_MAX and self._last_ack_ms <= first.first_sent_ms:
             self._strike(now_ms, first, may_be_size=False)  # some brokers confirm what they drop
-            self.reconnect(f"the broker takes batches, but no bridge acknowledged one for {SILENT_ROUNDS_MAX} rounds")
+            self.reconnect(f"the broker accepts batches, but no bridge acknowledged one for {SILENT_ROUNDS_MAX} rounds")
             first.confirmed_ms = now_ms
             return
         chain.retries += 1

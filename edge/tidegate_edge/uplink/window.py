@@ -75,7 +75,7 @@ class Handshake:
         if not is_due and (self.pending is not None or not wants_producer_id):
             return None
         if self._tries >= HELLO_TRIES_MAX:
-            return Reconnect(reason=f"no bridge answered {HELLO_TRIES_MAX} hellos")
+            return Reconnect(reason=f"no bridge answered {HELLO_TRIES_MAX} handshake requests")
         self.deadline_ms = now_ms + HELLO_TIMEOUT_MS * 2**self._tries
         self._count += 1
         self._tries += 1
@@ -191,7 +191,9 @@ class Window:
             if stream.is_held:
                 greeting.again_by(now_ms + RECHECK_MS)
                 if not was_held:
-                    reason = welcome.refused_streams.get(stream.name, "the bridge did not name it")
+                    reason = welcome.refused_streams.get(
+                        stream.name, "the bridge's handshake response does not list the stream"
+                    )
                     self._sender.notice("uplink.stream_not_granted", stream=stream.name, reason=reason)
         self._check_registered()
         self._now_ms = now_ms

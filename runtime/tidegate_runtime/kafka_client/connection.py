@@ -295,7 +295,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         what = f"the connection to {self.address} was lost"
         login = self.options.login
         if self._answers == 1 and self.conversation.versions and self.conversation.waiting and not login.mechanism:
-            what += " at its first request, as with a node that wants a login (sasl_username) or is cut off"
+            what += " at its first request; the node probably requires a login (sasl_username), or is isolated"
         self.close(_unreachable(what, exc or ConnectionError("closed by the core")))
 
     def pause_writing(self) -> None:
@@ -402,13 +402,13 @@ class ConnectionPool(Generic[K, C]):
         opening = self._opening.get(key)
         if opening is None:
             if len(self.known() - {key}) >= POOL_MAX:
-                raise CoreUnreachable(f"{key} is one node too many: a client connects to {POOL_MAX}")
+                raise CoreUnreachable(f"can't connect to {key}: a client connects to at most {POOL_MAX} nodes")
             opening = self._opening[key] = asyncio.create_task(self._open(key))
             # Retrieve the exception even if nobody waits.
             opening.add_done_callback(lambda task: task.cancelled() or task.exception())
         await asyncio.wait([opening])
         if opening.cancelled():
-            raise CoreUnreachable(f"the connection to {key} was given up")
+            raise CoreUnreachable(f"the connection to {key} was abandoned")
         return opening.result()
 
     async def _open(self, key: K) -> C:

@@ -34,7 +34,7 @@ _INT32: Final = struct.Struct(">i")
 _CORRELATION_ID_MAX: Final = 2**31 - 1
 _TLS_ALERT: Final = 0x1503
 _OTHER_LISTENER: Final = "see the cluster's listeners (docs/how-to/users.md)"
-_NO_LOGIN: Final = "it has no login at this address: leave out sasl_username, or use the port of a SASL listener"
+_NO_LOGIN: Final = "it accepts no login at this address: leave out sasl_username, or use the port of a SASL listener"
 
 T = TypeVar("T")
 
@@ -121,7 +121,7 @@ class Conversation(Generic[T]):
         for frame in self._frames(size_bytes):
             (correlation_id,) = _INT32.unpack_from(frame)
             if self._in_order and correlation_id != (first := next(iter(self.waiting), None)):
-                raise MessageError(f"answer {correlation_id} where {first or 'none'} was next")
+                raise MessageError(f"got response {correlation_id}, but expected {first or 'none'}")
             if correlation_id in self.waiting:
                 yield self.waiting[correlation_id], frame
                 del self.waiting[correlation_id]
@@ -163,7 +163,7 @@ class Conversation(Generic[T]):
         offer = yield SaslHandshakeRequest(mechanism=login.mechanism)
         if offer.error_code is not ErrorCode.none:
             offered = " or ".join(sorted(offer.mechanisms))
-            reason = f"set sasl_mechanism to {offered}, as it offers" if offered else _NO_LOGIN
+            reason = f"set sasl_mechanism to {offered}, which the server offers" if offered else _NO_LOGIN
             raise LoginRefused(reason, hint=_OTHER_LISTENER)
         if login.mechanism == "PLAIN":  # RFC 4616
             answer = yield from self._say(f"\0{login.username}\0{secret}".encode())

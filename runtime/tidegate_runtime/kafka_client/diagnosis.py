@@ -166,7 +166,7 @@ def _server_certificate_rejected(error: ssl.SSLCertVerificationError, address: A
         trusted = "this system trusts" if login.believed is None else "is in tls_authorities"
         return _Finding(
             f"its certificate is not signed by a CA that {trusted}",
-            "set tls_authorities (a bridge with a login: core_authorities) to the cluster's authority.crt",
+            "set tls_authorities to the cluster's authority.crt; on a bridge with a login, set core_authorities",
         )
     if error.verify_code in _WRONG_HOST:
         return _Finding(
@@ -242,9 +242,9 @@ def _ask(connection: socket.socket, api_key: int, version: int, body: bytes) -> 
             raise _ClosedError(is_first_request=api_key == _API_VERSIONS[0])
         answer += more
         if int.from_bytes(answer[:4].ljust(4, b"\0")) > _ANSWER_BYTES_MAX:
-            raise ConnectionError("the answer is not Kafka's")
+            raise ConnectionError("the response is not Kafka protocol")
     if answer[4:8] != api_key.to_bytes(4):
-        raise ConnectionError("the answer is not Kafka's")
+        raise ConnectionError("the response is not Kafka protocol")
     return answer[8:]
 
 

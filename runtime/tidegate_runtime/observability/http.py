@@ -143,7 +143,7 @@ class HttpServer:
                 await peer.refuse(HTTPStatus(error.error_status_hint), f"{error}\n")
                 return
             except _TooSlow:
-                await peer.refuse(HTTPStatus.REQUEST_TIMEOUT, "the request did not come to its end in time\n")
+                await peer.refuse(HTTPStatus.REQUEST_TIMEOUT, "timed out waiting for the rest of the request\n")
                 return
             finally:
                 self._idle.pop(task, None)
@@ -192,7 +192,7 @@ class _Peer:
         if not isinstance(event, h11.Request):
             return None
         if event.http_version not in _VERSIONS:
-            raise h11.RemoteProtocolError("only HTTP/1.0 and 1.1 are spoken", error_status_hint=505)
+            raise h11.RemoteProtocolError("only HTTP/1.0 and 1.1 are supported", error_status_hint=505)
         path = event.target.decode("ascii", "replace").partition("?")[0]
         accept = b",".join(value for name, value in event.headers if name == b"accept").decode("ascii", "replace")
         return Request(event.method.decode("ascii", "replace"), path, accept)

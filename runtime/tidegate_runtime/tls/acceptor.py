@@ -158,7 +158,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     def eof_received(self) -> bool | None:
         if self._inside is not None:
             return self._inside.eof_received()
-        self._refuse("it left during the handshake; perhaps it does not trust our certificate")
+        self._refuse("it disconnected during the handshake; perhaps it does not trust our certificate")
         return None
 
     def pause_writing(self) -> None:

@@ -175,7 +175,7 @@ def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
             length = int.from_bytes(der[at + 2 : start], "big")
         at = start + length
         if at > len(der):
-            raise ValueError("an element is cut off")
+            raise ValueError("a DER element is truncated")
         yield tag, der[start:at]
 
 

@@ -41,12 +41,12 @@ _UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
 
 _NO_TLS: Final = "it does not speak TLS"
 _FAILURES: Final = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate",
     "HTTP_REQUEST": _NO_TLS,
     "PACKET_LENGTH_TOO_LONG": _NO_TLS,
     "WRONG_VERSION_NUMBER": _NO_TLS,
-    "UNSUPPORTED_PROTOCOL": "it speaks no TLS of version 1.2 or later",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate: set tls_certificate, tls_key and tls_authorities",
+    "UNSUPPORTED_PROTOCOL": "it does not support TLS 1.2 or later",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it requires a certificate: set tls_certificate, tls_key and tls_authorities",
     "TLSV1_ALERT_UNKNOWN_CA": "it does not trust the CA that signed our certificate",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has expired",
     "SSLV3_ALERT_BAD_CERTIFICATE": "it does not accept our certificate",

@@ -60,7 +60,7 @@ async def _check_all_nodes_know_users(admin: KafkaAdmin) -> None:
     async def ask(node: int) -> None:
         with contextlib.suppress(CoreUnreachable):
             if not await admin.speaks(node, AlterUserScramCredentialsRequest):
-                hint = "upgrade all nodes first; a hosted cluster has its users in its own console"
+                hint = "upgrade all nodes first; for a hosted cluster, manage users in its provider's console"
                 raise RequestRefused(f"node {node} does not support users", ErrorCode.unsupported_version, hint=hint)
 
     await asyncio.gather(*map(ask, (await admin.known_cluster()).nodes))

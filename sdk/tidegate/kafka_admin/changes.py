@@ -175,6 +175,6 @@ def _partition(cluster: ClusterInfo, place: Place) -> PartitionInfo:
     partitions = _partitions(cluster, place.topic)
     if not 0 <= place.partition < len(partitions):
         raise UnknownStreamError(
-            f"{place.topic} has no partition {place.partition}", hint=f"it has 0 to {len(partitions) - 1}"
+            f"{place.topic} has no partition {place.partition}", hint=f"its partitions are 0 to {len(partitions) - 1}"
         )
     return partitions[place.partition]

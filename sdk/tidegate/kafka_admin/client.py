@@ -356,7 +356,7 @@ class KafkaAdmin:
         """
         cluster = await self.describe_cluster()
         if cluster.controller is None:
-            raise CoreUnreachable("the cluster has no controller just now")
+            raise CoreUnreachable("the cluster has no controller at the moment")
         return cluster.controller
 
     async def _call(self, address: Address, request: Any) -> Any:

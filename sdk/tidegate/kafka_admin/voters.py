@@ -26,7 +26,7 @@ ANSWER_MS: Final = 2_000
 PROBE_S: Final = 3.0
 
 _HINTS: Final[Mapping[ErrorCode, str]] = {
-    ErrorCode.broker_id_not_registered: "start it with the cluster's nodes in its --voters, and itself not among them",
+    ErrorCode.broker_id_not_registered: "start it with --voters set to the cluster's current nodes, without its own id",
     ErrorCode.request_timed_out: "`tidegate quorum describe` shows the current voters, and how far each node lags",
 }
 

@@ -139,7 +139,7 @@ class MqttTarget:
         if reason.value in _BAD_MESSAGE:
             self._skip(str(reason))
         elif reason.is_failure:
-            raise TargetUnavailableError(f"the broker did not take a message: {reason}")
+            raise TargetUnavailableError(f"the broker rejected a message: {reason}")
         else:
             self._unacknowledged.popleft()
             self._disconnects = 0

@@ -32,7 +32,7 @@ def test_a_second_node_votes_and_votes_no_more(tmp_path: Path, core: Core) -> No
         assert added.returncode == 0, added.stderr
         assert {one["node"]: one["votes"] for one in json.loads(added.stdout)["replicas"]} == {1: True, 2: True}
         again = tidegate("quorum", "add", "2", "--core", core.address)
-        assert (again.returncode, again.stderr) == (REFUSED, "error: voter 2: node 2 votes already\n")
+        assert (again.returncode, again.stderr) == (REFUSED, "error: voter 2: node 2 is already a voter\n")
         removed = tidegate("quorum", "remove", "2", "--core", address, "--json")
         assert removed.returncode == 0, removed.stderr
         assert {one["node"]: one["votes"] for one in json.loads(removed.stdout)["replicas"]} == {1: True, 2: False}

@@ -160,7 +160,7 @@ async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_coun
 async def test_a_part_that_never_comes_up_is_an_error_with_the_end_of_its_log(tmp_path: Path) -> None:
     part = ComponentProcess(["edge", "--id", "a b"], tmp_path)
     keeper = ProcessSupervisor(part, what="MQTT", tell=lambda _: None, changed=lambda: None)
-    with pytest.raises(ComponentFailedError, match=r"(?s)edge ended before it was ready.*is not an edge id") as error:
+    with pytest.raises(ComponentFailedError, match=r"(?s)edge exited before it was ready.*is not an edge id") as error:
         await keeper.run()
     assert error.value.exit_code == 3
 

@@ -212,7 +212,9 @@ async def test_a_new_node_that_takes_itself_for_a_voter_is_refused() -> None:
         await founded(net)
         net.current_voters = (NodeId(1), NodeId(2), NodeId(3))
         net.start(4, voters=(1, 2, 3, 4))
-        with pytest.raises(ConfigError, match="the cluster's voters are 1, 2, 3, and node 4 is none of them") as caught:
+        with pytest.raises(
+            ConfigError, match="the cluster's voters are 1, 2, 3, and node 4 is not one of them"
+        ) as caught:
             await net.all_found(4)
         assert caught.value.hint
         assert net.disks[4].cluster_id is None

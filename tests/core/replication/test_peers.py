@@ -475,7 +475,7 @@ async def test_no_more_requests_wait_on_a_connection_than_are_allowed() -> None:
             for _ in range(REQUESTS_MAX)
         ]
         await until(lambda: asked == REQUESTS_MAX)
-        with pytest.raises(PeerError, match=f"{REQUESTS_MAX} requests wait"):
+        with pytest.raises(PeerError, match=f"{REQUESTS_MAX} requests are already waiting"):
             await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)
         for task in waiting:
             task.cancel()

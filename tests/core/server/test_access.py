@@ -452,7 +452,7 @@ async def test_acls_are_there_after_a_restart(tmp_path: Path, authority: Authori
         ({"operation": 13}, "no such operation"),
         ({"operation": Operation.IDEMPOTENT_WRITE}, "does not apply to a topic"),
         ({"operation": Operation.CLUSTER_ACTION}, "named in superusers"),
-        ({"permission_type": 1}, "allows or denies"),
+        ({"permission_type": 1}, "allow or deny"),
         ({"principal": "reader"}, "write User:NAME"),
         ({"host": "reader.example"}, "must be an IP address"),
         ({"resource_type": ResourceType.CLUSTER, "operation": Operation.ALTER}, "the cluster is called kafka-cluster"),

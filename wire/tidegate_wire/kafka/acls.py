@@ -43,7 +43,7 @@ def parse_pattern(text: str) -> tuple[PatternType, str]:
 
 
 class Operation(IntEnum):
-    """An operation that an ACL allows or denies."""
+    """An operation that an ACL's permission must be allow or deny."""
 
     ALL = 2
     READ = 3
@@ -59,7 +59,7 @@ class Operation(IntEnum):
 
 
 class Permission(IntEnum):
-    """Whether an ACL allows or denies."""
+    """Whether an ACL's permission must be allow or deny."""
 
     DENY = 2
     ALLOW = 3

@@ -98,7 +98,7 @@ class ScramClient:
         """The proof."""
         match = _SERVER_FIRST.fullmatch(server_first)
         if match is None or not match[1].startswith(self._nonce):
-            raise ScramError("its challenge is not an answer to ours")
+            raise ScramError("its SCRAM challenge does not match the client's nonce")
         salt, iterations = b64decode(match[2]), int(match[3])
         if not ITERATIONS_MIN <= iterations <= _ITERATIONS_TAKEN_MAX:
             raise ScramError(f"it asks for {iterations} iterations, not {ITERATIONS_MIN} to {_ITERATIONS_TAKEN_MAX}")
@@ -112,7 +112,7 @@ class ScramClient:
     def check(self, server_final: bytes) -> None:
         """Go on if the server has the credential."""
         if not hmac.compare_digest(server_final.partition(b",")[0], self._server_final):
-            raise ScramError("it does not prove that it knows this user")
+            raise ScramError("its SCRAM signature does not prove that it knows this user's password")
 
 
 class ScramServer:
@@ -123,7 +123,7 @@ class ScramServer:
     def __init__(self, client_first: bytes, nonce: bytes) -> None:
         match = _CLIENT_FIRST.fullmatch(client_first)
         if match is None or match[2] not in (None, match[4]):
-            raise ScramError("not a first message of SCRAM for the user's own name")
+            raise ScramError("the first SCRAM message is malformed, or asks to act as another user")
         self._header, self._said, self._client_nonce = match[1], match[3], match[5]
         self._nonce = self._client_nonce + nonce
         self.username = match[4].replace(b"=2C", b",").replace(b"=3D", b"=").decode(errors="replace")
@@ -140,7 +140,7 @@ class ScramServer:
         match = _CLIENT_FINAL.fullmatch(client_final)
         nonces = (self._nonce, self._client_nonce + self._nonce)  # librdkafka before 2.6.1 says its own twice
         if match is None or match[2] != b64encode(self._header) or match[3] not in nonces:
-            raise ScramError("not the answer to this challenge")
+            raise ScramError("the SCRAM response does not match the challenge")
         credential, said, proof = self._credential, self._said + b"," + match[1], b64decode(match[4])
         stored_key = hashlib.new(credential.scram.digest, _masked(proof, credential, said)).digest()
         if len(proof) != len(stored_key) or not hmac.compare_digest(stored_key, credential.stored_key):

@@ -190,7 +190,7 @@ class Decoder:
         is_too_large = size > self._packet_bytes_max
         may_skip = self._skips_oversized and first_byte >> 4 == PacketType.PUBLISH
         if is_too_large and not may_skip:
-            raise PacketTooLargeError(f"a packet of {size} bytes; at most {self._packet_bytes_max} are taken")
+            raise PacketTooLargeError(f"a packet of {size} bytes; the limit is {self._packet_bytes_max}")
         needed = min(end, body + _HEAD_BYTES) if is_too_large else end
         if needed > len(buffer):
             self._partial += buffer[start:]
@@ -290,7 +290,7 @@ class Decoder:
             if first_byte & 0x0E == 0x08:
                 raise MalformedPacketError("a PUBLISH of QoS 0 with DUP")
         elif kind == 0:
-            raise ProtocolViolationError(f"0x{first_byte:02x} begins no packet")
+            raise ProtocolViolationError(f"0x{first_byte:02x} is not a valid first byte of a packet")
         elif kind == PacketType.AUTH and self.version is ProtocolVersion.V311:
             raise MalformedPacketError("MQTT 3.1.1 has no AUTH")
         elif self._is_v31 and kind in _FLAGS and first_byte & 0x07 == 0x02:
@@ -366,6 +366,6 @@ def _remaining_length(buffer: bytes, offset: int) -> tuple[int, int] | None:
         size |= (byte & 0x7F) << shift
         if byte < 0x80:
             if byte == 0 and shift:
-                raise MalformedPacketError("the remaining length is longer than it need be")
+                raise MalformedPacketError("the remaining length is not encoded in the fewest bytes")
             return offset, size
     raise MalformedPacketError("the remaining length has more than four bytes")

@@ -65,7 +65,7 @@ def decode_protocol_level(reader: Reader) -> int:
         raise MalformedPacketError(f"CONNECT names the protocol {name[:20]!r}, not MQTT")
     if level not in ((4, 0x84, 5) if name == b"MQTT" else (3, 0x83)):
         raise UnsupportedVersionError(
-            f"protocol {name.decode()} level {level}; MQTT 3.1, 3.1.1 and 5 are spoken", level
+            f"protocol {name.decode()} level {level}; only MQTT 3.1, 3.1.1 and 5 are supported", level
         )
     return level
 

@@ -88,7 +88,7 @@ class Reader:
             value |= (byte & 0x7F) << shift
             if byte < 0x80:
                 if byte == 0 and shift:
-                    raise MalformedPacketError("a variable byte integer is longer than it need be")
+                    raise MalformedPacketError("a variable byte integer is not encoded in the fewest bytes")
                 return value
         raise MalformedPacketError("a variable byte integer has more than four bytes")
 

@@ -234,7 +234,7 @@ def encode_properties(properties: Properties, packet: int) -> bytes:
         if value is None or value == ():
             continue
         if packet not in entry.packets:
-            raise ValueError(f"{entry.name} does not belong into packet {packet}")
+            raise ValueError(f"{entry.name} is not allowed in packet {packet}")
         identifier = bytes((entry.identifier,))
         for single in value if entry.may_repeat else (value,):
             out += (identifier, _encode_value(entry, single))

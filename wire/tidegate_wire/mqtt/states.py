@@ -91,13 +91,17 @@ class StateMachine:
             ProtocolViolationError: it is such a one.
         """
         if type(packet) not in self.may_come:
-            raise ProtocolViolationError(f"{type(packet).__name__.upper()} may not come when {self.state.name}")
+            raise ProtocolViolationError(
+                f"{type(packet).__name__.upper()} is not allowed in the state {self.state.name}"
+            )
         if (
             self._table is SERVER
             and isinstance(packet, _WITH_A_REASON)
             and packet.reason_code not in _REASON_CODES[type(packet)]
         ):
-            raise ProtocolViolationError(f"{packet.reason_code.name} is no reason of {type(packet).__name__.upper()}")
+            raise ProtocolViolationError(
+                f"{packet.reason_code.name} is not a valid reason code for {type(packet).__name__.upper()}"
+            )
 
     def enter(self, state: State) -> None:
         """Go on to the next state, or close."""

@@ -95,7 +95,7 @@ def check_topic_filter(text: str) -> None:
     levels = topic_filter.split("/")
     if any(len(level) > 1 and ("+" in level or "#" in level) for level in levels) or "#" in levels[:-1]:
         raise MalformedPacketError(
-            f"{text[:40]!r} is not a topic filter: + and # stand for whole levels, # only for the last"
+            f"{text[:40]!r} is not a topic filter: + and # must be whole levels, and # must be the last level"
         )
     if shared is not None and (not shared.group or "+" in shared.group or "#" in shared.group):
         raise MalformedPacketError(f"{text[:40]!r}: a share name has at least one character and no wildcard")

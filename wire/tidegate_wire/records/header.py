@@ -226,4 +226,6 @@ def stamp_log_append_time(batch: bytearray | memoryview, time_ms: int) -> None:
 
 def _check_magic(magic: int) -> None:
     if magic != MAGIC:
-        raise UnsupportedMagic(f"magic {magic & 0xFF}: only record batches of magic {MAGIC} (Kafka 0.11 on) are taken")
+        raise UnsupportedMagic(
+            f"magic {magic & 0xFF}: only record batches of magic {MAGIC} (Kafka 0.11 or later) are supported"
+        )

@@ -61,13 +61,15 @@ class Document:
 
     def __post_init__(self) -> None:
         if not 0 <= self.version <= VERSION_MAX:
-            raise UplinkMessageError(f"'version' is from 0 to {VERSION_MAX}")
+            raise UplinkMessageError(f"'version' must be from 0 to {VERSION_MAX}")
         if {type(self.hold_s), type(self.trial_s)} - {int, float} or not 0 <= self.hold_s < self.trial_s <= TRIAL_S_MAX:
-            raise UplinkMessageError(f"'hold_s' is from 0 to below 'trial_s', and that is {TRIAL_S_MAX:.0f} at most")
+            raise UplinkMessageError(
+                f"'hold_s' must be at least 0 and below 'trial_s', which may be at most {TRIAL_S_MAX:.0f}"
+            )
         for name, settings in self.devices.items():
             check_device_name(name)
             if not isinstance(settings, dict):
-                raise UplinkMessageError(f"the settings of device {name} are no table")
+                raise UplinkMessageError(f"the settings of device {name} are not a table")
         if (size_bytes := len(self.encode())) > PAYLOAD_BYTES_MAX:
             raise UplinkMessageError(f"the document has {size_bytes} bytes; the limit is {PAYLOAD_BYTES_MAX}")
 
@@ -115,7 +117,7 @@ def check_device_name(name: str) -> None:
         UplinkMessageError: it can't.
     """
     if not 0 < len(name) <= TEXT_LENGTH_MAX or not name.isprintable() or {"+", "#", "*"} & set(name):
-        raise UplinkMessageError(f"{name[:80]!r} is no device: give one client id, without +, # and *")
+        raise UplinkMessageError(f"{name[:80]!r} is not a device name: give one client id, without +, # and *")
 
 
 def check_values(settings: Mapping[str, Any], devices: Mapping[str, Any]) -> None:
@@ -164,7 +166,7 @@ class Applied(NamedTuple):
         given = from_json(payload, "applied settings")
         version, error = get(given, "version", int), get_optional(given, "error", str) or ""
         if not 0 <= version <= VERSION_MAX:
-            raise UplinkMessageError(f"'version' is from 0 to {VERSION_MAX}")
+            raise UplinkMessageError(f"'version' must be from 0 to {VERSION_MAX}")
         return cls(version, "".join(one if one.isprintable() else " " for one in error[:ERROR_LENGTH_MAX]))
 
 

@@ -192,7 +192,7 @@ class Batch:
         """
         view = memoryview(payload)
         if len(view) < _BATCH_PREFIX.size:
-            raise UplinkMessageError(f"batch: {len(view)} bytes are fewer than its prefix has")
+            raise UplinkMessageError(f"batch: {len(view)} bytes are too few for its prefix")
         layout, sent_ms, partition, name_length = _BATCH_PREFIX.unpack_from(view)
         if layout != _BATCH_LAYOUT:
             raise UplinkMessageError(f"batch: layout {layout} is unknown; this side knows {_BATCH_LAYOUT}")

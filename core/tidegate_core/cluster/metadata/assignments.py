@@ -58,7 +58,7 @@ def place_partitions(
     if not 1 <= replication_factor <= len(nodes):
         raise KafkaError(
             ErrorCode.invalid_replication_factor,
-            f"{replication_factor} replicas on {len(nodes)} nodes; from 1 to {len(nodes)} are possible",
+            f"{replication_factor} replicas do not fit on {len(nodes)} nodes; choose from 1 to {len(nodes)}",
         )
     topic, cluster = _Load(in_topic), _Load(in_all)
     dead = {node for node in nodes if not is_alive(node)}

@@ -226,7 +226,8 @@ class Controller:
             )
         if len(assignment) != added:
             raise KafkaError(
-                ErrorCode.invalid_replica_assignment, f"{added} partitions, and replicas for {len(assignment)}"
+                ErrorCode.invalid_replica_assignment,
+                f"{added} partitions are added, but the assignment has replicas for {len(assignment)}",
             )
         for replicas in assignment:
             check_assignment(nodes, replicas)
@@ -343,7 +344,8 @@ class Controller:
                 raise KafkaError(ErrorCode.broker_id_not_registered, f"there is no node {node_id}")
             if node_id in self._metadata.partition.voters:
                 raise KafkaError(
-                    ErrorCode.policy_violation, f"node {node_id} votes on the metadata: take it out of the voters first"
+                    ErrorCode.policy_violation,
+                    f"node {node_id} is a voter of the metadata quorum: remove it from the voters first",
                 )
             for topic in self.image.topics.values():
                 for index in range(topic.partition_count):

@@ -44,7 +44,7 @@ def decode_snapshot(data: bytes | memoryview) -> list[MetadataRecord]:
         fields = json.loads(head)
         if fields["format"] != _FORMAT:
             raise PartitionDamaged(
-                f"a snapshot of the metadata has format {fields['format']}, this is {_FORMAT}",
+                f"a snapshot of the metadata has format {fields['format']}, but this version reads format {_FORMAT}",
                 hint="run the version that wrote it",
             )
         records: list[MetadataRecord] = []
@@ -162,7 +162,7 @@ class MetadataLog:
             raise PartitionDamaged(
                 f"{partition.log.directory} begins at offset {partition.log_start_offset}, and there is no snapshot of "
                 "what was before",
-                hint="remove the directory while other nodes have the metadata; it is fetched from them",
+                hint="if other nodes have the metadata, remove the directory, and this node fetches it from them",
             )
         if state is not None and offset > self.applied_offset:
             self.image.begin_anew(decode_snapshot(state[1]))

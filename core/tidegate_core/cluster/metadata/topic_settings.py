@@ -72,7 +72,9 @@ FIXED_SETTINGS: Final[Mapping[str, FixedSetting]] = {
         _matches("(?i:false)"), "false", "a leader has every acknowledged record; only 'false' is possible"
     ),
     "message.timestamp.before.max.ms": FixedSetting(
-        _matches(_LONG_MAX), _LONG_MAX, f"old events are taken however late they come; only {_LONG_MAX} is possible"
+        _matches(_LONG_MAX),
+        _LONG_MAX,
+        f"old events are accepted however late they arrive; only {_LONG_MAX} is possible",
     ),
     "remote.storage.enable": FixedSetting(
         _matches("(?i:false)"), "false", "logs are kept on the nodes' own disks; only 'false' is possible"
@@ -126,7 +128,7 @@ def check_min_insync_replicas(settings: Mapping[str, str], replication_factor: i
     if int(settings.get(MIN_INSYNC_REPLICAS, "1")) > copies:
         raise InvalidLogConfig(
             f"{MIN_INSYNC_REPLICAS} = {settings[MIN_INSYNC_REPLICAS]}: with {replication_factor} replicas a record is "
-            f"acknowledged when {copies} have it, a majority; no more can be asked for"
+            f"acknowledged when {copies} have it (a majority), and a higher value is not supported"
         )
 
 

@@ -139,7 +139,7 @@ class HandshakeResponder:
         if voters and message.node_id in told and message.node_id not in voters:
             return Refused(
                 ErrorCode.voter_not_found,
-                f"the cluster's voters are {_listed(sorted(voters))}, and node {message.node_id} is none of them",
+                f"the cluster's voters are {_listed(sorted(voters))}, and node {message.node_id} is not one of them",
             )
         return None
 
@@ -232,7 +232,7 @@ async def _ask(network: PeerNetwork, voter: NodeId, hello: Hello) -> Welcome | P
     if not isinstance(answer, Welcome):
         return None
     if answer.node_id != voter:
-        return PeerRefused(ErrorCode.inconsistent_voter_set, f"at its address is node {answer.node_id}")
+        return PeerRefused(ErrorCode.inconsistent_voter_set, f"node {answer.node_id} answers at its address")
     return answer
 
 
@@ -250,11 +250,12 @@ def _check_refusals(refusals: list[PeerRefused], *, is_outvoted: bool, has_clust
         if refusal.error is ErrorCode.inconsistent_cluster_id:
             error: DataDirError | ConfigError = DataDirError(str(refusal), hint="check --data-dir and --voters")
         elif refusal.error is ErrorCode.inconsistent_voter_set:
-            error = ConfigError(str(refusal), hint="give every node the same --voters until they have a cluster")
+            error = ConfigError(str(refusal), hint="give every node the same --voters until the cluster has formed")
             is_harmless = is_outvoted or has_cluster  # this node's log defines the voters
         elif refusal.error is ErrorCode.voter_not_found:
             error = ConfigError(
-                str(refusal), hint="leave it out of its --voters; once it runs, `tidegate quorum add` lets it vote"
+                str(refusal),
+                hint="remove this node from its own --voters; once it runs, `tidegate quorum add` makes it a voter",
             )
         else:
             continue  # it may answer later

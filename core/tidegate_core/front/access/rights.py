@@ -193,7 +193,7 @@ class Rights:
         decision = self._decisions.get(asked)
         if decision is not None:
             return decision
-        assert operation is not None, "NEEDS does not say what this takes"
+        assert operation is not None, "the table NEEDS has no entry for this operation"
         who = self.principal, self.host
         if self.principal.startswith(_BRIDGE):
             decision = _bridges_may(operation, resource, name)

@@ -137,9 +137,9 @@ def _filter(asked: DescribeAclsRequest | DeleteAclsFilter) -> AclFilter:
 def acl_of(creation: AclCreation) -> Acl:
     """Return the requested ACL. Raise KafkaError (INVALID_REQUEST) if it is invalid."""
     resource = _member(ResourceType, creation.resource_type, "ACLs are for topics, groups and the cluster")
-    pattern = _member(PatternType, creation.resource_pattern_type, "a pattern is literal or prefixed")
+    pattern = _member(PatternType, creation.resource_pattern_type, "a pattern must be literal or prefixed")
     operation = _member(Operation, creation.operation, "there is no such operation")
-    permission = _member(Permission, creation.permission_type, "an ACL allows or denies")
+    permission = _member(Permission, creation.permission_type, "an ACL's permission must be allow or deny")
     name, principal, host = creation.resource_name, creation.principal, creation.host
     if operation is Operation.CLUSTER_ACTION:
         raise _invalid("ClusterAction is for core nodes, and those are named in superusers")

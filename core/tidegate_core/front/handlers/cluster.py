@@ -50,7 +50,7 @@ async def describe_cluster(node: Node, request: DescribeClusterRequest, client: 
     if request.endpoint_type != _BROKERS:
         return {
             "error_code": ErrorCode.unsupported_endpoint_type,
-            "error_message": "only brokers are described",
+            "error_message": "only broker endpoints can be described",
             "endpoint_type": request.endpoint_type,
             "cluster_id": "",
             "brokers": [],

@@ -26,7 +26,7 @@ ELECTIONS_AT_ONCE: Final = 20
 """Limited because each election makes the partition's clients refresh their metadata."""
 
 _REASONS: Final = {
-    ErrorCode.election_not_needed: "the preferred replica leads already",
+    ErrorCode.election_not_needed: "the preferred replica is already the leader",
     ErrorCode.preferred_leader_not_available: "the preferred replica is offline or not in sync",
     ErrorCode.leader_not_available: "the partition has no leader until a majority of its replicas elects one",
 }

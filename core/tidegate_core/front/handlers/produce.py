@@ -84,7 +84,8 @@ class ProduceInFlight:
                     self._waits.pop(0)
         except TimeoutError:
             timed_out = KafkaError(
-                ErrorCode.request_timed_out, f"not committed within {self._request.timeout_ms} ms; it may still be"
+                ErrorCode.request_timed_out,
+                f"not committed within {self._request.timeout_ms} ms; it may still be committed later",
             )
             for position, partition, end_offset, epoch in self._waits:
                 if not partition.has_committed(end_offset, epoch):
@@ -137,7 +138,7 @@ def _refusal_of_all(request: ProduceRequest) -> KafkaError | None:
             "only record batches are supported; use a client for Kafka 0.11 or later (Produce version 3)",
         )
     if request.acks not in _ACKS:
-        return KafkaError(ErrorCode.invalid_required_acks, f"acks is -1, 0 or 1, not {request.acks}")
+        return KafkaError(ErrorCode.invalid_required_acks, f"acks must be -1, 0 or 1, not {request.acks}")
     if request.transactional_id is not None:
         return KafkaError(ErrorCode.transactional_id_authorization_failed, "transactions are not supported")
     return None

@@ -72,7 +72,9 @@ def _new_topic(node: Node, wanted: CreatableTopic, client: Client, *, is_once: b
             raise KafkaError(ErrorCode.invalid_request, "give a number of partitions or an assignment, not both")
         assigned = {int(one.partition_index): _replicas(one.broker_ids) for one in wanted.assignments}
         if len(assigned) < len(wanted.assignments) or sorted(assigned) != list(range(len(assigned))):
-            raise KafkaError(ErrorCode.invalid_replica_assignment, "assign each partition once, from 0 on")
+            raise KafkaError(
+                ErrorCode.invalid_replica_assignment, "the assignment must list each partition once, starting at 0"
+            )
         return NewTopic(
             name=wanted.name,
             partition_count=len(assigned),

@@ -82,9 +82,9 @@ async def alter_credentials(node: Node, request: AlterUserScramCredentialsReques
 
 def _checked(node: Node, client: Client, name: str, changes: list[Any]) -> dict[Scram, Credential | None]:
     if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable() or name in ("*", "ANONYMOUS"):
-        raise _unacceptable(f"a name has 1 to {NAME_CHARS_MAX} printable characters, and is neither * nor ANONYMOUS")
+        raise _unacceptable(f"a name must have 1 to {NAME_CHARS_MAX} printable characters, and can't be * or ANONYMOUS")
     if name in node.settings.superusers and client.rights is not None:
-        raise KafkaError(ErrorCode.cluster_authorization_failed, "only a superuser changes a superuser's password")
+        raise KafkaError(ErrorCode.cluster_authorization_failed, "only a superuser may change a superuser's password")
     checked: dict[Scram, Credential | None] = {}
     for change in changes:
         if change.mechanism not in list(Scram):
@@ -102,7 +102,7 @@ def _credential(scram: Scram, wanted: Any) -> Credential:
     if not ITERATIONS_MIN <= wanted.iterations <= ITERATIONS_MAX:
         raise _unacceptable(f"iterations must be from {ITERATIONS_MIN} to {ITERATIONS_MAX}")
     if not 0 < len(wanted.salt) <= SALT_BYTES_MAX:
-        raise _unacceptable(f"a salt has 1 to {SALT_BYTES_MAX} bytes")
+        raise _unacceptable(f"a salt must have 1 to {SALT_BYTES_MAX} bytes")
     if len(wanted.salted_password) != hashlib.new(scram.digest).digest_size:
         raise _unacceptable(f"the salted password has the wrong length for {scram.mechanism}")
     return Credential.of(scram, bytes(wanted.salted_password), bytes(wanted.salt), wanted.iterations)

@@ -118,7 +118,7 @@ class VoteStore:
     async def close(self) -> None:
         """Finish what was begun, and close the file."""
         if self.failure is None:
-            self.failure = PartitionClosed("the votes' file is closed")
+            self.failure = PartitionClosed("the vote file is closed")
         if self._writer is not None:
             await asyncio.wait([self._writer])
         await asyncio.to_thread(self._pool.shutdown)

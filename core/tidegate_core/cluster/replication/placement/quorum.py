@@ -124,7 +124,7 @@ class VoterChanges:
                 hosted = self._led()
                 voters = hosted.partition.voters
                 if node in voters:
-                    raise KafkaError(ErrorCode.duplicate_voter, f"node {node} votes already")
+                    raise KafkaError(ErrorCode.duplicate_voter, f"node {node} is already a voter")
                 self._check_new(node, directory_id)
                 is_alive = self._replicas.sessions.last_fetch_ms.get(node, -1) > began_ms
                 has_all = self._replicas.followers.has_everything(hosted, node)
@@ -137,7 +137,8 @@ class VoterChanges:
         info = self._image.nodes.get(node)
         if info is None:
             raise KafkaError(
-                ErrorCode.broker_id_not_registered, f"there is no node {node}: start it first, as a part of the cluster"
+                ErrorCode.broker_id_not_registered,
+                f"there is no node {node}: start it first, so that it joins the cluster",
             )
         if directory_id is not None and directory_id != info.directory_id:
             raise KafkaError(
@@ -150,13 +151,13 @@ class VoterChanges:
         Raises KafkaError with VOTER_NOT_FOUND, with POLICY_VIOLATION if too few in-sync voters would remain, or with
         REQUEST_TIMED_OUT or NOT_CONTROLLER as `add` does. Raises PartitionError if the disk failed.
         """
-        async with self._turn(timeout_s, "the change before is not committed"):
+        async with self._turn(timeout_s, "the previous change is not committed yet"):
             while True:
                 hosted = self._led()
                 voters = hosted.partition.voters
                 info = self._image.nodes.get(node)
                 if node not in voters:
-                    raise KafkaError(ErrorCode.voter_not_found, f"node {node} does not vote")
+                    raise KafkaError(ErrorCode.voter_not_found, f"node {node} is not a voter")
                 if info is not None and directory_id not in (None, info.directory_id):
                     raise KafkaError(ErrorCode.voter_not_found, f"voter {node} has the directory {info.directory_id}")
                 remaining = tuple(voter for voter in voters if voter != node)

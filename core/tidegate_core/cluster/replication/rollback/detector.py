@@ -57,7 +57,7 @@ class RollbackDetector:
         if not hosted.replica.may_vote:
             return
         partition = hosted.partition
-        self.report(f"it had confirmed more of {partition.topic}-{partition.index} to its leader than it has")
+        self.report(f"it lacks records of {partition.topic}-{partition.index} that it had acknowledged to its leader")
         for one in list(self._hosted.values()):
             if one.replica.role not in (Role.LEADER, Role.HALTED):
                 one.replica.forget_log()

@@ -84,7 +84,9 @@ def decode(body: memoryview) -> PeerMessage:
         raise MessageError("a peer message is truncated")
     version, kind = _HEAD.unpack_from(body)
     if version != VERSION:
-        raise MessageError(f"a node speaks version {version} of the cluster's protocol, this one version {VERSION}")
+        raise MessageError(
+            f"another node uses version {version} of the cluster's protocol, but this node uses version {VERSION}"
+        )
     if kind == _KINDS[ReplicaFetched]:
         return _decode_fetched(body)
     if kind == _KINDS[ReplicaFetch]:

@@ -155,7 +155,7 @@ class FieldReader:
         """A string that is not None."""
         text = self.text()
         if text is None:
-            raise MessageError("null where a string has to be")
+            raise MessageError("a required string is null")
         return text
 
     def each(self, read: Callable[[], T]) -> tuple[T, ...]:

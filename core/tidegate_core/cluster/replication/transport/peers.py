@@ -186,7 +186,7 @@ class TcpPeerNetwork:
             await connection.drained()
         conversation = connection.conversation
         if len(conversation.waiting) >= REQUESTS_MAX:
-            raise PeerTimeout(f"{REQUESTS_MAX} requests wait for their answers")
+            raise PeerTimeout(f"{REQUESTS_MAX} requests are already waiting for a response")
         name = self._client_ids.get(node) or self._client_ids.setdefault(node, self._name.asking(node).encode())
         number, buffers, was_sent = conversation.next_correlation_id(), encode(message), not connection.closed
         size_bytes = sum(map(len, buffers)) + len(name) + _REQUEST_HEADER.size - _LENGTH.size
