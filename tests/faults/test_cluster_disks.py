@@ -51,7 +51,7 @@ def on_small_disks(directory: Path, fault: str) -> Iterator[tuple[Trial, dict[in
 @pytest.mark.timeout(round_timeout_s(1, 60))
 def test_a_leader_whose_disk_is_full_makes_way_and_comes_back(tmp_path: Path) -> None:
     chance = seeded()
-    with on_small_disks(tmp_path, "disk of a leader is full, then has room") as (under, disks):
+    with on_small_disks(tmp_path, "a leader's disk fills up, then space is freed") as (under, disks):
         for _ in range(rounds(1)):
             victim = under.cluster.leader(TOPIC, chance.randrange(PARTITIONS))
             led = under.led_by(victim)
@@ -74,7 +74,7 @@ def wait_leads_nothing(under: Trial, node_id: int) -> None:
 def test_a_cluster_whose_disks_are_all_full_refuses_serves_reads_and_goes_on_when_there_is_room(
     tmp_path: Path,
 ) -> None:
-    with on_small_disks(tmp_path, "disks of all nodes are full, then have room") as (under, disks):
+    with on_small_disks(tmp_path, "the disks of all nodes fill up, then space is freed") as (under, disks):
         for _ in range(rounds(1)):
             committed = known_by_all(under)
             for disk in disks.values():
@@ -276,7 +276,7 @@ def test_bits_of_other_files_that_flipped_while_a_node_was_down_do_no_harm(tmp_p
 def test_a_bit_that_flips_in_an_old_segment_is_found_and_repaired_though_nobody_reads_it(tmp_path: Path) -> None:
     """Under the running node, in what it once wrote itself: only the scrub looks there."""
     chance = seeded()
-    fault = "a bit flipped in an old segment of a running node that nobody reads"
+    fault = "a bit flipped in an old segment that no client reads, on a running node"
     cluster = Cluster(tmp_path)
     for plan in cluster.plans.values():
         plan.options += ["--scrub-bytes-per-second", str(SCRUBBED_BYTES_PER_S)]
@@ -310,7 +310,7 @@ def test_flips_on_a_minority_of_a_partitions_copies_are_repaired_and_nothing_is_
 ) -> None:
     """Each under a running node, anywhere in what was written; a copy is whole again before another one is damaged."""
     chance = seeded()
-    fault = "bits flipped in logs under running nodes, on one copy of a partition at a time"
+    fault = "bits flipped in the logs of running nodes, in one replica of a partition at a time"
     cluster = Cluster(tmp_path)
     for plan in cluster.plans.values():
         plan.options += ["--scrub-bytes-per-second", str(SCRUBBED_BYTES_PER_S)]

@@ -42,7 +42,7 @@ def test_leaders_that_are_told_to_stop_under_load_fail_no_produce(tmp_path: Path
 @pytest.mark.timeout(round_timeout_s(WIPES, 90))
 def test_a_node_with_a_wiped_disk_joins_again_and_is_as_good_as_any(tmp_path: Path) -> None:
     chance = seeded()
-    with trial("a node comes back with an empty disk", Cluster(tmp_path)) as under:
+    with trial("a node restarts with an empty disk", Cluster(tmp_path)) as under:
         for _ in range(rounds(WIPES)):
             victim = under.cluster.leader(TOPIC, chance.randrange(PARTITIONS))
             led = under.led_by(victim)
@@ -63,7 +63,7 @@ def test_a_node_with_a_wiped_disk_joins_again_and_is_as_good_as_any(tmp_path: Pa
 def test_a_new_node_takes_the_vote_and_the_partitions_of_one_that_never_comes_back(tmp_path: Path) -> None:
     """Then another old one dies, and the cluster goes on."""
     chance = seeded()
-    with trial("a dead node is replaced by one of another number", Cluster(tmp_path)) as under:
+    with trial("a dead node is replaced by a node with a new id", Cluster(tmp_path)) as under:
         cluster = under.cluster
         for new in range(4, 4 + rounds(REPLACEMENTS)):
             gone = chance.choice(cluster.node_ids[1:])  # the first is the one whose address clients always know

@@ -60,10 +60,10 @@ def mute(network: Network, victim: int) -> None:
 @pytest.mark.parametrize(
     ("fault", "cut", "is_reached"),
     [
-        ("leader cut off from nodes and clients", cut_off, False),
-        ("leader cut off from nodes, not from clients", cut_off_from_nodes, True),
-        ("leader sends to the others but hears nothing from them", deafen, True),
-        ("leader hears the others but they hear nothing from it", mute, True),
+        ("network partition: a leader is isolated from nodes and clients", cut_off, False),
+        ("network partition: a leader is isolated from nodes, not from clients", cut_off_from_nodes, True),
+        ("one-way partition: a leader can send, but not receive", deafen, True),
+        ("one-way partition: a leader can receive, but not send", mute, True),
     ],
     ids=["isolated", "isolated-from-nodes", "deaf", "mute"],
 )
@@ -89,7 +89,7 @@ def test_a_leader_behind_a_broken_network_loses_and_doubles_nothing(
 @pytest.mark.timeout(round_timeout_s(CUTS, 90))
 def test_clients_turn_away_from_a_node_that_is_cut_off_from_the_other_nodes_only(tmp_path: Path) -> None:
     """These clients know no other at first, and librdkafka asks the node that it asked last while that one answers."""
-    fault = "leader cut off from nodes, and clients that know no other"
+    fault = "a leader is isolated from nodes, and is its clients' only bootstrap server"
     with Network(3) as network, trial(fault, cluster_on(network, tmp_path), clients=network.inside()) as under:
         under.cluster.create_topic(OTHER_TOPIC, 1)
         for number in range(rounds(CUTS)):
@@ -140,7 +140,7 @@ def read_until(consumer: Consumer, value: str, timeout_s: float) -> None:
 def test_links_that_flap_at_random_lose_and_double_nothing(tmp_path: Path) -> None:
     """Each time another pair of places, nodes or clients, one way or both."""
     chance = seeded()
-    fault = "a random link cut for 0.3 to 2 s, one way or both, again and again"
+    fault = "random links fail repeatedly for 0.3 to 2 s, in one or both directions"
     with Network(3) as network, trial(fault, cluster_on(network, tmp_path), clients=network.inside()) as under:
         end_s = time.monotonic() + FLAPS_S * rounds(1)
         while time.monotonic() < end_s:
@@ -164,7 +164,7 @@ def test_links_that_flap_at_random_lose_and_double_nothing(tmp_path: Path) -> No
     [
         ("50 ms delay, 30 ms jitter between nodes", Impairment(delay_ms=50, jitter_ms=30)),
         (
-            "10 % loss, 2 % doubles, 5 % re-ordered, 20 ms delay between nodes",
+            "10 % packet loss, 2 % duplicates, 5 % reordered, 20 ms delay between nodes",
             Impairment(delay_ms=20, jitter_ms=10, loss=0.1, duplicate=0.02, reorder=0.05),
         ),
     ],
