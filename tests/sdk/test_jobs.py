@@ -132,7 +132,8 @@ async def test_sigterm_commits_what_was_handled_and_leaves_the_group(core: Core)
     )
     assert await service.stdout.readline() == b"busy\n"
     service.terminate()
-    assert await service.wait() == -signal.SIGTERM
+    await service.communicate()
+    assert service.returncode == -signal.SIGTERM
     async with asyncio.timeout(30), Consumer(stream, core=core.address, group=stream) as consumer:  # a session is 45 s
         assert (await anext(consumer)).offset == 3
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL

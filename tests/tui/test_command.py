@@ -85,6 +85,7 @@ def test_the_web_server_ends_cleanly_on_a_signal(number: signal.Signals) -> None
         assert "Traceback" not in stderr
 
 
+@pytest.mark.slow
 async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() -> None:
     port = free_port()
     command = [sys.executable, "-m", "tidegate", "tui", "--core", "127.0.0.1:1", "--web", str(port)]
@@ -101,14 +102,14 @@ async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() ->
             monitors = psutil.Process(server.pid).children(recursive=True)
             assert monitors
             server.terminate()
-            await asyncio.wait_for(server.wait(), 30)
+            await asyncio.wait_for(server.communicate(), 30)
             await tab.close()
         _, alive = psutil.wait_procs(monitors, timeout=20)
         assert not alive
     finally:
         if server.returncode is None:
             server.kill()
-            await server.wait()
+            await server.communicate()
 
 
 def test_the_documentation_names_each_option_screen_and_key() -> None:

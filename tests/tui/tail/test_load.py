@@ -17,9 +17,11 @@ from tests.tui.tail.scripted import readings
 from tests.tui.tail.test_stories import stage
 from tidegate_tui.events.difference import REMEMBERED_BYTES_MAX
 from tidegate_tui.events.filter import EventFilter
-from tidegate_tui.events.plot import SLOTS_MAX, FieldSeries
+from tidegate_tui.events.sensors import SensorKey
+from tidegate_tui.events.series import SLOTS_MAX, SensorSeries
 from tidegate_tui.events.tail_state import BYTES_MAX, EVENTS_MAX, ROW_BYTES
-from tidegate_tui.screens.tail import DRAWS_PER_S, EVENTS_A_TURN
+from tidegate_tui.screens.reading import EVENTS_A_TURN
+from tidegate_tui.screens.tail import DRAWS_PER_S
 from tidegate_tui.widgets.tail import EventList
 
 RATE_HZ = 5_000
@@ -48,7 +50,8 @@ async def test_at_full_rate_buffers_and_drawing_are_bounded(lines_drawn: list[in
     async with stage(size=(120, 40)) as on:
         tail = on.tail
         tail.state.set_filter(EventFilter(wanted))
-        tail.state.plot(FieldSeries("temperature", None))
+        *_, boiler = readings(4)
+        tail.state.plot(SensorSeries(SensorKey(boiler.edge, boiler.device, boiler.topic, "temperature")))
         lines_drawn.clear()
         started_s = time.monotonic()
         batches = RATE_HZ * SECONDS // BATCH
@@ -63,7 +66,7 @@ async def test_at_full_rate_buffers_and_drawing_are_bounded(lines_drawn: list[in
         assert len(tail.state.followed) <= EVENTS_MAX
         assert tail.state.held_bytes <= BYTES_MAX + REMEMBERED_BYTES_MAX
         assert tail.state.series is not None
-        assert len(tail.state.series) <= 2 * SLOTS_MAX
+        assert 0 < len(tail.state.series) <= 2 * SLOTS_MAX
         draws = elapsed_s * DRAWS_PER_S + 4 * len(KEYS) + 5
         assert len(lines_drawn) <= draws * on.app.size.height
 
