@@ -58,6 +58,8 @@ QUIET_PART: Final = 0.3
 KILL_PART: Final = 0.4
 """Of the outage passes before an edge is killed."""
 
+FIRST_EVENT_TIMEOUT_S: Final = 60.0
+
 DRAIN_TIMEOUT_S: Final = 30.0
 """For everything to arrive after the devices ended; what is missing then is counted as lost."""
 
@@ -121,9 +123,9 @@ class Scenario:
         display.phase("starting three core nodes, a bridge, two edges and two consumers, each its own process")
         await self._start_parts()
         fleet = self._start_fleet()
-        start_s = time.monotonic()
         who = "1 device replays" if options.devices == 1 else f"{options.devices} devices replay"
         display.phase(f"{who} recorded temperatures, {RATE_HZ * options.devices:,.0f} events a second")
+        start_s = await self._wait_for_the_first_event(fleet)
         await self._watch_until(start_s + LEADER_PART * options.seconds)
         await self._kill_a_leader()
         cut_s = max(start_s + QUIET_PART * options.seconds, time.monotonic())
@@ -147,6 +149,17 @@ class Scenario:
         missed = await self._drain()
         display.phase("a fresh consumer reads everything, and the devices' ledger is compared with it")
         return await prove(self._core, STREAM, self._ledger, missed_by_group=missed)
+
+    async def _wait_for_the_first_event(self, fleet: Process) -> float:
+        """Return the time at which the core has an event. The faults are timed from then, however slow the start."""
+        deadline_s = time.monotonic() + FIRST_EVENT_TIMEOUT_S
+        while not self._last_committed:
+            if not fleet.running() and await fleet.ended() != 0:
+                raise fleet.failure("failed")
+            if time.monotonic() > deadline_s:
+                raise ComponentFailedError(f"no event reached the core within {FIRST_EVENT_TIMEOUT_S:.0f} s")
+            await self._watch_until(time.monotonic() + _TICK_S)
+        return time.monotonic()
 
     async def _end_the_outage(self) -> None:
         """The link comes back slow, so that there is time to see what overtakes the backlog."""
