@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import structlog
 
 from tests.edge.support import event, open_log, small_disk, stored, until
 from tests.edge.test_event_log import cut
@@ -55,6 +56,17 @@ async def test_a_small_log_that_drops_the_oldest_makes_room_for_more_than_its_lo
         assert kept[-1] == 500
         assert sum(loss["count"] for loss in losses) == log.stats.lost_events == 500 - len(kept)
         assert len(losses) < 30
+
+
+async def test_dropped_events_are_logged_without_flooding_the_log(tmp_path):
+    with structlog.testing.capture_logs() as lines:
+        async with open_log(tmp_path, limits=small_disk(backlog_events_max=20, when_full="drop_oldest")) as log:
+            for group in range(40):
+                await log.append([event(group * 10 + number) for number in range(10)])
+            lost = log.stats.lost_events
+    counts = [line["events_since_start"] for line in lines if line["event"] == "event_log.events_lost"]
+    assert 1 < len(counts) <= lost.bit_length()
+    assert counts[-1] > lost / 2
 
 
 async def test_drop_oldest_drops_uncut_rows_and_writes_it_down(tmp_path: Path) -> None:

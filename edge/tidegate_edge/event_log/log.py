@@ -31,6 +31,7 @@ from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.uplink.event import HEADER_CLOCK, LOSS_STREAM
 
 EXPIRY_PAUSE_S_MAX: Final = 600.0
+_LOSS_HINT: Final = "the stream tidegate.losses has the details; see docs/how-to/edge-disk.md"
 _STREAM_FULL_HINT: Final = (
     "its publishers are paused until the uplink makes room; see the stream's backlog_bytes_max and when_full"
 )
@@ -370,7 +371,15 @@ class EventLog:
         self._warned = {name for name in self._warned | refusing if streams[name].events}
         self.refusing = refusing
 
+    def _warn_of_losses(self, stats: LogStats) -> None:
+        """Log the first loss for each reason, and again whenever its count has doubled."""
+        for reason, count in stats.losses.items():
+            if count.bit_length() > self.stats.losses[reason].bit_length():
+                log.warning("event_log.events_lost", reason=reason, events_since_start=count, hint=_LOSS_HINT)
+
     def _committed(self, stats: LogStats) -> None:
+        if stats.losses != self.stats.losses:
+            self._warn_of_losses(stats)
         self.stats = stats
         if self._refuses_at:
             self._note_refusing()
