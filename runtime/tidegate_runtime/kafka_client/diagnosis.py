@@ -30,6 +30,8 @@ _ANSWER_BYTES_MAX: Final = 64 * 1024
 _API_VERSIONS: Final = 18, 0, b""
 _SASL_HANDSHAKE: Final = 17, 1, b"\x00\x05PLAIN"
 """API key, version and body of a request."""
+_UNKNOWN_VERSION: Final = 18, 0x7FFF, b"\x00"
+"""A request that even an isolated node answers, with an error code."""
 
 # OpenSSL's X509_V_ERR_* codes.
 _UNKNOWN_CA: Final = frozenset({7, 18, 19, 20, 21})
@@ -98,12 +100,22 @@ def _probe(address: Address, login: Login) -> None:
         try:
             _check_login(tls, _ask(tls, *_API_VERSIONS), login)
         except _ClosedError as error:
-            if error.is_first_request and login.shown is not None:
+            if error.is_first_request and login.shown is not None and not _is_admitted(address, context):
                 raise _rejected_after_handshake(login) from error
             raise
         except ssl.SSLError as error:  # in TLS 1.3 the server checks the client's certificate after the handshake
             _explain_tls_error(error, address, login)
             raise
+
+
+def _is_admitted(address: Address, context: ssl.SSLContext) -> bool:
+    """Whether the node accepts the certificate, and closed the connection only because it is isolated (ADR 0010)."""
+    with _connect(address) as plain, context.wrap_socket(plain, server_hostname=address.host) as tls:
+        try:
+            _ask(tls, *_UNKNOWN_VERSION)
+        except _ClosedError:
+            return False
+    return True
 
 
 def _probe_plain(connection: socket.socket, address: Address, login: Login) -> None:
