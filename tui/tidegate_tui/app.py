@@ -170,7 +170,7 @@ class MonitorApp(App[None]):
 
     def _snapshot_changed(self, snapshot: Snapshot) -> None:
         screen = self.monitor_screen
-        if screen is not None and self.is_running:
+        if screen is not None and screen.is_mounted and self.is_running:
             screen.receive(snapshot)
             self.feed.watch_edges(screen.edges_on_screen())
 
