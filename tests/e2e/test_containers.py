@@ -19,6 +19,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
+import pyarrow.parquet
 import pytest
 import yaml
 from paho.mqtt import publish
@@ -30,6 +31,9 @@ from tests.support.processes import Process, wait_until
 ROOT = Path(__file__).parents[2]
 COMPOSE = yaml.safe_load((ROOT / "compose.yaml").read_text())
 SERVICES = {name: service for name, service in COMPOSE["services"].items() if "profiles" not in service}
+SERVICES["sink-parquet"] = COMPOSE["services"]["sink-parquet"]
+SERVICES["sink-parquet"]["command"].append("--batch-wait-s=1")
+EXTRAS = ("edge", "core", "bridge", "sink-postgres", "sink-parquet", "sink-mqtt")
 PLACES = {name: place for place, name in enumerate(SERVICES, 1)}
 DEADLINE_S = 120
 
@@ -55,7 +59,7 @@ def fetch_wheels(directory, machine):
     """For the Python and the C library of Debian 12."""
     platforms = [f"--platform=manylinux{tag}_{machine}" for tag in ("2014", *(f"_2_{n}" for n in range(17, 37)))]
     options = ["--only-binary=:all:", "--python-version=3.11", *platforms, f"--dest={directory}"]
-    run(sys.executable, "-m", "pip", "download", *options, "hatchling", *sorted(requirements("edge", "core", "bridge")))
+    run(sys.executable, "-m", "pip", "download", *options, "hatchling", *sorted(requirements(*EXTRAS)))
 
 
 def build(directory):
@@ -73,7 +77,7 @@ def build(directory):
         b() { buildah --root "$PWD/store/root" --runroot "$PWD/store/run" --storage-driver overlay "$@"; }
         b from --name base scratch; cp -a base/. "$(b mount base)"; rm -r base
         b config --env PATH=/usr/sbin:/usr/bin base; b commit base base
-        for target in edge server; do
+        for target in edge server sink; do
             b build --layers --pull-never --build-arg BASE=localhost/base --target $target --tag $target "$0"
             b inspect --type image $target >$target.json
             cp -a "$(b mount "$(b from --pull-never $target)")" $target
@@ -179,9 +183,18 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(images
         wait_until(lambda: led.search(run(*kcat, "-L", "-m", DEADLINE_S)), DEADLINE_S, "the stream is there")
         assert run(*kcat, "-C", "-t", "events", "-c", len(readings), timeout=DEADLINE_S).split() == readings
 
+        (sink,) = up("sink-parquet")
+        archive = tmp_path / "archive"
+
+        def archived():
+            return sum(pyarrow.parquet.read_metadata(path).num_rows for path in archive.rglob("*.parquet"))
+
+        wait_until(lambda: archived() == len(readings), DEADLINE_S, "the sink has archived the readings")
+        assert sink.execute("python", "-c", "import psycopg, paho.mqtt.client, google.protobuf") == 0
+
         resident_bytes = edge.first.memory_info().rss
         record_property("resident_bytes", resident_bytes)
         assert resident_bytes <= 60e6
         assert edge.execute("python", "-c", "import ssl; assert ssl.create_default_context().get_ca_certs()") == 0
         assert edge.execute("python", "-c", "import cryptography.x509, wsproto") == 0
-        assert [part.terminate(DEADLINE_S) for part in (edge, bridge, core)] == [0, 0, 0]
+        assert [part.terminate(DEADLINE_S) for part in (sink, edge, bridge, core)] == [0, 0, 0, 0]

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.peer("postgres"), pytest.mark.timeout(900)]
 
 
 def test_the_table_equals_the_ledger_after_every_process_was_killed(tmp_path):
-    bridge, *edges = (f"127.0.0.1:{port}" for port in free_ports(3))
+    bridge, nowhere, *edges = (f"127.0.0.1:{port}" for port in free_ports(4))
     ledger = tmp_path / "ledger.jsonl"
     with Postgres() as postgres, Cluster(tmp_path) as cluster, ExitStack() as stack:
         dsn = postgres.dsn()
@@ -60,14 +60,27 @@ def test_the_table_equals_the_ledger_after_every_process_was_killed(tmp_path):
             wait_for_more_rows()
             cluster.start(node)
 
-        ((now,),) = query(dsn, "SELECT now()")
-        published = in_ledger("published")
-        wait_until(lambda: in_ledger("acknowledged") >= published, DEADLINE_S, "the devices have caught up")
-        assert simulator.terminate() == 0
-        acknowledged = in_ledger("acknowledged")
-        wait_until(lambda: set(in_table()) >= acknowledged, DEADLINE_S, "every acknowledged event is in the table")
+        # One site loses its uplink, and its devices publish some more.
+        assert parts["lima"].terminate() == 0
+        with TidegatePart(topology.edge("lima", edges[1], nowhere, tmp_path / "lima"), tmp_path, name="lima-offline"):
+            wait_for_more_rows()
+            published = in_ledger("published")
+            wait_until(lambda: in_ledger("acknowledged") >= published, DEADLINE_S, "the devices have caught up")
+            assert simulator.terminate() == 0
+            acknowledged = in_ledger("acknowledged")
+            ((now,),) = query(dsn, "SELECT now()")
+            complete = "SELECT edge FROM readings_complete WHERE complete_up_to > %s ORDER BY 1"
+            assert parts["oslo"].terminate() == 0
+            parts["oslo"].start(own_session=False)  # an edge reports its state when it connects
+            wait_until(lambda: query(dsn, complete, now) == [("oslo",)], DEADLINE_S, "the online edge is complete")
+            assert acknowledged - set(in_table())
+        parts["lima"].start(own_session=False)
+        wait_until(
+            lambda: set(in_table()) >= acknowledged or len(query(dsn, complete, now)) == 2, DEADLINE_S, "it drains"
+        )
 
         rows = in_table()
+        assert set(rows) >= acknowledged, "an edge is complete only when all its events are in the table"
         assert len(rows) == len(set(rows))
         assert set(rows) <= in_ledger("published")
         by_device = defaultdict(list)
@@ -79,9 +92,7 @@ def test_the_table_equals_the_ledger_after_every_process_was_killed(tmp_path):
             query(dsn, "SELECT device, max((json ->> 'sequence')::int) FROM readings_last GROUP BY 1")
         ) == sorted((device, sequences[-1]) for device, sequences in by_device.items())
 
-        for name in ("oslo", "lima"):  # an edge reports its state when it connects
-            assert parts[name].terminate() == 0
-            parts[name].start(own_session=False)
-        complete = "SELECT edge FROM readings_complete WHERE complete_up_to > %s ORDER BY 1"
+        assert parts["lima"].terminate() == 0
+        parts["lima"].start(own_session=False)
         wait_until(lambda: query(dsn, complete, now) == [("lima",), ("oslo",)], DEADLINE_S, "both edges are complete")
         assert parts["sink"].terminate() == 0
