@@ -35,6 +35,12 @@ class BridgeSettings(BaseModel):
     core: tuple[str, ...] = Field(
         min_length=1, description="HOST:PORT of one or more core nodes, or of any Kafka cluster's brokers."
     )
+    core_nodes_file: Path | None = Field(
+        default=None,
+        examples=["/var/lib/tidegate/bridge/core-nodes.json"],
+        description="A file in which the bridge keeps the addresses of the core's nodes. With it, the bridge also "
+        "starts while all nodes in core are offline. The addresses are ignored once core changes.",
+    )
     tls_certificate: Path | None = Field(
         default=None,
         description="This bridge's certificate (PEM). If it is set, the bridge uses TLS with edges and with the core.",
@@ -97,6 +103,12 @@ class BridgeSettings(BaseModel):
         default=None,
         examples=["0.0.0.0:8884"],
         description="HOST:PORT at which sites enrol and renew their certificates. Needs site_authority.",
+    )
+    join: str | None = Field(
+        default=None,
+        examples=["bridge-1.example:8884"],
+        description="HOST:PORT of another bridge's join_listen, at which this bridge renews its certificate. With it, "
+        "site_authority may be site-authority.crt, which has no key. This bridge then signs no certificates.",
     )
     site_list_file: Path | None = Field(
         default=None,
@@ -241,7 +253,7 @@ class BridgeSettings(BaseModel):
             raise ValueError(f"edges can't connect to {address}: give this machine's DNS name or address, and a port")
         return value
 
-    @field_validator("listen", "advertise", "metrics_listen", "join_listen")
+    @field_validator("listen", "advertise", "metrics_listen", "join_listen", "join")
     @classmethod
     def _check_listen(cls, value: str | None) -> str | None:
         return None if value is None else str(Address.parse(value))
@@ -294,6 +306,8 @@ class BridgeSettings(BaseModel):
             raise ValueError("a bridge either listens itself or subscribes at a broker: set one of listen and broker")
         if self.advertise is not None and self.listen is None:
             raise ValueError("advertise needs listen: edges don't connect to a bridge that subscribes at a broker")
+        if self.join is not None and self.site_authority is None:
+            raise ValueError("join needs site_authority: give it the file site-authority.crt from the CA's folder")
         _ = self.tls_identity  # raises where one of its three settings is missing
         if self.in_flight_bytes_max < self.batch_bytes_max:
             raise ValueError("in_flight_bytes_max is less than batch_bytes_max: the largest batch would never fit")

@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from tidegate_runtime.enrolment.signing import Signer, hosts_of, new_key, pem, read_pem
+from tidegate_runtime.enrolment.signing import PublicKey, Signer, hosts_of, new_key, pem, read_pem
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import ROLES, SUCCESSOR, Certificate, pem_block, pem_blocks
 from tidegate_wire.errors import ConfigError
@@ -121,17 +121,33 @@ def issue(
         hosts, role = hosts or before.hosts, role or before.role
     if role == "node" and not hosts:
         raise ConfigError("a node's certificate needs a host, or clients can't verify the node", hint="give --host")
-    key, starts, lifetime = new_key(), starts or datetime.now(UTC), timedelta(days=days)
+    key, starts = new_key(), starts or datetime.now(UTC)
+    content = certify(authority, directory, name, key.public_key(), hosts=hosts, days=days, starts=starts, role=role)
+    return _write(directory, name, content, key, renew=renew)
+
+
+def certify(
+    authority: Signer,
+    directory: Path,
+    name: str,
+    key: PublicKey,
+    *,
+    hosts: Sequence[str],
+    days: float,
+    starts: datetime,
+    role: str | None,
+) -> bytes:
+    """Return the content of the certificate file for a public key. The arguments and errors are those of `issue`."""
+    lifetime = timedelta(days=days)
     ends = [starts + lifetime]
     if role in ("node", "bridge"):
         while len(ends) <= SUCCESSORS_MAX and ends[-1] < authority.certificate.not_valid_after_utc:
             ends.append(ends[-1] + lifetime / 3)
     series = [  # all have the same start time, so that one revocation covers them all
-        authority.certify(name, key.public_key(), starts=starts - CLOCK_SLACK, ends=end, hosts=hosts, role=role)
-        for end in ends
+        authority.certify(name, key, starts=starts - CLOCK_SLACK, ends=end, hosts=hosts, role=role) for end in ends
     ]
     successors = _sealed(series, lifetime, site_authority(directory)) if series[1:] else ()
-    return _write(directory, name, pem(series[0]) + b"".join(successors), key, renew=renew)
+    return pem(series[0]) + b"".join(successors)
 
 
 def _sealed(series: Sequence[x509.Certificate], lifetime: timedelta, site_ca_file: Path) -> Iterator[bytes]:

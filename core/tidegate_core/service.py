@@ -10,6 +10,7 @@ from uuid import uuid4
 
 import structlog
 
+from tidegate_core.cluster.known_voters import KnownVoters
 from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.cluster.replication.bootstrap import HandshakeResponder, find_cluster
 from tidegate_core.cluster.replication.transport.peers import PeerName, TcpPeerNetwork
@@ -21,7 +22,7 @@ from tidegate_core.front.server import KafkaServer
 from tidegate_core.metrics import CoreMetrics
 from tidegate_core.partition.data_dir import DataDir, new_cluster_id
 from tidegate_core.partition.log_manager import wall_clock_ms
-from tidegate_core.settings import CoreSettings, parse_voters
+from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
@@ -53,9 +54,8 @@ async def run(settings: CoreSettings) -> None:
         listening = await server.bind(Address.parse(settings.listen))
         advertised = Address.parse(settings.advertise or settings.listen)
         advertised = Address(advertised.host, advertised.port or listening.port)
-        told = {NodeId(voter): address for voter, address in parse_voters(settings.voters).items()}
-        told = told or {node_id: advertised}
-        network.set_addresses(told)
+        known_voters = KnownVoters(settings, advertised)
+        network.set_addresses(told := known_voters.addresses)
         incarnation = uuid4()
         handshake_responder = peers.handshake_responder = HandshakeResponder(
             data_dir,
@@ -89,6 +89,7 @@ async def run(settings: CoreSettings) -> None:
         handshake_responder.current_voters = core.membership.voters
         server.serve(core.node)
         await core.joined()
+        stack.callback(asyncio.create_task(known_voters.follow(core.membership.voters, core.node.image)).cancel)
         listeners = core.node.listeners
         registering = asyncio.create_task(core.node.link.register_listeners(node_id, listeners))
         stack.callback(registering.cancel)

@@ -127,6 +127,14 @@ class CoreSettings(BaseModel):
             "Once the cluster exists, a node only uses this list to find it, and one reachable entry is enough."
         ),
     )
+    voters_file: Path | None = Field(
+        default=None,
+        examples=["/var/lib/tidegate/core-tls/voters.json"],
+        description=(
+            "A file outside data_dir in which this node keeps the current voters. It takes the place of voters until "
+            "that setting changes, so a node with a new disk rejoins a cluster that has grown."
+        ),
+    )
     tls_certificate: Path | None = Field(
         default=None,
         description="This node's certificate (PEM). With it, clients and nodes must connect with mutual TLS.",

@@ -50,26 +50,27 @@ def test_silent_bridges_are_left_ever_more_slowly_until_a_batch_gets_through():
 
 async def test_the_list_outlives_a_restart_but_not_a_change_of_uplink(tmp_path):
     known = KnownBridges(tmp_path, A)
-    known.listed = listing(A, B)
+    known.replace(listing(A, B))
     await known.save()
     assert KnownBridges(tmp_path, A).uplinks == [A, B]
     assert KnownBridges(tmp_path, C).uplinks == []
 
 
-@pytest.mark.parametrize("content", [b"", b"\0\0", b"[]", b'{"learned_from": "a:8883", "bridges": [7]}'])
+@pytest.mark.parametrize("content", [b"", b"\0\0", b"[]", b'{"learned_from": "a:8883", "addresses": [7]}'])
 def test_a_damaged_file_is_ignored(tmp_path, content):
     (tmp_path / FILE_NAME).write_bytes(content)
     assert KnownBridges(tmp_path, A).uplinks == []
 
 
 async def test_the_list_is_used_even_if_it_cannot_be_saved(tmp_path):
-    known = KnownBridges(tmp_path / "missing", A)
-    known.listed = listing(B)
+    (tmp_path / "file").touch()
+    known = KnownBridges(tmp_path / "file", A)
+    known.replace(listing(B))
     await known.save()
     assert known.uplinks == [B]
 
 
 def test_unusable_addresses_are_skipped_and_a_long_list_is_truncated():
     known = KnownBridges(None, A)
-    known.listed = BridgeList.decode(listing("no port", "a..b:1", "a\0:1", "b:99999", *100 * [B]).encode())
+    known.replace(BridgeList.decode(listing("no port", "a..b:1", "a\0:1", "b:99999", *100 * [B]).encode()))
     assert known.uplinks == (BRIDGES_MAX - 4) * [B]

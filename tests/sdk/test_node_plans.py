@@ -1,5 +1,6 @@
 """Which partitions go where when a node is emptied, or added."""
 
+import random
 from collections import Counter
 
 import pytest
@@ -7,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate.kafka_admin import Place
-from tidegate.kafka_admin.nodes import plan_add, plan_drain
+from tidegate.kafka_admin.nodes import plan_add, plan_drain, plan_growth
 from tidegate_wire.errors import RefusedError
 
 placements = st.dictionaries(
@@ -46,3 +47,20 @@ def test_one_node_grows_to_three_that_lead_alike():
         placement |= plan_add(placement, node, 3)
     assert all(sorted(replicas) == [1, 2, 3] for replicas in placement.values())
     assert Counter(replicas[0] for replicas in placement.values()) == {1: 4, 2: 4, 3: 4}
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_growth_gives_every_partition_three_replicas_and_takes_none_from_a_small_cluster(seed):
+    chance = random.Random(seed)
+    answering = list(range(1, chance.choice([3, 3, 4, 6]) + 1))
+    node, *_ = others = answering[::-1]
+    placement = {
+        Place("events", index): tuple(chance.sample(others[1:], chance.randint(1, min(3, len(others) - 1))))
+        for index in range(24)
+    }
+    grown = {**placement, **plan_growth(placement, node, answering)}
+    assert all(len(set(replicas)) == len(replicas) == 3 for replicas in grown.values())
+    assert sum(node in replicas for replicas in grown.values()) >= 3 * len(grown) // len(answering) - 1
+    if len(answering) == 3:
+        assert all(set(placement[place]) <= set(grown[place]) for place in placement)
+    assert plan_growth(grown, node, answering) == {}

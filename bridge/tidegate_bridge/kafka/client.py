@@ -154,6 +154,10 @@ class KafkaClient:
         """Nodes to which there is a connection."""
         return len(self._pool.open_ones())
 
+    def nodes(self) -> list[Address]:
+        """Return the addresses of the nodes in the newest metadata."""
+        return self._view.addresses()
+
     @property
     def cluster_id(self) -> str:
         """The core's own name; empty before the first metadata, or if it has none."""

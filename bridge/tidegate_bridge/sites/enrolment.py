@@ -1,7 +1,8 @@
 """Enrols sites, renews their certificates and revokes them. `tidegate_runtime.enrolment` defines the protocol.
 
 The bridge signs with the site CA, which only bridges trust. So neither a stolen site nor this CA's key gives access to
-the core. The site list is in the stream `tidegate.sites`, so any bridge can answer.
+the core. The site list is in the stream `tidegate.sites`, so any bridge can answer. A bridge that has only the site
+CA's certificate admits sites and follows revocations like any other, and leaves signing to the bridge in `join`.
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_publ
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.sites.follower import SiteListFollower, default_copy_file
 from tidegate_bridge.sites.listener import Answer, JoinListener
+from tidegate_bridge.sites.servers import Servers
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address
-from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, WAIT_S
-from tidegate_runtime.enrolment.renewal import keep_renewed
+from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, NEW_SERVER_TOKEN, WAIT_S
+from tidegate_runtime.enrolment.renewal import asking, keep_renewed
 from tidegate_runtime.enrolment.signing import PublicKey, Signer, Statement, fingerprint, hosts_of, pem, read_pem
-from tidegate_runtime.enrolment.site_list import SiteRecord
+from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord
 from tidegate_runtime.tls.acceptor import REVIEW_INTERVAL_S
 from tidegate_runtime.tls.certificates import REVOKED, Certificate
 from tidegate_runtime.tls.identity import ListenerContext
@@ -63,29 +65,46 @@ class Sites:
                 "sites need site_authority, tls_certificate, tls_key and tls_authorities",
                 hint="`tidegate site init` and `tidegate pki issue` make the files",
             )
-        self._signer = Signer.read(authority, authority)
+        site_ca = read_pem(authority)[0]
+        has_key = settings.join is None or b"PRIVATE KEY" in authority.read_bytes()
+        signer = Signer.read(authority, authority) if has_key else None
         self._identity, self._authorities = identity, identity.authorities
-        self._devices = self._signer.named("Tidegate devices")
-        """The device CA.
-
-        Edges trust it instead of the site CA, so that one site's certificate can't access another site.
-        """
+        self._signers = None if signer is None else (signer, signer.named("Tidegate devices"))
         self._context = ListenerContext.of(
             identity.certificate,
             identity.key,
             (identity.authorities, authority),
             lenient=True,
-            further=pem(self._devices.certificate).decode(),
+            further=pem(self._devices.certificate).decode() if has_key else "",
         )
         self._settings, self._gate = settings, gate
         self._lifetime = timedelta(days=settings.site_certificate_days)
-        self._issuer = Certificate.decode(self._signer.certificate.public_bytes(Encoding.DER)).serial.issuer
+        self._issuer = Certificate.decode(site_ca.public_bytes(Encoding.DER)).serial.issuer
         file = settings.site_list_file or default_copy_file(identity.certificate)
         self._list = SiteListFollower(
             service.client, gate, authorities=identity.authorities, file=file, forget=service.forget
         )
         service.shut_out = self._list.known.removed
         gate.checks.append(self._check_listed)
+        self._servers = Servers(settings, service.client, self._list)
+
+    @property
+    def _signer(self) -> Signer:
+        """The site CA."""
+        return self._require_signers()[0]
+
+    @property
+    def _devices(self) -> Signer:
+        """The device CA. Edges trust it instead of the site CA, so one site's certificate can't access another site."""
+        return self._require_signers()[1]
+
+    def _require_signers(self) -> tuple[Signer, Signer]:
+        if self._signers is None:
+            raise UnreachableError(
+                "this bridge signs no certificates, because it does not have the site CA's key",
+                hint=f"use the bridge at {self._settings.join}",
+            )
+        return self._signers
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[str | None]:
@@ -96,7 +115,8 @@ class Sites:
         """
         async with AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(self._list.run(), name="sites").cancel)
-            stack.callback(asyncio.create_task(keep_renewed(self._identity, self._ask_self)).cancel)
+            ask = self._ask_self if self._signers else asking(str(self._settings.join), self._identity)
+            stack.callback(asyncio.create_task(keep_renewed(self._identity, ask)).cancel)
             listen = self._settings.join_listen
             listener = JoinListener(self._answer)
             yield listen and await stack.enter_async_context(listener.open(Address.parse(listen), self._context))
@@ -122,12 +142,10 @@ class Sites:
         if asked == "reenrol":
             return await self._reenrol(shown, _public_key(str(question.get("key"))))
         signed = str(question.get("statement"))
-        statement = Statement.verified(signed, read_pem(self._authorities))
-        if statement.expires_s < time.time():
-            ended = datetime.fromtimestamp(statement.expires_s, UTC)
-            hint = _NEW_TOKEN if statement.nonce else "is the clock of this machine right?"
-            raise RefusedError(f"the token expired at {ended:%Y-%m-%d %H:%M} UTC", hint=hint)
+        statement = self._verified(signed)
         await self._list.read()
+        if asked in ("gateway", "apply", "collect", "deliver"):
+            return await self._answer_about_server(question, statement)
         match asked, statement.kind:
             case ("join", "join") | ("enrol", "enrol"):
                 return await self._join(statement, signed, _public_key(str(question.get("key"))))
@@ -142,6 +160,32 @@ class Sites:
             case "sync", "sync":
                 return await self._sync(question.get("records"))
         raise RefusedError("the token is for something else")
+
+    async def _answer_about_server(self, question: Mapping[str, Any], statement: Statement) -> Answer:
+        self._gate.check_open()  # an outdated list may lack the use of a token
+        match question["ask"], statement.kind:
+            case "gateway", "list":
+                return await self._servers.describe()
+            case "gateway", _:
+                return await self._servers.inspect(statement, question.get("port"))
+            case "apply", _:
+                return self._servers.apply(statement, question)
+            case "collect", "sync":
+                return await self._servers.collect(self._verified(str(question.get("token"))))
+            case "deliver", "sync":
+                return await self._servers.deliver(self._verified(str(question.get("token"))), question)
+        raise RefusedError("the token is for something else")
+
+    def _verified(self, signed: str) -> Statement:
+        statement = Statement.verified(signed, read_pem(self._authorities))
+        if statement.expires_s < time.time():
+            ended = datetime.fromtimestamp(statement.expires_s, UTC)
+            hint = _NEW_TOKEN if statement.nonce else "is the clock of this machine right?"
+            raise RefusedError(
+                f"the token expired at {ended:%Y-%m-%d %H:%M} UTC",
+                hint=NEW_SERVER_TOKEN if statement.kind in SERVERS else hint,
+            )
+        return statement
 
     def _page(self, offset: object) -> Answer:
         listed = self._list.listed
@@ -169,6 +213,7 @@ class Sites:
 
     async def _join(self, token: Statement, signed: str, key: PublicKey) -> Answer:
         """Enrol with a token. The same key may use a token again, because the response may have been lost."""
+        self._require_signers()
         if REVOKED.has(token.name, token.starts_s):
             raise RefusedError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
         self._gate.check_open()
@@ -277,6 +322,8 @@ class Sites:
 
         It keeps its key, so that only one file changes, and its start time, which revocation uses.
         """
+        if self._signers is None:
+            return {}
         due = min(datetime.now(UTC) + self._lifetime * 2 / 3, self._signer.certificate.not_valid_after_utc)
         if shown.ends >= due or not self._signer.has_issued(certificate):
             return {}

@@ -27,6 +27,7 @@ from tidegate_bridge.errors import Chance
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.dispatcher import Dispatcher
 from tidegate_bridge.kafka.internal_streams import CompactedWriter
+from tidegate_bridge.kafka.known_nodes import KnownNodes
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, BatchTraces, BridgeReport, quantile_ms
 from tidegate_bridge.status.bridge_directory import BridgeDirectory
@@ -41,7 +42,6 @@ from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.record_pattern import record_pattern
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_bridge.uplink.verifier import Verifier
-from tidegate_runtime.address import Address
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import TidegateError
@@ -128,8 +128,8 @@ class UplinkService:
             bytes_max=settings.in_flight_bytes_max,
             edge_batches_max=settings.window_batches_max,
         )
-        core = [Address.parse(address) for address in settings.core]
-        connect = partial(KafkaClient, core, chance=chance, login=settings.login())
+        self._nodes = KnownNodes(settings)
+        connect = partial(KafkaClient, self._nodes.bootstrap, chance=chance, login=settings.login())
         self.client = connect(request_timeout_ms=settings.request_timeout_ms, batch_bytes_max=settings.batch_bytes_max)
         self.downlink = Downlink(
             self.client,
@@ -196,6 +196,7 @@ class UplinkService:
             asyncio.create_task(self._journeys.run()),
             asyncio.create_task(self._births.run()),
             asyncio.create_task(self.downlink.run()),
+            asyncio.create_task(self._nodes.follow(self.client.nodes)),
             asyncio.create_task(self._read_producers()),
             asyncio.create_task(self._producers.run(self.roster.is_away)),
         ]

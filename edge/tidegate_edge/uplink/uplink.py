@@ -485,7 +485,7 @@ class Uplink:
             log.warning("uplink.malformed_message", topic=name, reason=str(error))
 
     def _learn(self, bridges: BridgeList) -> None:
-        self._bridges.listed = bridges
+        self._bridges.replace(bridges)
         self._failover.learn(self._bridges.uplinks)
         self._work(self._bridges.save())
 

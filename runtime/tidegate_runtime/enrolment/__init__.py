@@ -17,6 +17,14 @@ A connection uses TLS, and carries one line of JSON each way. A refusal is `{"er
                                                version        unreadable
     sync          a statement                  records        closed: why the bridge admits no edge, or empty
     status        none                                        closed
+    gateway       a statement, or a server's   port           nodes, is_built_in, needs_login, bridge_settings;
+                  token                                       unreachable: why the bridge can't connect to that port
+    apply         a server's token             key,           reply, which is empty until the signer has answered
+                                               application
+    collect       a statement                  token          applications
+    deliver       a statement                  token, key,    is_taken
+                                               part, number,
+                                               is_last
 
 Statements are signed by the gateway's CA. That is done in `signing`, the only module here that needs `cryptography`.
 """
@@ -39,6 +47,8 @@ SITES_STREAM: Final = "tidegate.sites"
 """The permanent log of joins and revocations, in partition 0."""
 
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"
+
+NEW_SERVER_TOKEN: Final = "`tidegate server add` makes a new token"
 
 QUESTION_BYTES_MAX: Final = 8_192
 

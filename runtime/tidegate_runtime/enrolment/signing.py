@@ -45,7 +45,7 @@ _DNS_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII
 class Statement:
     """A token, revocation or request that the CA signs. Times are Unix time by the CA's clock."""
 
-    kind: Literal["join", "enrol", "revoke", "remove", "list", "sync", "version"]
+    kind: Literal["join", "enrol", "revoke", "remove", "list", "sync", "version", "node", "bridge"]
     expires_s: int
     """A bridge accepts the statement until this time. A revocation that was accepted is permanent."""
     name: str = ""

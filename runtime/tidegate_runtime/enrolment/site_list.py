@@ -22,6 +22,8 @@ from tidegate_runtime.tls.certificates import Revocations
 from tidegate_wire.errors import ConfigError, RefusedError
 
 JOINS: Final = ("join", "enrol")
+SERVERS: Final = ("node", "bridge")
+"""The tokens of core nodes and bridges. The list only records that they are used."""
 REVOCATIONS: Final = ("revoke", "remove")
 RECORD_BYTES_MAX: Final = 16 * 1024
 """Twice the size of the largest request that a bridge accepts."""
@@ -89,7 +91,7 @@ class SiteList:
         """Whether adding the record would change the list."""
         if record.statement.kind == "version":
             return record.statement.starts_s > self.version_s
-        return record.statement.kind in (*JOINS, *REVOCATIONS) and record.identity not in self.records
+        return record.statement.kind in (*JOINS, *SERVERS, *REVOCATIONS) and record.identity not in self.records
 
     def add(self, record: SiteRecord) -> bool:
         """Add a record, and return whether it was new."""
@@ -100,6 +102,9 @@ class SiteList:
             self.version = record
             return True
         self.records[record.identity] = record.encode()
+        if kind in SERVERS:
+            self.keys.setdefault(record.statement.nonce, record.key)
+            return True
         if kind in JOINS:
             self.keys.setdefault(record.statement.nonce, record.key)
             self.joined[name] = max(starts_s, self.joined.get(name, 0))

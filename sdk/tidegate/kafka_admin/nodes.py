@@ -36,6 +36,9 @@ ELECTION_S: Final = 10.0
 BEHIND_MS: Final = 2_000
 """A replica that has not caught up for this long is lagging. The ISR in Metadata takes ten seconds to show that."""
 
+COPIES: Final = 3
+"""How many voters and replicas a cluster needs to survive the failure of one node."""
+
 Placement = Mapping[Place, tuple[int, ...]]
 """The nodes of each partition, the preferred leader first."""
 
@@ -208,6 +211,19 @@ def plan_add(placement: Placement, node: int, replicas_min: int) -> Placement:
     return {place: wanted[place] for place in sorted(wanted) if wanted[place] != placement[place]}
 
 
+def plan_growth(placement: Placement, node: int, answering: Collection[int]) -> Placement:
+    """Plan the moves that give every partition three replicas on nodes that answer, and `node` its share."""
+    wanted = dict(placement)
+    held = Counter(one for replicas in placement.values() for one in replicas)
+    for place in sorted(wanted):
+        others = sorted(set(answering) - set(wanted[place]), key=lambda one: (held[one], one))
+        added = others[: max(COPIES - len(wanted[place]), 0)]
+        wanted[place] += tuple(added)
+        held.update(added)
+    wanted |= plan_add(wanted, node, COPIES)
+    return {place: wanted[place] for place in sorted(wanted) if wanted[place] != placement[place]}
+
+
 # --- carrying them out
 
 
@@ -267,6 +283,37 @@ async def move(admin: KafkaAdmin, moves: Placement) -> AsyncIterator[str]:
         yield f"moved {total - left} of {total} partitions"
         await asyncio.sleep(POLL_S)
     yield f"moved {total} of {total} partitions"
+
+
+async def grow(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:
+    """Put a new node to work, and yield progress. Each step can be repeated, also by another new node at once.
+
+    Nothing changes until three nodes answer, because with two voters or replicas, either node's failure stops both.
+    From then on the metadata has three voters, every partition has three replicas, and `node` has its share of them.
+    """
+    while True:
+        nodes = (await check_health(admin)).nodes
+        answering = [one.node for one in nodes if one.answers]
+        if len(answering) < COPIES or node not in answering:
+            return
+        voters = [one.node for one in nodes if one.votes]
+        if len(voters) >= COPIES:
+            break
+        newcomer = min(set(answering) - set(voters))
+        try:
+            await add_voter(admin, newcomer)
+        except RequestRefused:
+            await asyncio.sleep(4 * POLL_S)  # the command of another new node may be changing the voters too
+            if [one.node for one in (await check_health(admin)).nodes if one.votes] == voters:
+                raise
+        else:
+            yield f"node {newcomer} is now a voter"
+    while True:  # repeat for streams that were created in the meantime
+        placement = await read_placement(admin)
+        async for progress in move(admin, plan_growth(placement, node, answering)):
+            yield progress
+        if all(len(replicas) >= COPIES for replicas in (await read_placement(admin)).values()):
+            return
 
 
 async def retire(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:
