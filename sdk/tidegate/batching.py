@@ -24,7 +24,7 @@ class BatchLimits:
             raise ConfigError("batches: events_max and bytes_max must be at least 1, and wait_s at least 0")
 
     def fit(self, events: Sequence[Event], first: int) -> tuple[int, bool]:
-        """How many of the events from index `first` fit into one batch, and whether that batch is full."""
+        """Return how many events, starting at index `first`, fit into one batch, and whether that batch is full."""
         count = min(len(events) - first, self.events_max)
         if self.bytes_max is not None:
             room = self.bytes_max
@@ -36,7 +36,7 @@ class BatchLimits:
 
 
 class BatchIterator:
-    """What `Consumer.batches` returns."""
+    """The asynchronous iterator that `Consumer.batches` returns."""
 
     def __init__(self, next_batch: Callable[[], Awaitable[list[Event]]]) -> None:
         self._next_batch = next_batch

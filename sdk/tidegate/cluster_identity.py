@@ -12,7 +12,7 @@ from tidegate.kafka_settings import LibrdkafkaLog, ReaderOptions, configuration,
 
 
 class ClusterIdentity:
-    """Blocking calls on an admin client that has the consumer's settings. It connects on first use."""
+    """Looks up the ids with blocking calls. Its admin client has the consumer's settings, and connects on first use."""
 
     def __init__(self, options: ReaderOptions) -> None:
         self._options = options

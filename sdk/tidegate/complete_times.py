@@ -1,8 +1,8 @@
-"""Works out from edges' status reports up to which time their events have all arrived. It does no I/O.
+"""Computes from each edge's status reports the time up to which all its events have arrived. It does no I/O.
 
-A report proves that the events which an edge received before some time are in the core. They then lie before the end
-offsets that are measured after the report was read. A reader that has passed those offsets has them all. So the rule
-holds for any number of partitions and streams, and needs no look at the events.
+A report proves that the events which an edge received before some time are in the core. Those events therefore precede
+the end offsets that are measured after the report was read, and a reader that has passed those offsets has them all.
+This rule holds for any number of partitions and streams, and does not need to inspect the events.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _UNREPORTED: Final = ""
 T = TypeVar("T")
 
 Times = dict[str, int | None]
-"""By edge id, in ms since the Unix epoch. None means that no report proves any time yet."""
+"""A time for each edge id, in ms since the Unix epoch. None means that no report proves any time yet."""
 
 
 @dataclass(slots=True)
@@ -32,7 +32,7 @@ class _Stream:
 
     complete_ms: int = 0
     awaited: list[tuple[int, int]] = field(default_factory=list)
-    """For older edges: (events stored, time). The time holds once the edge has freed that many events."""
+    """For older edges, a pair (events stored, time). The time is proven once the edge has freed that many events."""
 
 
 class _Checkpoint(NamedTuple):
@@ -41,21 +41,22 @@ class _Checkpoint(NamedTuple):
 
 
 class CompleteTimes:
-    """Give it reports with `note`, then end offsets with `checkpoint`, and ask `in_core` or `at`.
+    """Tracks the time up to which each edge's events are complete.
 
-    With `streams=None`, all streams that an edge reports count.
+    Pass reports to `note`, then end offsets to `checkpoint`, and get the result from `in_core` or `at`. With
+    `streams=None`, all streams that an edge reports are included.
     """
 
     def __init__(self, streams: Sequence[str] | None) -> None:
         self.delivered_streams: set[str] = set()
-        """The streams of which some edge has delivered events."""
+        """The streams in which at least one edge has delivered events."""
         self._streams = streams
         self._edges: dict[str, dict[str, _Stream]] = {}
         self._started_ms: dict[str, int | None] = {}
         self._checkpoints: list[_Checkpoint] = []
 
     def note(self, report: StatusReport, written_ms: int) -> None:
-        """Take a report that a bridge wrote at `written_ms`. That time limits what an edge with a fast clock claims."""
+        """Add a report that a bridge wrote at `written_ms`. That time caps the claims of an edge with a fast clock."""
         streams = self._edges.setdefault(report.edge, {name: _Stream() for name in self._streams or [_UNREPORTED]})
         if report.time_ms <= 0 or report.twin_address:  # a last will, or one of two edges with the same id
             return
@@ -89,17 +90,17 @@ class CompleteTimes:
         self._started_ms.pop(edge, None)
 
     def in_core(self) -> Times:
-        """Up to when each edge's events of all the streams are in the core."""
+        """Return for each edge the time up to which its events of all the streams are in the core."""
         return {edge: min(one.complete_ms for one in streams.values()) or None for edge, streams in self._edges.items()}
 
     def checkpoint(self, end_offsets: Mapping[StreamPartition, int]) -> None:
-        """Take the end offsets of all partitions that hold events. They must be measured after the last `note`."""
+        """Record the end offsets of all partitions that hold events. They must be measured after the last `note`."""
         times = self.in_core()
         if not self._checkpoints or self._checkpoints[-1].times != times:
             self._checkpoints = _thinned([*self._checkpoints, _Checkpoint(end_offsets, times)])
 
     def at(self, offsets: Mapping[StreamPartition, int]) -> Times:
-        """Up to when each edge's events lie before these next offsets."""
+        """Return for each edge the time up to which all its events precede the given next offsets."""
         times: Times = {}
         for index, checkpoint in reversed(list(enumerate(self._checkpoints))):
             if all(offsets.get(partition, 0) >= end for partition, end in checkpoint.end_offsets.items()):

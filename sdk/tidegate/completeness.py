@@ -23,10 +23,16 @@ from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError,
 
 _REPORTS_AT_ONCE: Final = 1000
 _ASK_DELAY_S: Final = 15.0
-"""How long after the end of a period edges are asked. By then they have normally delivered its last events."""
+"""How long after the end of a period edges are asked for a report.
+
+By then they have normally delivered its last events.
+"""
 _ASK_AGAIN_S: Final = 300.0
 _WATCH_MS: Final = 3000
-"""Long enough for each bridge to see the request, and shorter than the interval of a watched edge's reports."""
+"""How long a request for reports lasts.
+
+It is long enough for each bridge to see it, and shorter than the interval between a watched edge's reports.
+"""
 
 _log = logging.getLogger("tidegate.completeness")
 
@@ -94,7 +100,7 @@ class CompletenessTracker:
     async def complete_up_to(self, offsets: Mapping[StreamPartition, int] | None = None) -> dict[str, datetime | None]:
         """For each edge, a time before which every event that it received has arrived, or was reported as lost.
 
-        The time compares with `Event.receive_time`. It is None while nothing is certain yet. It stands still while an
+        Compare the time with `Event.receive_time`. It is None while nothing is certain yet. It stands still while an
         edge is offline.
 
         Args:

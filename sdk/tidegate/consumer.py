@@ -50,7 +50,7 @@ _MAX_POLL_INTERVAL_MS: Final = 300_000
 
 
 class Consumer:
-    """Reads one or more streams; to be used with `async with` and `async for`.
+    """Reads one or more streams. Use it with `async with` and `async for`.
 
     ```python
     async with Consumer("telemetry", core="127.0.0.1:9092", group="dashboards", start="earliest") as consumer:
@@ -158,7 +158,7 @@ class Consumer:
         self._finished = False
         self._batch: list[Event] = []
         self._yielded = 0  # how many events of the batch were handed to the application
-        self._handled = 0  # how many of those it has finished, which it shows by asking for more
+        self._handled = 0  # how many of those it has handled, which it signals by asking for more
         self._recorded = 0  # how many of those are recorded in `_progress`
         self._polled_s = 0.0
         self._committed_s = 0.0
@@ -272,7 +272,10 @@ class Consumer:
         return self._batch[index]
 
     def _next_buffered(self) -> Event | None:
-        """The part of `__anext__` that needs no event loop, for `BlockingConsumer`. None if it would have to wait."""
+        """Do the part of `__anext__` that needs no event loop, for `BlockingConsumer`.
+
+        Return None if it would have to wait.
+        """
         index = self._handled = self._yielded
         if index == len(self._batch) or time.monotonic() > self._refill_at_s:
             return None
@@ -402,7 +405,9 @@ class Consumer:
         return reading.held
 
     async def seek(self, partition: StreamPartition, position: Position) -> None:
-        """Continue one partition at an offset, or at `"earliest"` or `"latest"`. The next commit follows it there.
+        """Continue one partition at an offset, or at `"earliest"` or `"latest"`.
+
+        The next commit stores the new position.
 
         Raises:
             ConfigError: the position is not valid, or the partition is not assigned to this consumer.
@@ -434,8 +439,8 @@ class Consumer:
     def _watch_handler(self, reader: KafkaReader, thread: ThreadPoolExecutor) -> None:
         """Keep a slow application in its group, and log which event it is working on.
 
-        This runs on a thread, because a handler may block the event loop. It polls only as `max.poll.interval.ms` runs
-        down. Until then a rebalance waits for the current event, so that the event is not handled twice.
+        This runs on a thread, because a handler may block the event loop. It polls only when `max.poll.interval.ms` is
+        about to expire. Until then a rebalance waits for the current event, so that the event is not handled twice.
         """
         patience_s = float(self._options.client_options.get("max.poll.interval.ms", _MAX_POLL_INTERVAL_MS)) / 1000
         named_s = 0.0
@@ -474,7 +479,7 @@ class Consumer:
         """Commit the group's offsets, and return when the core has stored them.
 
         Args:
-            event: Everything of this event's partition up to and including it; None means every event that the
+            event: Commit this event's partition up to and including this event. None commits every event that the
                 application got so far, of all partitions that are still this consumer's. Never moves back.
 
         Raises:
@@ -504,7 +509,7 @@ class Consumer:
 
     @property
     def positions(self) -> dict[StreamPartition, int]:
-        """For each partition that delivered something, the offset after the last event that the application got."""
+        """For each partition that has delivered events, the offset after the last one that the application received."""
         self._record(self._yielded)
         return self._progress.positions
 
@@ -512,7 +517,7 @@ class Consumer:
     def next_offsets(self) -> dict[StreamPartition, int]:
         """For each assigned partition, the offset at which to resume after the events that the application got.
 
-        Unlike `positions`, it includes idle partitions, and it passes offsets that hold no event.
+        Unlike `positions`, it includes idle partitions, and it advances past offsets that hold no event.
         """
         offsets = self._read_up_to | self._first_waiting()
         return {partition: offset for partition, offset in offsets.items() if offset >= 0}
@@ -548,7 +553,7 @@ class Consumer:
         return self._open_reader().expired_events
 
     async def lag(self) -> dict[StreamPartition, int]:
-        """For each partition of this consumer, how many offsets lie between the application and the end.
+        """Return for each assigned partition the number of offsets between the application's position and the end.
 
         Raises:
             UnreachableError: the core did not answer in time.
@@ -561,7 +566,7 @@ class Consumer:
 
 
 async def _result(returned: Any) -> Any:
-    """The result of a hook, which may or may not be async."""
+    """Return the result of a hook, awaiting it if the hook is async."""
     return await returned if inspect.isawaitable(returned) else returned
 
 

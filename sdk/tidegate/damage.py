@@ -24,7 +24,7 @@ class Damage:
     stream: str
     partition: int
     first_offset: int
-    """-1 if the damage is not repaired."""
+    """The first damaged offset, or -1 if the damage is not repaired."""
     lost_records: int
     """How many offsets from `first_offset` on have lost their records; 0 if the node repaired everything."""
     path: str

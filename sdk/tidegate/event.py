@@ -75,15 +75,19 @@ class Event:
     offset: int
     """The event's position in its partition, from 0."""
     device: str
-    """The record's key: the MQTT client id, or what `device_topic` found. Bytes that are not UTF-8 show as `\\xNN`."""
+    """The device's name, which is the record's key.
+
+    It is the MQTT client id, or the name that `device_topic` took from the topic. Bytes that are not UTF-8 show as
+    `\\xNN`.
+    """
     event_time_ms: int
-    """When it happened, in ms since the Unix epoch (the record's timestamp)."""
+    """When the event happened, in ms since the Unix epoch. This is the record's timestamp."""
     payload: bytes
-    """What the device published, untouched; empty for a record without a value."""
+    """The bytes that the device published, unchanged. They are empty for a record without a value."""
     headers: Sequence[Header] = ()
     """All headers of the record: Tidegate's own, then the MQTT 5 user properties."""
     deleted: bool = False
-    """The record has no value, not even an empty one: a tombstone, which deletes its key."""
+    """Whether the record is a tombstone, which has a null value and deletes its key."""
     sparkplug_context: Context | None = field(default=None, repr=False, compare=False)
     """What `sparkplug()` needs to resolve aliases. A consumer with `sparkplug=True` sets it in Sparkplug events."""
 
@@ -107,7 +111,7 @@ class Event:
 
     @property
     def device_id(self) -> DeviceId:
-        """The edge and the device together."""
+        """The edge's id and the device's name, which together identify the device across all sites."""
         return DeviceId(self.edge, self.device)
 
     # `edge`, `topic` and `sequence` are read for nearly every event, so they spell out `_own_header` to save a call.
@@ -165,7 +169,7 @@ class Event:
 
     @property
     def sequence(self) -> int | None:
-        """The edge's number for the event in its stream, counted from 1."""
+        """The sequence number that the edge assigned to the event. It counts from 1 in each of the edge's streams."""
         headers: Any = self.headers
         value = (headers.by_name or headers.index_by_name()).get(HEADER_SEQUENCE)
         return int(value) if value and value.isdigit() and len(value) <= _DIGITS_MAX else None
@@ -181,7 +185,7 @@ class Event:
 
         `ok`: no problem was known. `off`: the clock differed from the bridge's by `clock_offset_ms`. `unset`: the clock
         had not been set since the machine started, and no bridge had answered yet. `corrected`: it was wrong, and the
-        edge has added `clock_correction_ms` to the times since.
+        edge has since added `clock_correction_ms` to the times.
         """
         if not self._own_header(HEADER_CLOCK):
             return "ok" if self.clock_correction_ms is None else "corrected"
@@ -191,13 +195,13 @@ class Event:
     def clock_offset_ms(self) -> int | None:
         """If `time_quality` is `off`, how far the edge's clock was ahead (negative: behind).
 
-        Subtract it from the times.
+        Subtract it from the event's times to correct them.
         """
         return _signed_number(self._own_header(HEADER_CLOCK))
 
     @property
     def clock_correction_ms(self) -> int | None:
-        """What the edge has added to the times from its clock, where `time_quality` is `corrected`."""
+        """If `time_quality` is `corrected`, the amount that the edge has added to the times from its clock."""
         return _signed_number(self._own_header(HEADER_CORRECTED))
 
     @property
@@ -220,7 +224,7 @@ class Event:
         return None if time_ms is None else self._datetime(time_ms)
 
     def json(self) -> Any:
-        """The payload as JSON.
+        """Parse the payload as JSON.
 
         Raises:
             PayloadError: it is not JSON.
@@ -289,7 +293,10 @@ def _signed_number(text: bytes) -> int | None:
 _BAD_HEADER_NAME: Final = (UnicodeDecodeError, SystemError)
 """What confluent-kafka raises if a header's name is not UTF-8. Such a record is read as one without headers."""
 _headers_of: Final = methodcaller("headers")
-"""After a direct call, Python may not notice that error until some unrelated later call, and raise it there."""
+"""Return a message's headers.
+
+With a direct call, Python may raise `_BAD_HEADER_NAME` only in some unrelated later call.
+"""
 
 
 class LazyHeaders(Sequence[Header]):
@@ -300,7 +307,10 @@ class LazyHeaders(Sequence[Header]):
     by_name: dict[str, bytes | None] | None
     """The first header of each name, once `index_by_name` has run."""
     source: Message | tuple[Header, ...] | None
-    """None when `by_name` holds all headers. Freeing the message early saves the garbage collector much work."""
+    """The message to copy from, or None once `by_name` holds all headers.
+
+    Freeing the message early saves the garbage collector much work.
+    """
 
     @classmethod
     def of(cls, headers: Sequence[Header]) -> LazyHeaders:
@@ -358,7 +368,7 @@ class LazyHeaders(Sequence[Header]):
 
 @dataclass(slots=True, init=False)
 class _Draft:
-    """An event that is still being written: the same slots as `Event`, which is frozen and therefore slow to fill."""
+    """An event under construction. It has the same slots as `Event`, which is frozen and therefore slow to fill."""
 
     stream: str
     partition: int

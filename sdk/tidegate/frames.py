@@ -10,11 +10,11 @@ from tidegate.errors import ConfigError, PayloadError
 from tidegate.event import Event
 
 _TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
-"""The years 1 to 9999."""
+"""The range of times in the years 1 to 9999."""
 
 
 def to_arrow(events: Iterable[Event], *, fields: Sequence[str] = ()) -> Any:
-    """A `pyarrow.Table` with one row for each event.
+    """Return a `pyarrow.Table` with one row for each event.
 
     Args:
         events: The events, such as one list of `Consumer.batches`.
@@ -47,7 +47,7 @@ def to_arrow(events: Iterable[Event], *, fields: Sequence[str] = ()) -> Any:
 
 
 def to_pandas(events: Iterable[Event], *, fields: Sequence[str] = ()) -> Any:
-    """A `pandas.DataFrame` with the columns of `to_arrow`."""
+    """Return a `pandas.DataFrame` with the columns of `to_arrow`."""
     pandas, pa = _library("pandas"), _library("pyarrow")
     return to_arrow(events, fields=fields).to_pandas(types_mapper={pa.int64(): pandas.Int64Dtype()}.get)
 

@@ -201,7 +201,10 @@ def translated(client: Client) -> Iterator[None]:
 
 
 def _missing_right(error: KafkaError, client: Client) -> MissingRightError:
-    """The message names what was refused. The hint grants all that the client needs, so that one command is enough."""
+    """Build the error for a missing ACL.
+
+    The message names what was refused. The hint grants all that the client needs, so that one command is enough.
+    """
     needed = Right("read", client.streams, client.group)
     if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
         refused = Right("read", client.streams)

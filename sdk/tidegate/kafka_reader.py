@@ -55,7 +55,7 @@ class Reading:
     positions: dict[StreamPartition, int] = field(default_factory=dict)
     """For each of the reader's partitions, the offset after `events`. It is negative while it is not known."""
     finished: bool = False
-    """With `until_end`: nothing more will come."""
+    """Whether a consumer with `until_end` has read everything."""
 
 
 class KafkaReader:
@@ -68,8 +68,9 @@ class KafkaReader:
         self.stop = threading.Event()
         """Set from any thread when the consumer is closing, so that no long call is started."""
         self._options = options
-        self._missed: TidegateError | None = None  # raised while nobody was waiting for an event
-        self._positions: dict[StreamPartition, int] = {}  # of our partitions, the next offset; negative: not known yet
+        self._missed: TidegateError | None = None  # an error that occurred while nobody was waiting for an event
+        # The next offset of each assigned partition, or a negative number if unknown.
+        self._positions: dict[StreamPartition, int] = {}
         self._ends: dict[StreamPartition, int] | None = None
         # Librdkafka has stopped reading these, because it has no valid offset.
         self._displaced: set[StreamPartition] = set()
@@ -102,7 +103,7 @@ class KafkaReader:
         Raises:
             UnreachableError: the core did not answer in time.
             UnknownStreamError: it has no such stream.
-            RefusedError: it does not let us read.
+            RefusedError: the core does not allow this client to read.
         """
         self._connect()
         partitions = self._offsets.first_partitions = self._discovery.find_partitions(self._options.timeout_s)
@@ -155,7 +156,7 @@ class KafkaReader:
     # --- reading
 
     def read(self, events_max: int, timeout_s: float, revoke_commits: Mapping[StreamPartition, int]) -> Reading:
-        """Wait for events, at most `timeout_s`; return with those that are there.
+        """Wait at most `timeout_s` for events, and return those that are available.
 
         Args:
             events_max: How many events to return at most.
@@ -190,7 +191,10 @@ class KafkaReader:
         return Reading(events, revoked, sorted(self._held), positions, finished)
 
     def begin(self, partitions: Iterable[StreamPartition], starts: Mapping[StreamPartition, Position]) -> None:
-        """Start to deliver held partitions. One that `starts` leaves out starts where it would without a hook."""
+        """Start to deliver held partitions.
+
+        A partition that is not in `starts` begins where it would without a hook.
+        """
         for partition in partitions:
             if partition in self._held and partition not in self._revoked:
                 self.seek(partition, starts.get(partition))
@@ -293,7 +297,10 @@ class KafkaReader:
         return self._rebalanced_s is not None and time.monotonic() - self._rebalanced_s > _GROUP_SETTLES_S
 
     def _check_if_past_end(self, partition: StreamPartition) -> None:
-        """With `until_end` such a position would count as finished, although the stream may have lost events."""
+        """Mark a position beyond the end as invalid.
+
+        With `until_end` it would otherwise count as finished, although the stream may have lost events.
+        """
         if self._positions[partition] > self._until(partition):
             self._displaced.add(partition)
 
@@ -488,7 +495,7 @@ class KafkaReader:
     # --- offsets
 
     def commit(self, positions: Mapping[StreamPartition, int]) -> Mapping[StreamPartition, int]:
-        """Store the group's positions of those partitions that are still ours; return these once the core has them.
+        """Commit the positions of the partitions that this reader still owns, and return those that were committed.
 
         Raises:
             CommitRefusedError: the group has rebalanced without this member.
@@ -506,7 +513,7 @@ class KafkaReader:
         return {p: offset for p, offset in positions.items() if p in self._positions and p not in self._revoked}
 
     def ends(self) -> dict[StreamPartition, tuple[int, int]]:
-        """For each of our partitions: the offset after what was handed over, and the end offset now.
+        """Return for each assigned partition the offset after the delivered events, and the current end offset.
 
         Raises:
             UnreachableError: the core did not answer in time.

@@ -15,7 +15,7 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 
 Start = Literal["earliest", "latest"] | datetime | Mapping[int, int]
-"""Where a partition begins: its first event, what comes from now on, a time, or an offset by partition."""
+"""Where to start a partition: at its first event, at its end, at a time, or at an offset for each partition."""
 
 Position = int | Literal["earliest", "latest"]
 """Where to continue one partition: the offset of the next event to read, or one end of the partition."""
@@ -51,7 +51,7 @@ class ConsumerLimits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReaderOptions:
-    """What to read, and how; checked by `Consumer`."""
+    """What a consumer reads, and how. `Consumer` validates these options."""
 
     streams: tuple[str, ...]
     core: str
@@ -85,7 +85,11 @@ def configuration(options: ReaderOptions) -> dict[str, Any]:
 
 
 def _is_classic(options: ReaderOptions) -> bool:
-    """With the other protocol the cluster chooses assignor and heartbeat, and librdkafka rejects those settings."""
+    """Whether the classic group protocol is used.
+
+    With the newer protocol, the cluster chooses the assignor and the heartbeat interval, and librdkafka rejects those
+    settings.
+    """
     return options.client_options.get("group.protocol", "classic") == "classic"
 
 

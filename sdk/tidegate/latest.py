@@ -14,7 +14,7 @@ _TIME_TOLERANCE_MS: Final = 10_000
 
 
 class Arrival(NamedTuple):
-    """What decides which of two events of one device is the newer one."""
+    """The data that decides which of two events of one device is newer."""
 
     edge: str
     sequence: int
@@ -35,7 +35,10 @@ class Arrival(NamedTuple):
         return not self.is_copy or self.is_ahead_of(known)
 
     def is_ahead_of(self, other: Arrival) -> bool:
-        """Sequence and time must agree: a new disk can restart the sequences, and a clock can be set back."""
+        """Whether this event is newer by both sequence and time.
+
+        Both must agree, because a new disk can restart the sequences, and a clock can be set back.
+        """
         if self.edge != other.edge:
             return self.time_ms > other.time_ms
         return self.sequence > other.sequence and self.time_ms >= other.time_ms - _TIME_TOLERANCE_MS

@@ -48,7 +48,7 @@ class Progress:
         """The position to commit so that the event's partition is committed up to and including it.
 
         Raises:
-            CommitRefusedError: the partition is not ours, or not any more.
+            CommitRefusedError: the partition is not assigned to this consumer, or no longer.
             ValueError: the event was never delivered.
         """
         partition = StreamPartition(event.stream, event.partition)

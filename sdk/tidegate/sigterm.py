@@ -22,7 +22,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def register(leave: Callable[[], None]) -> None:
-    """Call `leave` at SIGTERM, on another thread, while the main thread stands still."""
+    """Call `leave` at SIGTERM, on another thread, while the main thread is blocked."""
     _leavers.append(leave)
     if _is_main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _leave_and_exit)

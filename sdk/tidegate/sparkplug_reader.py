@@ -1,4 +1,4 @@
-"""Gives each Sparkplug event what its node's earlier messages said, for `Consumer(..., sparkplug=True)`.
+"""Gives each Sparkplug event the context from its node's earlier messages, for `Consumer(..., sparkplug=True)`.
 
 Births that the consumer did not read itself come from `tidegate.births`. That stream is read only when a Sparkplug
 event needs it. All calls block, and run on the consumer's thread.

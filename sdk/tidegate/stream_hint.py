@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from typing import Final
 
 _STREAMS_NAMED_MAX: Final = 10
-"""In a hint, which should stay a line or two."""
+"""The most streams that a hint names, so that it stays a line or two long."""
 
 
 def streams_hint(wanted: str, streams: Iterable[str]) -> str:
-    """The streams there are, the likeliest first."""
+    """Return a hint that lists the existing streams, the likeliest match first."""
     named = sorted(stream for stream in streams if not stream.startswith("__"))
     if not named:
         return "it has no streams yet: a stream is created by its first event"

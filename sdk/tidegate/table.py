@@ -24,7 +24,7 @@ _log = logging.getLogger("tidegate.table")
 
 
 class Table(Mapping[Any, Event]):
-    """The last event by key. Entering returns once the stream is read to its end; then a task follows it.
+    """Maps each key to its latest event. `async with` reads the stream to its end, and then a task follows it.
 
     ```python
     async with Table("states", core="127.0.0.1:9092") as machines:
@@ -94,7 +94,7 @@ class Table(Mapping[Any, Event]):
         await asyncio.gather(self._following, return_exceptions=True)
 
     async def changed(self) -> None:
-        """Return when events have come since the last call, or since the table was entered."""
+        """Wait until events have arrived since the last call, or since the table was entered."""
         self._current()
         if self._following is None or self._following.done():
             raise RuntimeError("the table is not open: use `async with Table(...) as table`")
@@ -128,7 +128,10 @@ class Table(Mapping[Any, Event]):
             await asyncio.sleep(_RETRY_S)
 
     async def _read_copies(self, start: Mapping[int, int], *, until_end: bool) -> Mapping[int, int]:
-        """Return where to continue. The table is right without copies, so trouble with them does not stop it."""
+        """Read the copies of latest values, and return where to continue.
+
+        The table is correct without copies, so an error here does not stop it.
+        """
         if not self._uses_copies:
             return start
         try:

@@ -81,7 +81,10 @@ def offsets_since(
 def _list_offsets(
     client: KafkaConsumer, partitions: Sequence[StreamPartition], time_ms: int, timeout_s: float
 ) -> dict[StreamPartition, int]:
-    """ListOffsets: the time -1 asks for the end; a negative offset says that no record is that late."""
+    """Send ListOffsets.
+
+    The time -1 asks for the end. A negative offset in the result means that no record is that recent.
+    """
     asked = [TopicPartition(*partition, time_ms) for partition in partitions]
     return kafka_errors.patiently(
         lambda: kafka_errors.offsets_of(client.offsets_for_times(asked, timeout=timeout_s)), timeout_s

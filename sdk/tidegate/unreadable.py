@@ -51,7 +51,7 @@ class Unreadable(NamedTuple):
 
 
 class BatchInspector:
-    """Blocking calls for one reader, made on its thread."""
+    """Inspects record batches for one reader, with blocking calls on the reader's thread."""
 
     def __init__(self, options: ReaderOptions) -> None:
         self._options = options
@@ -60,7 +60,10 @@ class BatchInspector:
         self._readable: dict[StreamPartition, int] = {}
 
     def measure(self, partition: StreamPartition, offset: int, reason: str) -> Unreadable:
-        """The rest of the batch at which librdkafka reported an error. Only one offset if its end is not known."""
+        """Return the offsets from `offset` to the end of the batch that librdkafka reported as unreadable.
+
+        If the batch's end is not known, the range has only one offset.
+        """
         last_offset = offset
         with suppress(TidegateError, BatchError):
             last_offset, _ = self._inspect(partition, offset)
@@ -96,7 +99,8 @@ class BatchInspector:
             try:
                 deque(read_records(batch), maxlen=0)
             except BatchError as error:
-                # librdkafka's limits and codecs are not ours, so only malformed records prove that it can't read them.
+                # librdkafka has other limits and codecs than this code, so only malformed records prove that it can't
+                # read the batch.
                 is_malformed = isinstance(error, MalformedRecords) and not isinstance(error, RecordsTooLarge)
                 return header.last_offset, str(error) if is_malformed else ""
             return header.last_offset, ""

@@ -18,11 +18,11 @@ from tidegate.damage import Damage
 from tidegate_wire.ledger import LedgerEntry
 
 EXAMPLES_MAX: Final = 10
-"""Enough to see a pattern; a million lost events must not fill the terminal."""
+"""The most examples of each kind: enough to see a pattern, and too few to fill the terminal."""
 
 
 class SequenceSet:
-    """A set of numbers, as ranges from a first to a last number."""
+    """A set of numbers, stored as inclusive ranges."""
 
     __slots__ = ("firsts", "lasts")
 
@@ -31,7 +31,7 @@ class SequenceSet:
         self.lasts: list[int] = []
 
     def add(self, number: int) -> bool:
-        """Put a number in; False if it was there."""
+        """Add a number. Return False if it was already in the set."""
         lasts = self.lasts
         if lasts and number == lasts[-1] + 1:
             lasts[-1] = number
@@ -39,7 +39,7 @@ class SequenceSet:
         return self.add_range(number, number)
 
     def add_range(self, first: int, last: int) -> bool:
-        """Put a range in; False if all of it was there."""
+        """Add a range. Return False if all of it was already in the set."""
         firsts, lasts = self.firsts, self.lasts
         low = bisect_right(lasts, first - 2)  # the first range that reaches up to `first - 1` or further
         high = bisect_right(firsts, last + 1)  # the first range that begins after `last + 1`
@@ -66,7 +66,7 @@ class SequenceSet:
             yield from range(first, last + 1)
 
     def missing_from(self, other: SequenceSet) -> SequenceSet:
-        """The numbers that are here and not in `other`."""
+        """Return the numbers that are in this set and not in `other`."""
         result = SequenceSet()
         for first, last in zip(self.firsts, self.lasts, strict=True):
             begin = first
@@ -133,7 +133,7 @@ class MisplacedEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """The comparison's outcome."""
+    """The result of the comparison."""
 
     published: int
     """Events that the ledger says were sent."""
@@ -143,11 +143,11 @@ class Verdict:
     lost: int
     """Acknowledged events that were neither read nor filtered."""
     duplicated: int
-    """Readings beyond the first of an event."""
+    """How many times an event was read again after its first read."""
     out_of_order: int
-    """First readings of an event after a higher sequence of its device, in the same partition."""
+    """Events that were first read after a higher sequence number of their device, in the same partition."""
     not_in_ledger: int
-    """Events read that the ledger does not know: other devices', or not a simulated device's at all."""
+    """Events that were read but are not in the ledger, because other devices or producers published them."""
     filtered: int = 0
     """Acknowledged events that were not read, and that their edge counts as filtered."""
     in_loss_records: int = 0
@@ -167,17 +167,17 @@ class Verdict:
 
     @property
     def is_accounted_for(self) -> bool:
-        """The same, except that an event may be in a loss record instead."""
+        """Like `holds`, except that a missing event is accepted if a loss record covers it."""
         return not (self.lost - self.in_loss_records or self.duplicated or self.out_of_order)
 
     def to_json(self) -> str:
-        """All of it as one JSON object."""
+        """Return the verdict as one JSON object."""
         return json.dumps(asdict(self) | {"holds": self.holds, "is_accounted_for": self.is_accounted_for})
 
 
 @dataclass(slots=True)
 class _Sent:
-    """What a ledger says of one device."""
+    """The events that a ledger lists for one device."""
 
     published: SequenceSet = field(default_factory=SequenceSet)
     acknowledged: SequenceSet = field(default_factory=SequenceSet)
@@ -234,7 +234,7 @@ class _Device(NamedTuple):
 
 @dataclass(slots=True)
 class _SameNameDevices:
-    """All devices that have one name."""
+    """All devices that share one name."""
 
     by_ledger: defaultdict[tuple[str, str], _Sent] = field(default_factory=lambda: defaultdict(_Sent))
     """The key is the ledger's edge if that is known, and otherwise the ledger's name."""
@@ -257,7 +257,10 @@ class _SameNameDevices:
         return devices + [_Device(name, sent, _Reading(), (), is_guessed=True) for sent in unpaired.values()]
 
     def _is_one_device(self) -> bool:
-        """A device can continue in another ledger or at another edge, but it sends its first event only once."""
+        """Whether these records belong to one device.
+
+        A device can continue in another ledger or at another edge, but it sends its first event only once.
+        """
         first = self.all_sent.published.firsts[0]
         ledgers = sum(first in sent.published for sent in self.by_ledger.values())
         return ledgers == 1 and sum(first in reading.read for reading in self.by_edge.values()) <= 1
@@ -268,9 +271,10 @@ def _misfit(sent: _Sent, reading: _Reading) -> int:
 
 
 class Verification:
-    """Give it all ledgers, then all that was read, each partition in offset order. Then ask for the verdict.
+    """Compares ledgers with the events that were read.
 
-    Edges report filtered and dropped events as counts, so the missing events of each edge are compared with its counts.
+    Add all ledgers first, then all events, each partition in offset order. Then call `verdict`. Edges report filtered
+    and dropped events as counts, so the missing events of each edge are compared with its counts.
     """
 
     def __init__(self) -> None:
@@ -359,7 +363,7 @@ def _take(counts: Counter[tuple[str, str]], keys: list[tuple[str, str]], wanted:
 
 
 def _event_name(payload: bytes) -> tuple[str, int]:
-    """Device and sequence of a payload; `("", -1)`, which no ledger holds, where it has none."""
+    """Return a payload's device and sequence. If it has none, return `("", -1)`, which is in no ledger."""
     try:
         fields: Any = json.loads(payload)
         device, sequence = fields["device"], fields["sequence"]

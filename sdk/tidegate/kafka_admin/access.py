@@ -33,7 +33,7 @@ from tidegate_wire.kafka.scram import ITERATIONS_MIN, SALT_BYTES, Scram
 
 
 async def list_users(admin: KafkaAdmin) -> dict[str, list[Scram]]:
-    """Each user's mechanisms."""
+    """Return the SCRAM mechanisms of each user."""
     answer = await admin.call_any(DescribeUserScramCredentialsRequest(users=None))
     check(answer.error_code, "the users", answer.error_message)
     return {one.user: sorted(Scram(info.mechanism) for info in one.credential_infos) for one in answer.results}
@@ -42,7 +42,7 @@ async def list_users(admin: KafkaAdmin) -> dict[str, list[Scram]]:
 async def set_password(admin: KafkaAdmin, name: str, password: str) -> None:
     """Add a user, or change the password, for both SCRAM mechanisms. The password itself is not sent."""
     await _check_all_nodes_know_users(admin)
-    for scram in Scram:  # Apache Kafka takes one change of a user at a time
+    for scram in Scram:  # Apache Kafka accepts only one change of a user per request
         salt = os.urandom(SALT_BYTES)
         upsertion = ScramCredentialUpsertion(
             name=name,

@@ -90,7 +90,7 @@ async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:
     """Make an in-sync replica the leader of a partition, by making it the preferred replica and holding an election.
 
     Returns:
-        Who led before.
+        The previous leader.
 
     Raises:
         UnknownStreamError: there is no such partition.

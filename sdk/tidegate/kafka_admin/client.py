@@ -68,7 +68,8 @@ class KafkaAdmin:
     Args:
         core: Addresses of some nodes, `HOST:PORT[,HOST:PORT...]`; the others are found through them.
         request_timeout_ms: How long a node may take to answer.
-        login: How to authenticate; every method may raise `LoginRefused`. None: plain text, or as `tls` says.
+        login: How to authenticate; every method may raise `LoginRefused`. With None, the connection is plain text
+            unless `tls` is given.
         tls: Short for `login=Login(identity=tls)`.
 
     Raises:
@@ -112,7 +113,7 @@ class KafkaAdmin:
     # --- the cluster
 
     async def describe_cluster(self) -> ClusterInfo:
-        """Nodes, controller and topics, from the first node that answers.
+        """Return the nodes, the controller and the topics, as reported by the first node that answers.
 
         Raises:
             CoreUnreachable: no node answers.
@@ -140,7 +141,7 @@ class KafkaAdmin:
         return requests.read_allowed(await self.call_any(requests.allowed_request(topics)))
 
     async def probe(self, node: int) -> float:
-        """How long a node takes to answer, in ms.
+        """Measure how long a node takes to answer, in ms.
 
         Raises:
             CoreUnreachable: it does not.
@@ -167,14 +168,14 @@ class KafkaAdmin:
 
         Raises:
             CoreUnreachable: the node does not answer.
-            ApiMissing: it does not tell.
+            ApiMissing: the node does not support the request.
         """
         address = await self._address(node)
         version = 4 if await self._speaks(address, _LOG_DIRS, 4) else 1
         return requests.read_log_dirs(await self._call(address, requests.log_dirs_request(version)))
 
     async def describe_settings(self, node: int, *names: str) -> dict[str, str]:
-        """Settings of a node by Kafka's names; those that it does not have are left out.
+        """Return a node's settings, under Kafka's names. Settings that the node does not have are left out.
 
         Raises:
             CoreUnreachable: the node does not answer.
@@ -186,7 +187,7 @@ class KafkaAdmin:
     # --- offsets
 
     async def list_offsets(self, places: Iterable[Place], timestamp_ms: int) -> dict[Place, OffsetFound]:
-        """The first offset of a time (ms since the Unix epoch), or `EARLIEST`, or `LATEST`, of each partition.
+        """Look up each partition's offset for a time (ms since the Unix epoch), `EARLIEST` or `LATEST`.
 
         Partitions without a leader, or whose leader does not answer, are left out.
 
@@ -218,7 +219,7 @@ class KafkaAdmin:
 
         Raises:
             CoreUnreachable: the leader does not answer, or there is none.
-            RequestRefused: it does not lead, or does not have the offset.
+            RequestRefused: the node is not the leader, or does not have the offset.
         """
         leader = leader_of(await self.known_cluster(), place)
         if leader is None:
@@ -231,7 +232,7 @@ class KafkaAdmin:
         """All groups, from all nodes that answer.
 
         Raises:
-            CoreUnreachable: none does.
+            CoreUnreachable: no node answers.
             ApiMissing: the cluster does not list groups.
         """
         cluster = await self.known_cluster()
@@ -272,7 +273,7 @@ class KafkaAdmin:
 
         Raises:
             CoreUnreachable: no node answers.
-            RequestRefused: there is no coordinator just now.
+            RequestRefused: there is no coordinator at the moment.
         """
         return requests.read_coordinator(await self.call_any(requests.coordinator_request(group)), group)
 
@@ -300,14 +301,14 @@ class KafkaAdmin:
         """Find a group's coordinator, and send it a request.
 
         Raises:
-            CoreUnreachable, RequestRefused: there is none just now.
+            CoreUnreachable, RequestRefused: the group has no coordinator at the moment.
         """
         return await self.call_node(await self.find_coordinator(group), request)
 
     # --- sending requests
 
     async def call_node(self, node: int, request: Any) -> Any:
-        """Ask a node by its id.
+        """Send a request to the node with this id.
 
         Raises:
             CoreUnreachable: it does not answer, or is not known.
@@ -327,7 +328,7 @@ class KafkaAdmin:
         """Send a request to one node after another, connected ones first, until one answers.
 
         Raises:
-            CoreUnreachable: none does.
+            CoreUnreachable: no node answers.
             ApiMissing: the first that can be reached does not have the API.
         """
         known = () if self.cluster is None else tuple(self.cluster.nodes.values())
@@ -352,7 +353,7 @@ class KafkaAdmin:
         """Fetch the current controller's node id.
 
         Raises:
-            CoreUnreachable: no node answers, or there is no controller just now.
+            CoreUnreachable: no node answers, or there is no controller at the moment.
         """
         cluster = await self.describe_cluster()
         if cluster.controller is None:
@@ -390,7 +391,7 @@ async def try_again(function: Callable[[], Awaitable[T]]) -> T:
     """Await `function()`, and retry if a node is unreachable, or the coordinator or controller has moved.
 
     Raises:
-        TidegateError: what the last try ended with.
+        TidegateError: the error of the last attempt.
     """
     for left in range(TRIES - 1, -1, -1):
         try:

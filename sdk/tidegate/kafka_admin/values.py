@@ -24,12 +24,12 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionInfo:
-    """A partition, as Metadata has it."""
+    """A partition, as described in a Metadata response."""
 
     partition: int
     leader: int | None
     leader_epoch: int
-    """-1 if the cluster does not report it."""
+    """The leader epoch, or -1 if the cluster does not report it."""
     replicas: tuple[int, ...]
     in_sync: tuple[int, ...]
     """The in-sync replicas (Kafka's ISR)."""
@@ -42,12 +42,12 @@ class PartitionInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicInfo:
-    """A topic, as Metadata has it."""
+    """A topic, as described in a Metadata response."""
 
     name: str
     internal: bool
     partitions: tuple[PartitionInfo, ...]
-    """By number."""
+    """The partitions, ordered by number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,12 +69,12 @@ class ClusterInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskUsage:
-    """A DescribeLogDirs answer of one node, its directories taken together."""
+    """One node's DescribeLogDirs response, summed over its directories."""
 
     sizes: Mapping[Place, int]
     """Bytes of the node's replica of each partition."""
     total_bytes: int | None
-    """Of the file systems; None before version 4."""
+    """The total size of the file systems. It is None before version 4 of DescribeLogDirs."""
     free_bytes: int | None
 
 
@@ -123,7 +123,7 @@ class GroupInfo:
 
     name: str
     state: str
-    """Kafka's word: Stable, Empty, PreparingRebalance, CompletingRebalance, Dead."""
+    """Kafka's name of the state: Stable, Empty, PreparingRebalance, CompletingRebalance or Dead."""
     members: tuple[MemberInfo, ...]
 
 

@@ -42,7 +42,7 @@ class MetadataReplica:
     """The id of its data directory."""
     votes: bool
     behind: int | None
-    """Records that it lacks; None while that is not known."""
+    """How many records the replica lags behind, or None while that is not known."""
     caught_up_ms: int | None
     """When it was last caught up (Unix time); None if it never was under this leader."""
     answers: bool | None = None
@@ -63,7 +63,7 @@ async def describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
 
     Raises:
         CoreUnreachable: no node answers.
-        ApiMissing: the cluster has no such quorum, or does not tell.
+        ApiMissing: the cluster has no such quorum, or does not describe it.
         RequestRefused: nobody leads just now.
     """
     try:
@@ -121,7 +121,7 @@ async def add_voter(admin: KafkaAdmin, node: int) -> None:
     The cluster is given the client's request timeout less `ANSWER_MS`, so that its answer arrives in time.
 
     Raises:
-        RequestRefused: it votes already, is no node of the cluster, or does not catch up.
+        RequestRefused: the node is already a voter, is not in the cluster, or does not catch up.
         CoreUnreachable: no answer; it may vote or not.
         ApiMissing: the cluster can't change its voters.
     """
@@ -139,7 +139,7 @@ async def remove_voter(admin: KafkaAdmin, node: int) -> None:
     """Remove a node from the voters, even if it is permanently gone, and return when that is done.
 
     Raises:
-        RequestRefused: it does not vote, or too few would be left.
+        RequestRefused: the node is not a voter, or too few voters would be left.
         CoreUnreachable, ApiMissing: as `add_voter`.
     """
     request = RemoveRaftVoterRequest(cluster_id=None, voter_id=i32(node), voter_directory_id=None)
