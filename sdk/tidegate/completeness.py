@@ -100,8 +100,8 @@ class CompletenessTracker:
     async def complete_up_to(self, offsets: Mapping[StreamPartition, int] | None = None) -> dict[str, datetime | None]:
         """For each edge, a time before which every event that it received has arrived, or was reported as lost.
 
-        Compare the time with `Event.receive_time`. It is None while nothing is certain yet. It stands still while an
-        edge is offline.
+        Compare the time with `Event.receive_time`. It is None while nothing is certain yet. It does not advance while
+        an edge is offline.
 
         Args:
             offsets: The next offset of every partition of the streams, such as `Consumer.next_offsets`. Events then

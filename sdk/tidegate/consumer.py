@@ -72,7 +72,7 @@ class Consumer:
             streams that the group has never read; the position is then committed at once, so that "latest" skips
             nothing later. Partitions and streams that appear later begin at their first event.
         auto_commit: Commit automatically, about every second and at the end. An event counts as handled once the loop
-            asked for the next one.
+            asks for the next one.
         until_end: Stop after the events that existed when the consumer started.
         on_assign: Called with newly assigned partitions before any of their events is delivered. It may be async. It
             may return where each starts, for example at the offsets that you keep in your own database.
@@ -480,7 +480,7 @@ class Consumer:
 
         Args:
             event: Commit this event's partition up to and including this event. None commits every event that the
-                application got so far, of all partitions that are still this consumer's. Never moves back.
+                application has received, in all partitions that this consumer still owns. An offset never moves back.
 
         Raises:
             ConfigError: the consumer has no group.

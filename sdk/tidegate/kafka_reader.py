@@ -165,7 +165,7 @@ class KafkaReader:
 
         Raises:
             UnknownStreamError: a stream was deleted.
-            RefusedError: the core does not let us read.
+            RefusedError: the core does not allow this client to read.
             IntegrityError: a record batch is damaged, or the stream is shorter than what was read of it.
         """
         missed, self._missed = self._missed, None

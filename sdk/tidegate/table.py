@@ -45,7 +45,7 @@ class Table(Mapping[Any, Event]):
         key: Returns an event's key. The default is the device's name, which merges devices of the same name at
             different sites, with a warning. `lambda event: event.device_id` keeps them apart.
         keys_max: How many keys are held in memory at most.
-        latest: Whether to use those copies. A client that may not read the side stream goes without them.
+        latest: Whether to use those copies. A client that may not read the side stream works without them.
         **options: `core` and the other arguments of `Consumer`, except for a group, a start or an end.
 
     Raises:

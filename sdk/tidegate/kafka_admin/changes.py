@@ -95,7 +95,7 @@ async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:
     Raises:
         UnknownStreamError: there is no such partition.
         RefusedError: the node can't lead it, or the controller refuses.
-        CoreUnreachable: no answer, or the new leader was not seen in time; it may lead yet.
+        CoreUnreachable: no answer, or the new leader was not seen in time; the move may still complete.
     """
     cluster = await admin.describe_cluster()
     partition = _partition(cluster, place)

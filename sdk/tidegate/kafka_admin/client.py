@@ -73,7 +73,7 @@ class KafkaAdmin:
         tls: Short for `login=Login(identity=tls)`.
 
     Raises:
-        AddressError: `core` is no list of addresses.
+        AddressError: `core` is not a list of addresses.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class KafkaAdmin:
         """Measure how long a node takes to answer, in ms.
 
         Raises:
-            CoreUnreachable: it does not.
+            CoreUnreachable: the node does not answer.
         """
         loop = asyncio.get_running_loop()
         request = requests.metadata_request(())
@@ -179,8 +179,8 @@ class KafkaAdmin:
 
         Raises:
             CoreUnreachable: the node does not answer.
-            ApiMissing: it does not tell.
-            RequestRefused: we may not ask.
+            ApiMissing: the node does not support the request.
+            RequestRefused: the client is not authorized.
         """
         return requests.read_settings(await self.call_node(node, requests.settings_request(node, names)))
 
@@ -192,7 +192,7 @@ class KafkaAdmin:
         Partitions without a leader, or whose leader does not answer, are left out.
 
         Raises:
-            CoreUnreachable: no leader answers, and there is one.
+            CoreUnreachable: some partitions have leaders, but none of the leaders answers.
         """
         cluster = await self.known_cluster()
         by_leader: dict[int, list[Place]] = {}

@@ -64,7 +64,7 @@ async def describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
     Raises:
         CoreUnreachable: no node answers.
         ApiMissing: the cluster has no such quorum, or does not describe it.
-        RequestRefused: nobody leads just now.
+        RequestRefused: the quorum has no leader at the moment.
     """
     try:
         return await _describe_voters(admin)
@@ -122,7 +122,7 @@ async def add_voter(admin: KafkaAdmin, node: int) -> None:
 
     Raises:
         RequestRefused: the node is already a voter, is not in the cluster, or does not catch up.
-        CoreUnreachable: no answer; it may vote or not.
+        CoreUnreachable: there was no answer, so the node may or may not be a voter.
         ApiMissing: the cluster can't change its voters.
     """
     request = AddRaftVoterRequest(
