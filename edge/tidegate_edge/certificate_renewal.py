@@ -16,10 +16,10 @@ from tidegate_wire.errors import ConfigError
 
 @asynccontextmanager
 async def credentials_kept(settings: EdgeSettings) -> AsyncIterator[None]:
-    """Around an edge's life, from before it listens.
+    """Keep the certificate and the revocation list current. Enter this before the edge listens, and stay in it.
 
     Raises:
-        ConfigError: `join` is set without an identity, or the list of the revoked can't be read.
+        ConfigError: `join` is set without an identity, or the revocation list can't be read.
     """
     identity = settings.tls_identity
     if identity is not None:

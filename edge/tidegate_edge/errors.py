@@ -20,7 +20,10 @@ from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 
 
 class EventLogFailed(TidegateError):  # noqa: N818  # says what happened
-    """Reading or writing the event log failed; what was acknowledged before is on disk, nothing is after."""
+    """Reading or writing the event log failed.
+
+    Everything acknowledged earlier is on disk, and nothing more is acknowledged.
+    """
 
 
 class EventLogInUse(ConfigError):  # noqa: N818  # says what happened
@@ -44,4 +47,4 @@ class EventLogClosed(TidegateError):  # noqa: N818  # a state, as the other name
 
 
 class BatchSetConflict(Exception):  # noqa: N818  # a state, as the other names here
-    """The rows that a cut names are not the oldest uncut ones any more."""
+    """The rows of a batch set are no longer the stream's oldest unbatched rows."""

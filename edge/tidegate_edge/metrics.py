@@ -179,7 +179,7 @@ class EdgeMetrics:
         self._settings = settings
 
     async def read(self) -> list[Reading]:
-        """All of its metrics; only the disk's before the event log is open."""
+        """Read all metrics. Before the event log is open, only the disk's are available."""
         running = self._agent.running
         if running is None:
             return await log_metrics.read(None, self._settings)

@@ -43,7 +43,7 @@ class EdgeStatus:
         self._started_ms = _now_ms()
 
     async def online(self, session: str) -> StatusReport:
-        """How it does now, but for what the uplink knows.
+        """Return the current status, without the fields that the uplink adds.
 
         Raises:
             EventLogFailed: the log can't be read.
@@ -71,7 +71,7 @@ class EdgeStatus:
         )
 
     def offline(self, session: str) -> StatusReport:
-        """The last word of an edge that stops."""
+        """Return the last status report of an edge that is stopping."""
         stats = self._log.stats
         return StatusReport(
             edge=self._settings.id,
@@ -92,14 +92,14 @@ class EdgeStatus:
         )
 
     def will(self, session: str) -> StatusReport:
-        """What the broker says for an edge that is gone without a word."""
+        """Return the last will, which the broker publishes if the edge disconnects unexpectedly."""
         return StatusReport(edge=self._settings.id, online=False, session=session, software=SOFTWARE)
 
     def _certificate_ends_ms(self) -> int | None:
         identity = self._settings.tls_identity
         try:
             return None if identity is None else round(1000 * identity.validity().ends.timestamp())
-        except ConfigError:  # whoever uses the file next says so
+        except ConfigError:  # the next code that uses the file reports the error
             return None
 
     def _streams(self) -> tuple[StreamStatus, ...]:

@@ -11,7 +11,7 @@ PRIORITY_MAX: Final = 9
 
 
 class StreamPolicy(NamedTuple):
-    """None means no limit, or that the edge's own setting applies."""
+    """How one stream is stored and sent. None means no limit, or that the edge's own setting applies."""
 
     priority: int = PRIORITY_DEFAULT
     uplink_linger_ms: int | None = None
@@ -21,10 +21,10 @@ class StreamPolicy(NamedTuple):
     latest: bool = False
 
     def linger_ms(self, default_ms: float) -> float:
-        """How long events wait to be sent together; never so long that they expire from it."""
+        """How long events are delayed for batching. It is never so long that they expire meanwhile."""
         linger_ms = default_ms if self.uplink_linger_ms is None else self.uplink_linger_ms
         return linger_ms if self.age_ms_max is None else min(linger_ms, self.age_ms_max / 2)
 
 
 DEFAULT_POLICY: Final = StreamPolicy()
-"""Of the default stream, of loss records, and of streams that only the log still knows."""
+"""The policy of the default stream, of loss records, and of streams that are no longer configured."""

@@ -11,7 +11,10 @@ DRIFT_MS_MAX: Final = 1_000
 
 
 class BridgeClock:
-    """The edge's own wall clock is never used. After a reboot the time is unknown until a bridge reports it."""
+    """Estimates the bridge's time.
+
+    The edge's own wall clock is never used, so after a reboot the time is unknown until a bridge reports it.
+    """
 
     def __init__(self, boot: BootClock) -> None:
         self.is_known = False
@@ -20,18 +23,18 @@ class BridgeClock:
         self._saved_offset_ms: int | None = None
 
     def restore(self, saved: tuple[str, int] | None, latest_ms: int) -> None:
-        """Continue from what `take_unsaved` gave. If that was in another boot, `latest_ms` is a lower bound."""
+        """Continue from a result of `take_unsaved`. If that was in another boot, `latest_ms` is a lower bound."""
         if saved is not None and saved[0] == self._boot.boot_id:
             self.is_known, self._offset_ms, self._saved_offset_ms = True, saved[1], saved[1]
         else:
             self._offset_ms = latest_ms - self._boot.now_ms()
 
     def set(self, bridge_ms: int) -> None:
-        """A bridge has reported its time."""
+        """Set the clock to the time that a bridge has reported."""
         self.is_known, self._offset_ms = True, bridge_ms - self._boot.now_ms()
 
     def now_ms(self) -> int:
-        """Unix time; only a lower bound unless `is_known`."""
+        """The Unix time. It is only a lower bound unless `is_known` is true."""
         return self._boot.now_ms() + self._offset_ms
 
     def take_unsaved(self) -> tuple[str, int] | None:

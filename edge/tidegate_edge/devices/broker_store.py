@@ -66,15 +66,15 @@ _LOSS_KINDS: Final[dict[str, LossReason]] = {
 _SELECT_WINDOW: Final = "SELECT * FROM repeats WHERE device = ?"
 
 NOTES_BYTES_MAX: Final = 2 * 1024 * 1024
-"""Between two folds: more is a longer pause and a longer start, less is more wear."""
+"""The most bytes of notes between two folds. More means a longer pause and a longer start, and less means more wear."""
 _NOTES_SHARE_OF_BACKLOG: Final = 32
 _ROWS_PER_STATEMENT: Final = 256
-"""sqlite3 waits for the interpreter lock after each statement."""
+"""Rows are written in bulk, because sqlite3 waits for the GIL after each statement."""
 APPLIED_MAX: Final = 10_000
-"""Devices whose word on their settings is kept: more than a document can name."""
+"""The most devices whose reported configuration is kept. It is more than a document can name."""
 _TOPICS_REMEMBERED: Final = 8_192
 _LOOK_INTERVAL_S: Final = 0.05
-"""How often a start that waits for its fold looks whether the disk has room for it at all."""
+"""While a start waits for its fold, it checks this often whether the disk has room for the fold."""
 _LOSS_PAUSE_S_MIN: Final = 5.0
 _LOSS_PAUSE_S_MAX: Final = 600.0
 _CLOSE_TIMEOUT_S: Final = 5.0
@@ -82,9 +82,9 @@ _OVER_RATE_HINT: Final = "repair the device, or raise the stream's rate limit or
 
 _DEFLATED: Final = b"z"
 _DEFLATED_BYTES_MAX: Final = 512
-"""Small notes are mostly names and framing, and decide how many events share a page."""
+"""Notes up to this size are compressed. They are mostly names and framing, and decide how many events share a page."""
 _DICTIONARY: Final = b"\x80\x04\x95\0\0\0\0\0\0\0]\x94\x8c\x07repeats\x94\x8c\x94\x86\x94(\0\0\x94t\x94\x86\x94a."
-"""Part of the format."""
+"""The compression dictionary. It is part of the stored format, so it must not change."""
 
 log = structlog.get_logger()
 
@@ -131,7 +131,7 @@ class BrokerStore:
         """Until the uplink knows: a bridge's default, unless the operator says that it takes more."""
 
     async def load(self) -> Kept:
-        """What was kept, also on a disk that has no room to fold it.
+        """Load the broker's stored state, even if the disk has no room to fold the notes.
 
         Raises:
             EventLogFailed: it can't be read.
@@ -313,7 +313,10 @@ class BrokerStore:
 
 
 def encode_note(changes: list[tuple[Row, Row | None]]) -> bytes:
-    """Pickle's protocol 4, of plain values alone: it holds a payload once, however many sessions have queued it."""
+    """Encode a note with pickle's protocol 4, using plain values only.
+
+    Pickle stores a payload once, however many sessions have queued it.
+    """
     note = pickle.dumps(changes, protocol=4)
     if len(note) > _DEFLATED_BYTES_MAX:
         return note
@@ -322,10 +325,10 @@ def encode_note(changes: list[tuple[Row, Row | None]]) -> bytes:
 
 
 def decode_note(note: bytes) -> list[tuple[Row, Row | None]]:
-    """What `encode_note` was given.
+    """Decode what `encode_note` wrote.
 
     Raises:
-        Exception: of many kinds, where the bytes are no note.
+        Exception: the bytes are not a note. The type of the exception varies.
     """
     if note.startswith(_DEFLATED):
         note = zlib.decompressobj(wbits=-10, zdict=_DICTIONARY).decompress(note[1:])
@@ -383,7 +386,7 @@ def _fold_in_memory(connection: sqlite3.Connection) -> Kept:
 
 
 def fold(connection: sqlite3.Connection, notes: Iterable[bytes]) -> None:
-    """Bring the tables up to what the notes say; make those that are missing."""
+    """Apply the notes to the tables, and create the tables that are missing."""
     for table, (key_columns, columns) in TABLES.items():
         connection.execute(
             f"CREATE TABLE IF NOT EXISTS {table} ({key_columns}, {columns}, PRIMARY KEY ({key_columns}))"
@@ -440,7 +443,10 @@ def read_tables(connection: sqlite3.Connection) -> Kept:
 
 
 def _upgrade_repeats(connection: sqlite3.Connection) -> None:
-    """Take over the windows of a log of format 1, which does not say how far a device went on: assume all the way."""
+    """Migrate the retransmission windows of a format 1 log.
+
+    That format does not record how far a device kept publishing, so assume that it did to the end.
+    """
     if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'repeat_journal'").fetchall():
         return
     windows: defaultdict[str, bytearray] = defaultdict(bytearray)

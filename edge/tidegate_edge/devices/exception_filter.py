@@ -13,7 +13,10 @@ from tidegate_edge.devices.json_payload import MISSING, field_at
 from tidegate_edge.event_log.event import Event
 
 MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
-"""For the last values of all streams: about 33,000 pairs of device and topic with two fields each."""
+"""The memory for the last values of all streams.
+
+It holds about 33,000 pairs of device and topic with two fields each.
+"""
 _ENTRY_BYTES: Final = 380
 _FIELD_BYTES: Final = 60
 _INTEGER_MAX: Final = 2**64

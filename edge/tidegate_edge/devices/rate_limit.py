@@ -6,7 +6,10 @@ from collections import OrderedDict
 from typing import Final, NamedTuple
 
 BUCKETS_MAX: Final = 20_000
-"""About 6 MiB. The device that has been silent for the longest time is forgotten, and so gets a full allowance."""
+"""The most buckets, which take about 6 MiB.
+
+The device that has been silent longest is forgotten, and so gets a full allowance.
+"""
 
 
 class RateRule(NamedTuple):

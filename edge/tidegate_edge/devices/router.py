@@ -14,12 +14,12 @@ from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 from tidegate_wire.uplink.event import HEADER_RETAIN, device_headers
 
 _BURST_MIN: Final = 4
-"""Fewer events are encoded sooner one by one."""
+"""The fewest events in a burst. Fewer are encoded faster one by one."""
 
 _ONLY_RETAINED: Final = ((HEADER_RETAIN, "1"),)
 
 TOPICS_REMEMBERED: Final = 8_192
-"""Topics whose stream is remembered; then all are looked up again."""
+"""The most topics whose stream is cached. A full cache is cleared."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +57,10 @@ class Router:
         return stream
 
     def events(self, arrivals: Sequence[Arrival], now_ms: int) -> list[Incoming]:
-        """What of a group is to be stored, each stream's in order; all was received at `now_ms`."""
+        """Convert a group of messages, received at `now_ms`, into the events to store.
+
+        Each stream's events stay in order.
+        """
         events: list[Incoming] = []
         for one in arrivals:
             if isinstance(one, Burst):

@@ -83,7 +83,10 @@ class Screening:
         return Screened(heard, passed, clients)
 
     def roll_back(self) -> None:
-        """A group was not stored, and its devices will send it again. So nothing may be compared with its values."""
+        """Undo the screening of a group that was not stored.
+
+        Its devices will resend it, so later events must not be compared with its values.
+        """
         self._filter = ExceptionFilter()
         self._limiter = RateLimiter()
         self.withheld.roll_back()

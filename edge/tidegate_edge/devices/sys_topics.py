@@ -24,7 +24,7 @@ class SysTopics:
         self._loads: dict[str, float] = {}
 
     def read(self, stats: EndpointStats, connected: int, now_s: float) -> dict[str, str]:
-        """All of them, as of now."""
+        """Return the current value of every topic."""
         self._clients_max = max(self._clients_max, connected)
         dropped = stats.qos0_dropped + stats.queue_dropped
         traffic = {
@@ -65,7 +65,7 @@ class SysTopics:
         return {name: str(value) for name, value in figures.items()}
 
     def _average(self, counts: dict[str, int], now_s: float) -> dict[str, str]:
-        """Counts a minute, averaged as a Unix load is."""
+        """Update the per-minute rates, which are averaged like a Unix load."""
         passed_minutes = (now_s - self._last_s) / 60
         for name, count in counts.items():
             rate = (count - self._counts.get(name, count)) / passed_minutes if passed_minutes else 0.0
@@ -77,7 +77,7 @@ class SysTopics:
 
 
 def _memory() -> dict[str, str]:
-    """Resident bytes, now and at most, under the names of mosquitto's heap."""
+    """Return the current and the peak resident bytes, under mosquitto's names for its heap."""
     try:
         status = Path("/proc/self/status").read_bytes()
     except OSError:

@@ -12,13 +12,16 @@ from tidegate_edge.event_log.event import Event, Incoming
 from tidegate_wire.uplink.status_report import DeviceStatus
 
 DEVICES_MAX: Final = 10_000
-"""Devices that are remembered, some 200 bytes each; the one that was heard longest ago is forgotten first."""
+"""The most devices that are remembered, at about 200 bytes each.
+
+The one that has been silent longest is forgotten first.
+"""
 
 KEPT_INTERVAL_MS: Final = 600_000
 """How far a device's last-seen time on disk may lag."""
 
 Heard = Mapping[str, tuple[int, int]]
-"""By device: how many events a group has, and the time of the last."""
+"""For each device, the number of its events in a group, and the time of the last."""
 
 
 class DeviceTable:
@@ -29,7 +32,7 @@ class DeviceTable:
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}
-        """Ordered by when they were last heard, the latest last."""
+        """The counts, ordered so that the most recently seen device comes last."""
         self._last_ms: dict[str, int] = {}
         self._kept_ms: dict[str, int] = {}
         """When each was last written to the table `devices`."""
@@ -38,12 +41,12 @@ class DeviceTable:
         """The client id of each device whose name came from a topic."""
 
     def restore(self, rows: Iterable[Row]) -> None:
-        """Begin with the table `devices`."""
+        """Load the rows of the table `devices`."""
         self.note({device: (0, time_ms) for device, time_ms in sorted(rows, key=itemgetter(1))})
 
     @staticmethod
     def heard_in(events: Sequence[Incoming]) -> Heard:
-        """What a group says of its devices."""
+        """Count the events of each device in a group."""
         heard: dict[str, tuple[int, int]] = {}
         for one in events:
             device, count = one.device, 1 if type(one) is Event else len(one.packet_ids)
@@ -51,7 +54,7 @@ class DeviceTable:
         return heard
 
     def changes(self, heard: Heard, now_ms: int) -> list[tuple[Row, Row | None]]:
-        """What to keep with the group."""
+        """Return the table changes to store together with the group."""
         changes: list[tuple[Row, Row | None]] = [(("devices", device), None) for device in self._forgotten]
         self._forgotten.clear()
         for device, (_, time_ms) in heard.items():
@@ -77,7 +80,7 @@ class DeviceTable:
         return len(self._counts)
 
     def latest(self, count_max: int, connected: Container[str]) -> tuple[DeviceStatus, ...]:
-        """The devices heard last, the latest first."""
+        """Return the most recently seen devices, the latest first."""
         return tuple(
             DeviceStatus(
                 name=device,

@@ -21,7 +21,7 @@ from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.errors import ConfigError
 
 WANTED_NAME: Final = "wanted-settings.json"
-"""The settings that came from the centre lie beside the log. In a backup they are the row of `meta` of this name."""
+"""The file of the desired configuration, which is beside the log. In a backup, it is the `meta` row with this name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,11 +36,12 @@ class Backup:
 def back_up(data_dir: Path, target: Path) -> Backup:
     """Write the log as of one commit to `target`, which appears whole or not at all.
 
-    All pages are copied in one step. The shell's `.backup` takes a hundred at a time, and begins anew at every commit.
+    All pages are copied in one step. The sqlite3 shell's `.backup` copies a hundred at a time, and restarts at every
+    commit.
 
     Raises:
         ConfigError: there is no log, or `target` is one of its files.
-        EventLogDamaged, EventLogTooNew: the log is none that could be restored.
+        EventLogDamaged, EventLogTooNew: the log could not be restored.
         EventLogFailed: it can't be read, or `target` can't be written.
     """
     path = data_dir / FILE_NAME
@@ -113,7 +114,7 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
 
 @contextmanager
 def _copying(source: Path, target: Path) -> Iterator[Path]:
-    """Gives a name to write to, of which nothing is left afterwards."""
+    """Yield a temporary path to write to, which is removed afterwards."""
     partial = target.parent / f"{target.name}.partial"
     try:
         try:

@@ -23,7 +23,7 @@ from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoc
 from tidegate_wire.records import BatchHeader, Compression, RecordBatchBuilder
 
 ZSTD_LEVEL: Final = 3
-"""Part of what makes a batch the same when it is encoded again: batches in flight would change with it."""
+"""The compression level. It must not change, because a batch in flight must encode to the same bytes again."""
 
 BATCH_SETS_RECOGNISED: Final = 5
 """Kafka recognises duplicates of a producer's last five batches.
@@ -64,7 +64,10 @@ class RecordedBatch:
     stream: str
     partition: int
     device_partitions: int
-    """0: the batch has all rows of its range. Otherwise those whose device is in `partition` of so many."""
+    """With 0, the batch has all rows of its range.
+
+    Otherwise it is the number of partitions, and the batch has the rows whose device belongs to `partition`.
+    """
     first_sequence: EventSequence
     last_sequence: EventSequence
     producer_id: ProducerId
@@ -76,11 +79,11 @@ class RecordedBatch:
 
     @classmethod
     def of(cls, stream: str, values: Sequence[Any]) -> RecordedBatch:
-        """From the values of `BATCH_FIELDS`."""
+        """Build a batch from the values of `BATCH_FIELDS`."""
         return cls(stream=stream, **dict(zip(BATCH_FIELDS, values, strict=True)))
 
     def own(self, rows: Rows) -> Rows:
-        """Its events, among those of its range."""
+        """Select the batch's own events from the rows of its range."""
         partitions = self.device_partitions
         return rows.by_partition(partitions).get(self.partition, NO_ROWS) if partitions else rows
 
@@ -94,7 +97,7 @@ class Refusal:
 
 
 BATCH_FIELDS: Final = tuple(field.name for field in fields(RecordedBatch) if field.name != "stream")
-"""In the order in which they are stored."""
+"""The fields of a recorded batch, in the order in which they are stored."""
 
 
 class BatchSetPlan(NamedTuple):
@@ -104,9 +107,9 @@ class BatchSetPlan(NamedTuple):
     producer_epoch: ProducerEpoch
     device_partitions: int
     partition: int
-    """Of all events, where `device_partitions` is 0."""
+    """The partition of all events, if `device_partitions` is 0."""
     base_sequences: Mapping[int, BatchSequence]
-    """By partition; 0 for those that the producer has not written to."""
+    """The next base sequence by partition. It is 0 for partitions that the producer has not written to."""
     bytes_left: int = 0
     appends_left: int = 0
     """The plan no longer implies a batch set once either remainder is below 0."""
@@ -121,11 +124,11 @@ class BatchSetPlan(NamedTuple):
         return BatchSetPlan(*self[:5], self.bytes_left - size_bytes, self.appends_left - 1)
 
     def deal(self, rows: Rows) -> dict[int, Rows]:
-        """The events of each batch, by partition."""
+        """Split the events by partition, one part for each batch."""
         return rows.by_partition(self.device_partitions) if self.device_partitions else {self.partition: rows}
 
     def encode(self, partition: int, rows: Rows) -> EncodedBatch:
-        """The next batch of a partition."""
+        """Encode the next batch of a partition."""
         base_sequence = self.base_sequences.get(partition, BatchSequence(0))
         builder = RecordBatchBuilder(
             self.producer_id, self.producer_epoch, base_sequence, Compression.ZSTD, zstd_level=ZSTD_LEVEL

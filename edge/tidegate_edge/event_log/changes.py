@@ -26,7 +26,7 @@ from tidegate_wire.records import HEADER_BYTES, SEQUENCE_MAX
 T_co = TypeVar("T_co", covariant=True)
 
 REASON_LENGTH_MAX: Final = 500
-"""Characters of a refusal's reason that are kept; it was written by someone else."""
+"""The most characters that are kept of a refusal's reason, which comes from another process."""
 
 
 class Change(ABC, Generic[T_co]):
@@ -34,10 +34,13 @@ class Change(ABC, Generic[T_co]):
 
     @abstractmethod
     def apply(self, transaction: Transaction) -> T_co:
-        """Do it within `transaction`."""
+        """Apply the change within `transaction`."""
 
     def can_wait(self, _state: LogState, /) -> bool:
-        """Whether it may be answered before it is on disk. Then `apply` changes the state only, and no table."""
+        """Whether the change may be confirmed before it is on disk.
+
+        If so, `apply` changes only the state, and no table.
+        """
         return False
 
 
@@ -61,7 +64,7 @@ class TakeProducer(Change[None]):
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
     cluster: str = ""
-    """Where it is good."""
+    """The id of the cluster in which the producer id is valid."""
 
     def apply(self, transaction: Transaction) -> None:
         """Write it to the meta table."""
@@ -164,12 +167,12 @@ class SettleBatchSet(Change[None]):
     always follow the batched ones.
     """
     refused: Mapping[int, Refusal] = field(default_factory=dict)
-    """Batches, by number, that will never be taken: kept for the operator, and lost for the consumers."""
+    """The permanently refused batches, by number. They are kept for the operator, and are lost for consumers."""
     stored_records: Mapping[int, int] = field(default_factory=dict)
-    """Of returned batches, by number: so many of the first records are in the core all the same, and leave the log."""
+    """For returned batches, by number: how many of their first records the core has anyway. Those leave the log."""
 
     def can_wait(self, _state: LogState, /) -> bool:
-        """If all is stored: after a crash the batches are sent again, and recognised."""
+        """Whether all batches are stored. After a crash they would be resent, and recognised as duplicates."""
         return not (self.returned or self.refused)
 
     def apply(self, transaction: Transaction) -> None:

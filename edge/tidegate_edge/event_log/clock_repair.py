@@ -29,12 +29,12 @@ _BATCH_OVERHEAD_BYTES: Final = 80
 
 
 class TrueTime(NamedTuple):
-    """The best knowledge of the time."""
+    """The best available estimate of the true time."""
 
     ahead_ms: int
     """The true time minus the edge's wall clock."""
     is_confirmed: bool
-    """Whether a bridge or a time service vouches for it. If not, it is only what the wall clock shows now."""
+    """Whether a bridge or a time service confirms it. If not, it is only what the wall clock shows now."""
 
 
 def with_corrections(

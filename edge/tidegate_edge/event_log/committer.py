@@ -27,30 +27,32 @@ from tidegate_edge.event_log.transaction import NeedsDatabase, Transaction
 from tidegate_edge.event_log.wal import preallocate, reaches
 
 CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
-"""Of the write-ahead log, at which it is copied into the database and begun anew: seldom enough that the two fsyncs do
-not show."""
+"""The size at which the write-ahead log is checkpointed and restarted.
+
+That is rare enough for its two fsyncs not to matter.
+"""
 
 VACUUM_SLACK_BYTES: Final = 4 * 1024 * 1024
-"""Free pages kept in the file for the next events; what is above goes back to the file system."""
+"""The bytes of free pages that stay in the file for the next events. The rest is returned to the file system."""
 
 VACUUM_BYTES: Final = 2 * 1024 * 1024
-"""Given back in one go: appends wait for it some ten milliseconds."""
+"""The bytes that one vacuum step frees. Appends wait about ten milliseconds for it."""
 
 _DRAINED_BYTES: Final = 512 * 1024
-"""So many free pages are what a backlog has left, and worth the reserve; an uplink that keeps up leaves fewer."""
+"""This many bytes of free pages show that a backlog has drained. An uplink that keeps up leaves fewer."""
 
 _LOOK_BYTES: Final = 256 * 1024
-"""Written, by estimate, between two looks at how far the write-ahead log has come."""
+"""The estimated bytes written between two checks of the write-ahead log's size."""
 
 _COMMIT_BYTES: Final = 7_000
-"""What a small commit costs the disk, about."""
+"""The approximate bytes that a small commit writes to the disk."""
 
 _UNMEASURED_BYTES_MAX: Final = 1024 * 1024
-"""Stored between two questions to SQLite of how large the log is."""
+"""The most bytes that are stored before SQLite is asked again for the log's size."""
 
 _PLENTY_BYTES: Final = 1024 * 1024 * 1024
 _PLENTY_S: Final = 0.25
-"""A disk that has so much to spare is not asked again for so long."""
+"""While the disk has plenty of free space, it is not checked again for this long."""
 
 _TRUNCATE_WAL: Final = "PRAGMA wal_checkpoint(TRUNCATE)"
 
@@ -79,13 +81,13 @@ class Committed(NamedTuple):
     groups: int
     """How many groups, from the first on, are stored."""
     results: Sequence[Any]
-    """For each change what it gave, or the `BatchSetConflict` that it met."""
+    """For each change, its result or the `BatchSetConflict` that it raised."""
     blocked: Blocked
     """Why the other groups have to wait."""
 
 
 Draft = tuple[Transaction, Committed]
-"""A transaction that only has to be written, and its outcome if it is."""
+"""A prepared transaction that only has to be written, and its outcome once it is."""
 
 
 class Committer:
@@ -98,7 +100,7 @@ class Committer:
         self.limits = limits
         self.backlog_clock = BacklogClock(connection, state)
         self.estimated_bytes = 0
-        """Written to the disk since the log was opened, for kernels that do not count."""
+        """The estimated bytes written since the log was opened, for kernels that do not count them."""
         self._connection = connection
         self._path = path
         self._directory = path.parent
@@ -109,7 +111,10 @@ class Committer:
         self._reserve = Reserve(path, limits.reserve_bytes)
         self._looked_at_bytes = 0
         self._pinned_bytes = 0
-        """Of the write-ahead log, when a reader last kept it from being copied: the next try counts from there."""
+        """The size of the write-ahead log when a reader last blocked a checkpoint.
+
+        The next attempt counts from there.
+        """
         self._is_checkpoint_due = self._has_vacuumed = self._is_shrunk = False
         with self._if_possible():
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # a torn commit is discarded permanently
@@ -127,17 +132,17 @@ class Committer:
         return result
 
     def draft(self, groups: Sequence[Group], changes: Sequence[Change[Any]]) -> Draft | None:
-        """Work the next `commit` out without any I/O, if that can be done (ADR 0008)."""
+        """Prepare the next `commit` without any I/O, if that is possible (ADR 0008)."""
         try:
             return self._work_out(None, groups, changes, has_space=True)
         except NeedsDatabase:
             return None
 
     def commit(self, groups: Sequence[Group], changes: Sequence[Change[Any]], draft: Draft | None = None) -> Committed:
-        """One transaction: every change, and as many groups as there is room for.
+        """Run one transaction with every change, and with as many groups as there is room for.
 
         Raises:
-            DiskFull: nothing was written, for want of space.
+            DiskFull: nothing was written, because the disk is full.
             Locked: nothing was written; another process holds a lock.
             EventLogFailed: the log can't be used any more.
         """
@@ -168,8 +173,9 @@ class Committer:
         return self._is_checkpoint_due or self._wants_vacuum(is_idle=is_idle) or (is_idle and self._has_vacuumed)
 
     def maintain(self, *, is_idle: bool) -> int | None:
-        """Give free pages back and copy the write-ahead log into the database, as much as is due. Returns the size of
-        the write-ahead log, where a checkpoint looked at it.
+        """Vacuum free pages and checkpoint the write-ahead log, as far as each is due.
+
+        Return the size of the write-ahead log, if a checkpoint measured it.
 
         Raises:
             EventLogFailed: the log can't be used any more.
@@ -186,9 +192,10 @@ class Committer:
         return wal_bytes
 
     def shrink(self) -> None:
-        """Give back what the log's own files hold and do not use: the slack, and the write-ahead log's file.
+        """Release the space that the log's files hold but do not use: the free pages and the write-ahead log's file.
 
-        For a disk so small, or so full, that this is what is missing; on others it would only be written again.
+        This is for a disk that is so small or so full that it lacks just this space. On other disks the space would
+        only be written again.
 
         Raises:
             EventLogFailed: the log can't be used any more.
@@ -204,7 +211,9 @@ class Committer:
             self.shrink()
 
     def make_space(self) -> bool:
-        """After `DiskFull`: give the reserve up, and empty the write-ahead log with it; whether there was a reserve.
+        """After `DiskFull`, release the reserve and use its space to empty the write-ahead log.
+
+        Return whether there was a reserve.
 
         The log's pages need room in the database before the log's own file can be used again; this is why the reserve
         is larger than the log usually becomes.
@@ -256,7 +265,10 @@ class Committer:
         return self._reserve.hold()
 
     def _weigh(self, draft: Transaction) -> None:
-        """Bring the sizes up to a committed draft: by estimate while the log only grows, far from its limit."""
+        """Update the sizes after a committed draft.
+
+        They are estimated while the log only grows and is far from its limit.
+        """
         state, grown_bytes = self.state, draft.spilled_bytes
         if not (grown_bytes or draft.has_swept):
             return
@@ -273,8 +285,10 @@ class Committer:
         self._is_checkpoint_due = reaches(self._path, self._pinned_bytes + CHECKPOINT_BYTES, self.state.page_bytes)
 
     def _wants_vacuum(self, *, is_idle: bool) -> bool:
-        """Giving back moves pages in use to the front, and appends wait for it: so only at the end of a drain,
-        and while the log is busy only along with a checkpoint.
+        """Whether to vacuum now.
+
+        A vacuum moves pages and blocks appends, so it runs only at the end of a drain, and while the log is busy only
+        together with a checkpoint.
         """
         excess_bytes = self.state.free_bytes - VACUUM_SLACK_BYTES
         if excess_bytes < VACUUM_BYTES:
@@ -292,7 +306,7 @@ class Committer:
         self.state = state
 
     def _checkpoint(self) -> int:
-        """Copy the write-ahead log into the database; its size in bytes."""
+        """Copy the write-ahead log into the database, and return its size in bytes."""
         self._is_checkpoint_due = False
         with self._if_possible():
             transaction = self._begin(self._connection)
@@ -303,7 +317,7 @@ class Committer:
             self.state = transaction.state
         _, frames, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if frames * self.state.page_bytes > self.limits.wal_bytes_max:
-            # Readers come so thick that SQLite finds no moment to begin again at the start: wait for one.
+            # Readers overlap so much that SQLite never gets to restart the write-ahead log, so wait for them.
             _, frames, copied = self._connection.execute(_TRUNCATE_WAL).fetchone()
         wal_bytes = int(frames) * self.state.page_bytes
         self._has_vacuumed &= frames != copied
@@ -312,7 +326,7 @@ class Committer:
 
     @contextmanager
     def _if_possible(self) -> Iterator[None]:
-        """For upkeep, which a full disk or somebody's lock only puts off."""
+        """Run maintenance that a full disk or another process's lock may postpone."""
         try:
             yield
         except (sqlite3.Error, OSError) as error:
@@ -333,12 +347,12 @@ class Committer:
 
 
 def is_locked(error: Exception) -> bool:
-    """Whether another connection was in the way."""
+    """Whether the error means that another connection holds a lock."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
 
 
 def failure(error: Exception, directory: Path) -> EventLogFailed:
-    """What a person is told when the log can't go on."""
+    """Build the error that the operator sees when the log can't continue."""
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     return EventLogFailed(
         f"the event log in {directory} can't be used: {error} ({name})",

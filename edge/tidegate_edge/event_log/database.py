@@ -24,9 +24,9 @@ _CACHED_STATEMENTS: Final = 128
 T = TypeVar("T")
 
 Statement = tuple[str, Sequence[object]]
-"""SQL, and the values of its marks."""
+"""An SQL statement, and the values of its placeholders."""
 Done = Callable[[Any, Exception | None], None]
-"""Told what a function gave, or what it raised."""
+"""A callback that gets a function's result, or its exception."""
 
 
 def read_only(path: Path) -> sqlite3.Connection:
@@ -42,7 +42,7 @@ class Database:
 
     def __init__(self, connection: aiosqlite.Connection, bell: tuple[socket.socket, socket.socket]) -> None:
         self._connection = connection
-        # aiosqlite offers its thread one statement at a time only; these are what it runs each of them with.
+        # aiosqlite's public interface runs only one statement at a time. These are the internals that it uses for that.
         self._jobs, self._sqlite = connection._tx, connection._conn
         self._loop = asyncio.get_running_loop()
         self._outcomes: deque[tuple[Done, Any, Exception | None]] = deque()
@@ -114,7 +114,7 @@ class Database:
 
 
 def resolve(future: asyncio.Future[T], result: T, error: Exception | None = None) -> None:
-    """Tell whoever still waits."""
+    """Pass the result to the caller, if it still waits."""
     if future.done():
         return
     if error is None:

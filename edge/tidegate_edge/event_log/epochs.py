@@ -23,7 +23,7 @@ from tidegate_wire.uplink.resumption import EPOCHS_MAX, OPEN_END, Behind, Delive
 
 STEP_EVENTS_MAX: Final = 4_096
 STEP_RUNS_MAX: Final = 16
-"""Of one transaction."""
+"""The most runs that one transaction handles."""
 
 _SALT: Final = "SELECT CAST(value AS BLOB) FROM meta WHERE key = 'epoch_salt' AND value NOT NULL"
 _NAME_BYTES: Final = 8
@@ -35,7 +35,8 @@ def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> 
         last = stream.next_sequence - 1
         # Damaged epochs are ignored: without epochs an event may be duplicated, but wrong ones could lose it.
         epochs = [Epoch(*values) for values in stored_meta(connection, f"epochs {stream.name}")]
-        if not epochs and stream.events:  # of a version without epochs: named so that copies of it agree
+        # Written by a version without epochs; the name is chosen so that copies of the log agree.
+        if not epochs and stream.events:
             newest = b"".join(runs.read(connection, edge, stream, last, last).bodies) or secrets.token_bytes()
             newest += b"".join(salt for (salt,) in connection.execute(_SALT))
             epochs = [Epoch(hashlib.sha256(newest).digest()[:_NAME_BYTES].hex(), stream.first_kept, last)]
@@ -58,7 +59,7 @@ class DropDelivered(Change[tuple[int, int | None]]):
     first: int
 
     def apply(self, transaction: Transaction) -> tuple[int, int | None]:
-        """How many events went, and where the next step begins, if one is needed."""
+        """Return how many events were removed, and where the next step begins if one is needed."""
         stream = transaction.stream(self.stream)
         first = max(self.first, stream.first_kept)
         end = max((one.last for one in self.delivered), default=0)
@@ -88,7 +89,7 @@ class Renumber(Change[int]):
     behind: Behind
 
     def apply(self, transaction: Transaction) -> int:
-        """How many events moved; 0: it is done."""
+        """Return how many events moved. 0 means that renumbering is complete."""
         stream, key = transaction.stream(self.stream), f"renumbering {self.stream}"
         transaction.remove(stream, stream.next_sequence, stream.next_sequence)  # empties the head: it can have no gap
         stream.plan = None
@@ -130,7 +131,7 @@ def _oldest(transaction: Transaction, stream: StreamState, first: int) -> int:
 
 
 def _run_end(transaction: Transaction, stream: StreamState, direction: str, sequence: int) -> int:
-    """The last sequence of the run that is a step away; 0 if there are not so many."""
+    """Return the last sequence of the run at which one step ends, or 0 if there are not that many runs."""
     row = transaction.connection.execute(
         f"SELECT last_sequence FROM runs_{stream.queue} WHERE last_sequence {direction} LIMIT 1 OFFSET ?",
         (sequence, STEP_RUNS_MAX),

@@ -23,13 +23,16 @@ It bounds what a damaged page loses, and what a small batch must read.
 
 _RUN_OVERHEAD_BYTES: Final = 20
 INDEX_BYTES: Final = 14
-"""What a run of records takes beside its bodies, and for each of them."""
+"""The bytes that a run of records takes in addition to its bodies: a fixed part, and a part for each record."""
 _FIELDS_BEFORE_SEQUENCE: Final = 5
 """After the count of headers: the names and values of `edge` and `topic`, and the name `sequence`."""
 _THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 
 TEMPLATES_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Memory for the fixed parts of records, some 500 bytes for a pair of device and topic; then all are made again."""
+"""The memory for the fixed parts of records, about 500 bytes for each pair of device and topic.
+
+A full cache is cleared.
+"""
 
 Headers = tuple[tuple[str, str], ...]
 
@@ -42,20 +45,20 @@ class Event(NamedTuple):
     """MQTT client id."""
     topic: str
     event_time_ms: int
-    """When it happened, by the device's word (Unix time)."""
+    """When the event happened, according to the device (Unix time)."""
     receive_time_ms: int
     """When this edge received it (Unix time)."""
     payload: bytes
     packet_id: int
     """The PUBLISH packet's identifier; 0 for QoS 0."""
     headers: Headers | None
-    """Those that follow the edge's own (`device_headers`)."""
+    """The headers that follow the edge's own (`device_headers`)."""
     dup: bool = False
-    """The device says that it sent this before."""
+    """Whether the device marked the message as a retransmission."""
 
     @property
     def packet_ids(self) -> tuple[int]:
-        """As of an `EventBurst`."""
+        """The packet id as a sequence, for the same interface as `EventBurst`."""
         return (self.packet_id,)
 
 
@@ -66,17 +69,17 @@ class EventBurst(NamedTuple):
     device: str
     topics: list[str]
     event_time_ms: int
-    """And when they were received."""
+    """The time of all the events, which is also when they were received."""
     payloads: Sequence[bytes]
     packet_ids: Sequence[int]
 
     def part(self, start: int, end: int) -> EventBurst:
-        """Those at these positions."""
+        """Return the events at these positions."""
         stream, device, topics, time_ms, payloads, packet_ids = self
         return EventBurst(stream, device, topics[start:end], time_ms, payloads[start:end], packet_ids[start:end])
 
     def one_by_one(self) -> list[Event]:
-        """The same events."""
+        """Return the same events as single `Event` objects."""
         stream, device, topics, time_ms, payloads, packet_ids = self
         rows = zip(topics, payloads, packet_ids, strict=True)
         return [Event(stream, device, topic, time_ms, time_ms, payload, id_, None) for topic, payload, id_ in rows]
@@ -86,7 +89,7 @@ Incoming = Event | EventBurst
 
 
 def count_events(events: Iterable[Incoming]) -> int:
-    """How many there are, one by one."""
+    """Count the events, including each event of a burst."""
     return sum([1 if type(one) is Event else len(one.packet_ids) for one in events])
 
 
@@ -112,7 +115,7 @@ class Rows:
         if end - start == len(self.bodies):
             return self
         some = Rows(self.sequences[part], self.event_times_ms[part], self.packet_ids[part], self.bodies[part])
-        if self._size_bytes and 2 * len(some) > len(self):  # what is left out is weighed sooner
+        if self._size_bytes and 2 * len(some) > len(self):  # measuring the rows that are left out is faster
             others = self.bodies[:start] + self.bodies[end:]
             some._size_bytes = self._size_bytes - INDEX_BYTES * len(others) - sum(map(len, others))
         return some
@@ -129,7 +132,7 @@ class Rows:
 
     @classmethod
     def joined(cls, parts: Sequence[Rows]) -> Rows:
-        """Many parts, one after the other."""
+        """Concatenate several parts."""
         return cls(
             [sequence for part in parts for sequence in part.sequences],
             [time_ms for part in parts for time_ms in part.event_times_ms],
@@ -151,7 +154,7 @@ class Rows:
 
     @property
     def size_bytes(self) -> int:
-        """As one run."""
+        """The size of the events when they are stored as one run."""
         if self.bodies and not self._size_bytes:
             self._size_bytes = bodies_at(len(self)) + sum(map(len, self.bodies))
         return self._size_bytes
@@ -162,11 +165,14 @@ class Rows:
         return [_field(body, sum(decode_varint(body, 0))) for body in self.bodies]
 
     def fitting(self, size_bytes: int) -> int:
-        """How many of the oldest make a run of at most that size."""
+        """Return how many of the oldest events fit in a run of at most this size."""
         return self.within(size_bytes - bodies_at(0), INDEX_BYTES)
 
     def within(self, size_bytes: int, overhead_bytes: int) -> int:
-        """How many of the oldest bodies take at most that size, with so much more for each. Quick if nearly all."""
+        """Return how many of the oldest bodies fit in this size, with an overhead for each.
+
+        It is fast if nearly all fit.
+        """
         count = len(self.bodies)
         excess = self.size_bytes - bodies_at(count) + overhead_bytes * count - size_bytes
         while count and excess > 0:
@@ -175,12 +181,12 @@ class Rows:
         return count
 
     def between(self, first: int, last: int) -> Rows:
-        """Those with sequences from `first` to `last`."""
+        """Return the events with sequences from `first` to `last`."""
         start, end = bisect_left(self.sequences, first), bisect_right(self.sequences, last)
         return self if end - start == len(self.bodies) else self[start:end]
 
     def pick(self, positions: Sequence[int]) -> Rows:
-        """Those at these positions."""
+        """Return the events at these positions."""
         return Rows(
             [self.sequences[at] for at in positions],
             [self.event_times_ms[at] for at in positions],
@@ -189,7 +195,7 @@ class Rows:
         )
 
     def by_partition(self, partitions: int) -> dict[int, Rows]:
-        """Dealt out by device, in the order of the partitions."""
+        """Split the events by their device's partition, in the order of the partitions."""
         dealt: dict[int, list[int]] = {}
         of_device: dict[bytes, list[int]] = {}
         for position, body in enumerate(self.bodies):
@@ -200,7 +206,7 @@ class Rows:
         return {partition: self.pick(dealt[partition]) for partition in sorted(dealt)}
 
     def runs(self) -> Iterator[Rows]:
-        """In parts of consecutive sequences, of at most `RUN_BYTES`."""
+        """Split the events into runs of consecutive sequences, each of at most `RUN_BYTES`."""
         if 0 < self.size_bytes <= RUN_BYTES and self.sequences[-1] - self.sequences[0] < len(self):
             yield self
             return
@@ -226,7 +232,7 @@ class EventEncoder:
         self._templates_bytes = 0
 
     def encode(self, sequences: Iterable[int], events: Sequence[Incoming]) -> Rows:
-        """The events under these sequences, which are consecutive within a burst."""
+        """Encode the events with these sequences, which are consecutive within a burst."""
         rows = Rows(list(sequences), [], array("H"), [])
         bodies, templates = rows.bodies, self._templates
         for one in events:
@@ -252,7 +258,7 @@ class EventEncoder:
         return rows
 
     def bodies(self, burst: EventBurst, first: int, sizes: Sequence[int]) -> Sequence[bytes]:
-        """Of a burst whose payloads have these sizes, without a step of the interpreter for any."""
+        """Encode the bodies of a burst whose payloads have these sizes, without a Python step for each event."""
         leads = {}
         for topic in distinct(burst.topics):
             key, leads[topic] = self._template(burst.device, topic)
@@ -273,7 +279,7 @@ class EventEncoder:
         return list(map(b"".join, zip(look_up(fronts, sizes), burst.payloads, middles, rests, repeat(tail))))
 
     def _template(self, device: str, topic: str) -> tuple[bytes, bytes]:
-        """What stands before the payload, and between it and the sequence."""
+        """Return the bytes that precede the payload, and those between the payload and the sequence."""
         if known := self._templates.get((device, topic)):
             return known
         if self._templates_bytes >= TEMPLATES_BYTES_MAX:
@@ -289,7 +295,7 @@ class EventEncoder:
 
 
 def decode_body(body: bytes) -> list[bytes]:
-    """Key, value, and the value of each header: edge, topic, sequence, received, and those that follow."""
+    """Return a body's key, its value, and the value of each header: edge, topic, sequence, received and the rest."""
     value_at = sum(decode_varint(body, 0))
     count, at = decode_varint(body, sum(decode_varint(body, value_at)))
     fields = [_field(body, 0), _field(body, value_at)]
@@ -307,7 +313,7 @@ def topic_of(body: bytes) -> bytes:
 
 
 def bodies_at(count: int) -> int:
-    """Where they begin in a run of so many records."""
+    """Return the offset at which the bodies begin in a run of this many records."""
     return _RUN_OVERHEAD_BYTES + INDEX_BYTES * count
 
 

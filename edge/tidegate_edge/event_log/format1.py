@@ -33,7 +33,7 @@ _PAYLOAD: Final = 5
 
 
 def migrate(connection: sqlite3.Connection, edge: str) -> None:
-    """Make it a log of today's format, within the caller's transaction."""
+    """Migrate the log to the current format, within the caller's transaction."""
     schema.create(connection, edge)
     connection.execute("DROP VIEW IF EXISTS all_events")
     for queue, (name,) in enumerate(connection.execute("SELECT name FROM streams").fetchall(), start=1):
@@ -62,14 +62,14 @@ def load_stream(connection: sqlite3.Connection, queue: int, name: str, last: int
 
 
 def last_sequence(connection: sqlite3.Connection, queue: int) -> int:
-    """Of the newest row; 0 if there is none, or no table."""
+    """Return the sequence of the newest row, or 0 if there is no row or no table."""
     if not schema.has_table(connection, f"format1_{queue}"):
         return 0
     return connection.execute(f"SELECT max(sequence) FROM format1_{queue}").fetchone()[0] or 0
 
 
 def count(connection: sqlite3.Connection, queue: int, first: int) -> int:
-    """Rows from `first` on that look like events; they have no checksum."""
+    """Count the rows from `first` on that look like events. They have no checksum."""
     (rows,) = connection.execute(
         f"SELECT count(*) FROM format1_{queue} WHERE sequence >= ? AND json_valid(coalesce(headers, '[]'))"
         " AND typeof(device) = 'text' AND typeof(topic) = 'text' AND typeof(payload) = 'blob'"
@@ -82,7 +82,7 @@ def count(connection: sqlite3.Connection, queue: int, first: int) -> int:
 def read(
     connection: sqlite3.Connection, edge: str, queue: int, first: int, last: int, *, rows_max: int, bytes_max: int
 ) -> Rows:
-    """The oldest rows from `first` to `last`, until they make `bytes_max`; in two steps (ADR 0008)."""
+    """Read the oldest rows from `first` to `last`, up to `bytes_max`. It takes two SQL steps (ADR 0008)."""
     (sizes,) = connection.execute(_SIZES.format(queue), (first, last, rows_max)).fetchone()
     rows_max = min(rows_max, bisect_left(list(accumulate(json.loads(sizes))), bytes_max) + 1)
     text, payloads = connection.execute(_ROWS.format(queue), (first, last, rows_max)).fetchone()
@@ -96,10 +96,10 @@ def read(
 
 
 def encode(encoder: EventEncoder, rows: Iterable[Sequence[Any]]) -> Rows:
-    """Rows with the columns `schema.EVENT_COLUMNS` as the log has them now.
+    """Convert rows with the columns `schema.EVENT_COLUMNS` to the current format.
 
     Raises:
-        Damage: one is no event.
+        Damage: a row is not a valid event.
     """
     try:
         events = {
@@ -121,7 +121,7 @@ def encode(encoder: EventEncoder, rows: Iterable[Sequence[Any]]) -> Rows:
 
 
 def stored_bytes(connection: sqlite3.Connection, queue: int, first: int, last: int) -> int:
-    """About what the rows from `first` to `last` take."""
+    """Estimate the size of the rows from `first` to `last`."""
     sql = f"SELECT total(length(payload) + length(topic)) FROM format1_{queue} WHERE sequence BETWEEN ? AND ?"
     return int(connection.execute(sql, (first, last)).fetchone()[0])
 

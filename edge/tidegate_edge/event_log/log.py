@@ -54,11 +54,11 @@ class EventLog:
         self.batches: tuple[RecordedBatch, ...] = tuple(sorted(committer.state.batches, key=lambda batch: batch.number))
         """The batches that may have been in flight when the log was opened, in the order in which they were built."""
         self.stats: LogStats = committer.state
-        """As of the last commit or change."""
+        """The statistics as of the last commit or change."""
         self.clock: Callable[[], str] = str
-        """Gives the header `edge-clock` of events that are appended; empty for none."""
+        """Returns the value of the header `edge-clock` for appended events, or an empty value for no header."""
         self.true_time: Callable[[], TrueTime | None] | None = None
-        """Gives what is known of the true time. Without it, no times are corrected."""
+        """Returns what is known of the true time. Without it, no times are corrected."""
         self._corrected: dict[str, tuple[int, bool]] = {}
         """By stream, the last result of `CorrectTimes`."""
         self._backlog_clock = committer.backlog_clock
@@ -120,7 +120,7 @@ class EventLog:
         return self
 
     async def append(self, events: Sequence[Incoming], note: bytes = b"") -> None:
-        """Return once the events are on disk, in the order given, and with them the note (`Transaction.add_note`).
+        """Wait until the events are on disk in the given order, together with the note (`Transaction.add_note`).
 
         Waits while the log or the disk is full. If the caller is cancelled they may be stored all the same.
 
@@ -208,7 +208,7 @@ class EventLog:
         return await self._read(read)
 
     def gather_s(self) -> float:
-        """How long a group that begins now is to fill before it is appended, for the wear budget."""
+        """How long to batch a group that begins now before it is appended, to stay within the write budget."""
         return self._writer.budget.gather_s(time.monotonic())
 
     @property
@@ -302,7 +302,7 @@ class EventLog:
         return await self.change(DropExpired(stream=stream, clock=self._backlog_clock))
 
     async def keep_dropping_expired(self, stream: str, age_ms_max: int) -> None:
-        """Free the disk of expired events that nobody asks for, until cancelled.
+        """Drop expired events in the background, until cancelled.
 
         The pauses grow during an outage, so that it leaves few loss records.
 
@@ -324,12 +324,12 @@ class EventLog:
 
     @property
     def blocked(self) -> Blocked:
-        """Why appends wait; empty while they don't."""
+        """Why appends are waiting, or an empty string if they are not."""
         return self._writer.blocked
 
     @property
     def out_of_space(self) -> bool:
-        """Whether changes wait too: the disk is full, and the reserve spent."""
+        """Whether changes must wait too, because the disk is full and the reserve is used up."""
         return self._writer.out_of_space
 
     @property
@@ -342,15 +342,15 @@ class EventLog:
         self._listeners.append(listener)
 
     async def failed(self) -> EventLogFailed:
-        """Wait until the log fails; gives what happened."""
+        """Wait until the log fails, and return the error."""
         return await asyncio.shield(self._failed)
 
     async def close(self) -> None:
         """Commit what waits, as far as there is room, and end both connections."""
         await self._writer.close()
         if self._failed.done():
-            # The writer first, and the reader can't write: whoever is last would copy the write-ahead log into the
-            # database. After a failed fsync nobody may; the next start reads the log again, and checks it.
+            # Close the writer first. The last connection to close would checkpoint, but the reader can't write. No
+            # checkpoint may follow a failed fsync: the next start reads the write-ahead log again, and checks it.
             await self._database.close()
             await self._reader.close()
         else:

@@ -86,7 +86,7 @@ _BLOCKED: Final = {
 
 
 async def read(log: EventLog | None, settings: LogSettings) -> list[Reading]:
-    """All of them; only the disk's before the log is open."""
+    """Read all metrics. Before the log is open, only the disk's are available."""
     readings = []
     with suppress(FileNotFoundError):  # the edge is about to make it
         disk = await asyncio.to_thread(shutil.disk_usage, settings.data_dir)
@@ -105,7 +105,7 @@ def missing(log: EventLog) -> tuple[str, ...]:
 
 
 async def _oldest_age_s(log: EventLog) -> float | None:
-    """None if it can't be told."""
+    """Return the age of the oldest event, or None if it can't be determined."""
     if log.stats.events == 0:
         return 0.0
     try:

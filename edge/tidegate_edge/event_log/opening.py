@@ -70,7 +70,7 @@ class DirectoryLock:
             ) from None
 
     def release(self) -> None:
-        """Let go."""
+        """Release the lock."""
         os.close(self._descriptor)
 
 
@@ -84,13 +84,13 @@ def prepare_directory(directory: Path) -> None:
 
 
 def suspect(directory: Path) -> None:
-    """Have the next start read the whole log, if the disk still takes that word."""
+    """Mark the log so that the next start checks all of it, if the disk still accepts the mark."""
     with suppress(OSError):
         (directory / _SUSPECT_NAME).touch()
 
 
 def check_log(path: Path, edge: str, limits: LogLimits) -> int:
-    """Before anybody has the log open: read what the disk has, and salvage it if need be. Returns the events lost.
+    """Check the log before it is opened, and salvage it if it is damaged. Return the number of lost events.
 
     Raises:
         EventLogDamaged: it is no event log.
@@ -104,7 +104,7 @@ def check_log(path: Path, edge: str, limits: LogLimits) -> int:
     for file in (path, wal_of(path)):
         try:
             drop_cached(file)
-        except OSError:  # the kernel tells once of a write that failed unnoticed
+        except OSError:  # the kernel reports an unnoticed write failure only once
             suspect(path.parent)
             drop_cached(file)
     lost_events = _with_reserve(lambda: _check(path, edge), path, limits)
@@ -116,9 +116,9 @@ def check_log(path: Path, edge: str, limits: LogLimits) -> int:
 def open_log(
     connection: sqlite3.Connection, path: Path, edge: str, streams: Sequence[str], limits: LogLimits
 ) -> Committer:
-    """After `check_log`: make what is missing, and load what the log must know.
+    """Create what is missing and load the log's state. Call `check_log` first.
 
-    A stream that is no longer configured keeps its queue, and its events still run to the core.
+    A stream that is no longer configured keeps its queue, and its events are still forwarded.
     """
     _with_reserve(lambda: _prepare(connection, edge, streams), path, limits)
     committer = Committer(connection, path, edge, begin_epochs(connection, edge, _load(connection)), limits)
@@ -147,7 +147,7 @@ def open_log(
 
 
 def verify(connection: sqlite3.Connection) -> int:
-    """Read a log of any format through; returns how many events it has.
+    """Read a whole log of any format, and return how many events it has.
 
     Raises:
         sqlite3.DatabaseError: it is damaged.
@@ -193,7 +193,7 @@ def _version(connection: sqlite3.Connection) -> int:
 
 
 def _with_reserve(work: Callable[[], T], path: Path, limits: LogLimits) -> T:
-    """On a full disk the work takes the reserve's place: SQLite needs a few pages even to read."""
+    """Run the work, and release the reserve for it if the disk is full. SQLite needs a few pages even to read."""
     try:
         return work()
     except sqlite3.OperationalError:
@@ -221,7 +221,7 @@ def _check(path: Path, edge: str) -> int:
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
         if isinstance(error, sqlite3.OperationalError) and code != sqlite3.SQLITE_ERROR:
-            raise  # the disk or a lock, and not what the file says
+            raise  # the cause is the disk or a lock, not the file's contents
         return salvage(path, edge, str(error))
     if hides_commits(path, page_bytes):
         return salvage(path, edge, "the write-ahead log has commits after a damaged frame", is_stale=True)
@@ -254,7 +254,10 @@ def _prepare(connection: sqlite3.Connection, edge: str, streams: Sequence[str]) 
 
 
 def _change_page_size(connection: sqlite3.Connection) -> None:
-    """A log that began in format 1 is rewritten at the first start that finds it small, with room and no reader."""
+    """Rewrite a log that began in format 1 with the current page size.
+
+    This happens at the first start at which the log is small, the disk has room and there is no reader.
+    """
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     if page_bytes == schema.PAGE_BYTES or sum(schema.used_bytes(connection, page_bytes)) > SMALL_BYTES_MAX:
         return

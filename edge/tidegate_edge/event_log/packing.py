@@ -7,7 +7,7 @@ A run of records holds any events, ready for a batch:
     count + 1 offsets (4 each)   of the bodies within the run, and of its end
     count event times (8 each), count packet identifiers (2 each), count bodies
 
-A run of a burst says once what its events share, which is half of a small record (ADR 0031):
+A run of a burst stores only once what its events share, which is half of a small record (ADR 0031):
 
     CRC-32C (4), first sequence (8), count + 2**31 (4), size of the run (4), time (8)
     count + 1 offsets (2 each)   of the payloads within the run, and of the names
@@ -41,12 +41,15 @@ from tidegate_edge.event_log.event import (
 from tidegate_wire.columns import cut_evenly, decode_words, distinct, encode_words, look_up
 
 BURST_EVENTS_MIN: Final = 16
-"""Fewer are kept as records: they may fit on the head's page, and share a run with others."""
+"""The fewest events in a burst.
+
+Fewer are stored as records, which may fit on the head's page and share a run with others.
+"""
 
 RUN_HEADER: Final = struct.Struct(">IqI")
 BURST_HEADER: Final = struct.Struct(">IqIIq")
 KIND_AT: Final = 12
-"""The byte whose highest bit tells a burst."""
+"""The offset of the byte whose highest bit marks a run as a burst."""
 _IS_BURST: Final = 1 << 31
 _OFFSET: Final = struct.Struct(">I")
 _BURST_INDEX_BYTES: Final = 6
@@ -62,12 +65,12 @@ class Run(NamedTuple):
 
 
 def pack_records(stream: str, rows: Rows) -> list[Run]:
-    """Any rows, as runs of records."""
+    """Pack any rows as runs of records."""
     return [Run(run.sequences[-1], len(run), pack_run(stream, run)) for run in rows.runs()]
 
 
 def pack_run(stream: str, rows: Rows) -> bytes:
-    """Rows of consecutive sequences as a run of records."""
+    """Pack rows with consecutive sequences as one run of records."""
     count, times_ms = len(rows), rows.event_times_ms
     offsets = accumulate(map(len, rows.bodies), initial=bodies_at(count))
     index = struct.pack(
@@ -77,7 +80,7 @@ def pack_run(stream: str, rows: Rows) -> bytes:
 
 
 def pack_burst(edge: str, first: int, burst: EventBurst) -> list[Run]:
-    """A burst whose first event has that sequence."""
+    """Pack a burst whose first event has the given sequence."""
     stream, device, topics, time_ms, payloads, packet_ids = burst
     count, joined = len(payloads), b"".join(payloads)
     named = distinct(topics)
@@ -99,7 +102,7 @@ def pack_burst(edge: str, first: int, burst: EventBurst) -> list[Run]:
 
 
 def pack_again(stream: str, rows: Rows) -> list[Run]:
-    """Rows that were read, in about the room that they had: those that make a burst become one again."""
+    """Repack rows that were read, in about the space that they had. Rows that form a burst become one again."""
     runs: list[Run] = []
     packed = 0
     for start, edge, burst in _bursts_in(stream, rows):
@@ -109,7 +112,7 @@ def pack_again(stream: str, rows: Rows) -> list[Run]:
 
 
 def _bursts_in(stream: str, rows: Rows) -> Iterator[tuple[int, str, EventBurst]]:
-    """Position, edge and events of each stretch that a burst would give back byte for byte."""
+    """Find each stretch of rows that a burst would reproduce exactly, and give its position, edge and events."""
     for (time_ms, _), same in groupby(range(len(rows)), lambda at: (rows.event_times_ms[at], rows.sequences[at] - at)):
         positions = list(same)
         if len(positions) < BURST_EVENTS_MIN:
@@ -126,10 +129,10 @@ def _bursts_in(stream: str, rows: Rows) -> Iterator[tuple[int, str, EventBurst]]
 
 
 def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes]:
-    """First sequence, count and bytes of the run at `start`.
+    """Check the run at `start`, and return its first sequence, its count and its size.
 
     Raises:
-        Damage: there is none of this stream.
+        Damage: there is no valid run of this stream.
     """
     try:
         crc, first, count = RUN_HEADER.unpack_from(data, start)
@@ -144,10 +147,10 @@ def check_run(stream: str, data: bytes, start: int = 0) -> tuple[int, int, bytes
 
 
 def unpack_runs(stream: str, data: bytes, bytes_max: int = 2**62) -> Rows:
-    """The events of runs that follow each other in `data`; of no further run once they take `bytes_max`.
+    """Unpack consecutive runs from `data`. Stop after the run that reaches `bytes_max`.
 
     Raises:
-        Damage: they are not as they were written.
+        Damage: a run is corrupted.
     """
     sequences: list[int] = []
     times_ms: list[int] = []
@@ -167,13 +170,13 @@ def unpack_runs(stream: str, data: bytes, bytes_max: int = 2**62) -> Rows:
 
 
 _Columns = tuple[Sequence[int], bytes, Sequence[bytes], int]
-"""Of a run: event times, packet identifiers, bodies, and the size of these."""
+"""The columns of a run: event times, packet identifiers, bodies, and the size of the bodies."""
 
 
 def _of_records(run: bytes, count: int) -> _Columns:
     times_at = RUN_HEADER.size + _OFFSET.size * (count + 1)
     offsets = struct.unpack_from(f">{count + 1}I", run, RUN_HEADER.size)
-    if run.startswith(run[times_at : times_at + 8] * count, times_at):  # as all have that came in one group
+    if run.startswith(run[times_at : times_at + 8] * count, times_at):  # events of one group all have the same time
         times_ms = struct.unpack_from(">q", run, times_at) * count
     else:
         times_ms = struct.unpack_from(f">{count}q", run, times_at)
@@ -196,7 +199,7 @@ def _of_burst(run: bytes) -> _Columns:
 
 
 def _cut_up(run: bytes, start: int, sizes: Iterable[int]) -> list[bytes]:
-    file = BytesIO(run)  # read without a step of the interpreter for each
+    file = BytesIO(run)  # this reads without a Python step for each payload
     file.seek(start)
     return list(map(file.read, sizes))
 

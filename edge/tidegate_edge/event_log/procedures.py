@@ -14,7 +14,7 @@ from tidegate_edge.event_log.database import Statement
 
 PROCEDURES_MAX: Final = 64
 VALUES_MAX: Final = 250
-"""Of one. Beyond either limit, statements are executed one by one."""
+"""The most values in one procedure. Beyond either limit, statements are executed one by one."""
 
 
 class Procedures:

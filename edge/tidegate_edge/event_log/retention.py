@@ -27,11 +27,14 @@ from tidegate_wire.identifiers import EventSequence
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 STEP_BYTES: Final = 2 * 1024 * 1024
-"""Of the events that are dropped in one step."""
+"""The bytes of events that are dropped in one step."""
 BIRTHS_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Of the Sparkplug births that one stream keeps."""
+"""The most bytes of Sparkplug births that one stream keeps."""
 STEPS_MAX: Final = 64
-"""For one group. After a limit was lowered, the log shrinks over several commits and does not stall devices."""
+"""The most steps for one group.
+
+After a limit was lowered, the log shrinks over several commits and does not stall devices.
+"""
 
 _MARGIN_PART: Final = 64
 _STREAM_MARGIN_PART_MAX: Final = 8
@@ -63,7 +66,7 @@ class _Limit(NamedTuple):
     """What is dropped beyond the excess. A loss record takes room too, so each event can't have its own."""
     used: Callable[[], int]
     unsent: Callable[[], int]
-    """How much of it is events that are in no batch, without loss records."""
+    """How much of the usage is events that are in no batch, not counting loss records."""
     reason: str = _FULL
 
     def excess(self) -> int:

@@ -20,7 +20,7 @@ UNLIMITED: Final = 2**62
 
 _INSERT_RUNS_MAX: Final = 16
 
-# From run to run until there is enough, their headers aside. SQLite joins them, without the interpreter lock.
+# The query follows run after run until it has enough bytes, not counting headers. SQLite joins them without the GIL.
 _READ: Final = """
 WITH RECURSIVE taken(last, events, size) AS (
   SELECT :first - 1, 0, 0 UNION ALL
@@ -85,7 +85,7 @@ def inserting(stream: StreamState, runs: Sequence[Run], now_ms: int) -> list[Sta
 
 
 def put_back(connection: sqlite3.Connection, stream: StreamState, rows: Rows, stored_ms: int) -> None:
-    """Store events that were read, and whose sequences no run has."""
+    """Store events that were read earlier, and whose sequences no run has."""
     for statement in inserting(stream, pack_again(stream.name, rows), stored_ms):
         connection.execute(*statement)
 
@@ -134,7 +134,7 @@ def stored_bytes(connection: sqlite3.Connection, stream: StreamState, first: int
 
 
 def sweeping(stream: StreamState) -> list[Statement]:
-    """What deletes the runs that lie wholly below `first_kept`."""
+    """Return the statements that delete the runs that are entirely below `first_kept`."""
     statements: list[Statement] = [(f"DELETE FROM runs_{stream.queue} WHERE last_sequence < ?", (stream.first_kept,))]
     if stream.swept < stream.format1_last:
         statements.append((f"DELETE FROM format1_{stream.queue} WHERE sequence < ?", (stream.first_kept,)))

@@ -43,9 +43,9 @@ log = structlog.get_logger()
 
 
 def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> int:
-    """Replace the log at `path`, which nobody has open; returns how many events are lost.
+    """Replace the log at `path`, which must not be open, and return how many events are lost.
 
-    `is_stale`: SQLite sees it as it was some commits ago.
+    `is_stale` means that SQLite sees the log as it was some commits ago.
 
     Raises:
         EventLogDamaged: nothing of an event log is found in it.
@@ -98,7 +98,7 @@ class _IntactData:
         self._pages = pages
         self._encoder = EventEncoder(edge)
         self._runs: dict[str, list[tuple[int, int, int]]] = defaultdict(list)
-        """First sequence, page and rowid of each."""
+        """The first sequence, page and rowid of each run."""
         self._format1_roots: dict[str, int] = {}
         for page in pages:
             for row in pages.rows(page):
@@ -112,7 +112,10 @@ class _IntactData:
             self.streams.setdefault(name, StreamState(0, name, first_unbatched=EventSequence(found[0][0])))
 
     def events(self, name: str) -> Iterator[Rows]:
-        """In order. Free pages are read too, so that some may come twice, or have left the log."""
+        """Yield the events in order.
+
+        Free pages are read too, so an event may appear twice, or may have left the log already.
+        """
         rows = self._pages.table(self._format1_roots.get(name, 0))
         while some := list(islice(rows, _FORMAT1_ROWS)):
             whole = NO_ROWS
@@ -164,7 +167,7 @@ class _IntactData:
 
 
 def _rebuild(remains: _IntactData, new: sqlite3.Connection, edge: str) -> tuple[int, int]:
-    """Fill the new log; how many events are kept, and how many lost."""
+    """Fill the new log, and return how many events are kept and how many are lost."""
     now_ms = time.time_ns() // 1_000_000
     state = LogState.of(dict(new.execute("SELECT key, value FROM meta")), schema.PAGE_BYTES)
     state.streams = {LOSS_STREAM: StreamState(0, LOSS_STREAM)} | remains.streams
@@ -219,7 +222,10 @@ def _refill(new: sqlite3.Connection, stream: StreamState, found: Iterable[Rows],
 
 
 def _copy_tables(old: sqlite3.Connection, new: sqlite3.Connection, *, with_hosts: bool) -> None:
-    """What else can be read. The host's tables and its notes make sense together only: all of them, or none."""
+    """Copy the other tables, as far as they can be read.
+
+    The broker's tables and notes are only valid together, so all or none are copied.
+    """
     for table in ("meta", "refused_batches"):
         with suppress(*_UNREADABLE):
             _copy_rows(old, new, table)

@@ -15,7 +15,7 @@ from tidegate_edge.event_log.batches import BATCH_FIELDS
 from tidegate_edge.event_log.packing import BURST_HEADER, KIND_AT, RUN_HEADER
 
 APPLICATION_ID: Final = 0x54474C31
-"""`TGL1` in the file's header: how an event log is told from any other SQLite file."""
+"""`TGL1` in the file's header, which distinguishes an event log from other SQLite files."""
 
 SCHEMA_VERSION: Final = 4
 
@@ -23,7 +23,7 @@ PAGE_BYTES: Final = 2048
 """With its header in the write-ahead log, a page of this size touches 1.5 blocks of the disk; one of 4096 touches 2."""
 
 STREAMS_MAX: Final = 64
-"""Streams of one edge. Far below SQLite's 500 terms of the view over all, and what a person can keep apart."""
+"""The most streams of one edge. It is far below SQLite's limit of 500 terms for the view over all streams."""
 
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
@@ -71,7 +71,7 @@ def configure(connection: sqlite3.Connection) -> None:
         "journal_mode = WAL",
         "synchronous = FULL",  # NORMAL lost acknowledged rows in 20 of 20 power cuts, FULL in none of 80
         "wal_autocheckpoint = 0",  # SQLite ignores errors of automatic checkpoints; committer.py makes its own
-        "cache_size = -8192",  # holds what a batch frees: spilled, that would need room on a full disk
+        "cache_size = -8192",  # holds the pages that a batch frees; spilling them would need room on a full disk
         "temp_store = MEMORY",
         "secure_delete = OFF",  # some builds zero what is freed, which would write every event a third time
     ):
@@ -88,7 +88,7 @@ def create(connection: sqlite3.Connection, edge: str) -> None:
 
 
 def create_queue(connection: sqlite3.Connection, row: tuple[int, str, str, int]) -> None:
-    """Make room for a stream; `row` is `StreamState.row`."""
+    """Create a stream's tables. `row` is `StreamState.row`."""
     connection.execute("INSERT INTO queues (id, stream, state, crc) VALUES (?, ?, ?, ?)", row)
     connection.execute(
         f"CREATE TABLE runs_{row[0]} (last_sequence INTEGER PRIMARY KEY, stream TEXT NOT NULL,"
@@ -97,7 +97,7 @@ def create_queue(connection: sqlite3.Connection, row: tuple[int, str, str, int])
 
 
 def has_table(connection: sqlite3.Connection, name: str) -> bool:
-    """Whether there is one of that name."""
+    """Whether a table with this name exists."""
     return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (name,)).fetchall())
 
 
@@ -111,7 +111,7 @@ def used_bytes(connection: sqlite3.Connection, page_bytes: int) -> tuple[int, in
 
 
 def create_views(connection: sqlite3.Connection) -> None:
-    """Bring the views in line with the queues; writes nothing if they are."""
+    """Update the views to match the queues. Nothing is written if they already do."""
     known = dict(connection.execute("SELECT name, sql FROM sqlite_master WHERE type = 'view'"))
     for name, select in _views(connection).items():
         statement = f'CREATE VIEW "{name}" AS {select}'
@@ -162,7 +162,7 @@ _WHOLE: Final = "shift = 0"
 
 
 def _record_columns() -> str:
-    """Of the event number `key` in `run`. Of a burst, `body` is the payload alone."""
+    """Return the SQL for the columns of event number `key` in `run`. For a burst, `body` is only the payload."""
 
     def of_burst(place: str) -> str:
         return _number("run", f"{BURST_HEADER.size} + 2 * ({place})", 2)
@@ -200,7 +200,7 @@ def _event_columns() -> str:
 
 
 def _by_kind(**columns: tuple[str, str]) -> str:
-    """Each is given for a burst, and for records."""
+    """Return SQL that chooses between the expression for a burst and the one for records."""
     return ", ".join(
         f"{one if one == other else f'CASE WHEN is_burst THEN {one} ELSE {other} END'} AS {name}"
         for name, (one, other) in columns.items()

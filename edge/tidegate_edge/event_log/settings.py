@@ -55,12 +55,12 @@ class LogSettings(BaseModel):
 
     @property
     def stream_policies(self) -> dict[str, StreamPolicy]:
-        """By stream; the subclass that knows the streams provides them."""
+        """The policies by stream. The subclass that knows the streams provides them."""
         return {}
 
     @property
     def log_limits(self) -> LogLimits:
-        """What the event log is opened with."""
+        """The limits with which the event log is opened."""
         return LogLimits(
             backlog_bytes_max=self.backlog_bytes_max,
             backlog_events_max=self.backlog_events_max,

@@ -19,8 +19,10 @@ _errno_location.restype = ctypes.POINTER(ctypes.c_int)
 
 
 def is_out_of_space(error: sqlite3.Error | OSError) -> bool:
-    """Whether a write failed for want of room. Ask on the thread where it did, before any other system call fails:
-    SQLite calls a used-up quota an I/O error, and Python does not pass its errno on.
+    """Whether a write failed for lack of space.
+
+    Call this on the thread where it failed, before any other system call fails. SQLite reports an exhausted quota as an
+    I/O error, and Python does not pass on its errno.
     """
     if isinstance(error, OSError):
         return error.errno in _NO_SPACE
@@ -29,7 +31,7 @@ def is_out_of_space(error: sqlite3.Error | OSError) -> bool:
 
 
 def written_bytes() -> int | None:
-    """What this process has had written to block devices; None where the kernel does not say."""
+    """Return the bytes that this process has written to block devices, or None if the kernel does not report them."""
     try:
         descriptor = os.open("/proc/self/io", os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -42,8 +44,10 @@ def written_bytes() -> int | None:
 
 
 def drop_cached(path: Path) -> None:
-    """Have the next read of a file, if it is there, come from the disk. After a failed sync the page cache shows, as
-    clean, what the disk does not have. Ends this process's POSIX locks on the file.
+    """Drop a file's cached pages, so that the next read comes from the disk.
+
+    After a failed sync, the page cache shows data as clean that the disk does not have. This releases the process's
+    POSIX locks on the file.
     """
     with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
         try:
@@ -59,7 +63,7 @@ def free_bytes(directory: Path) -> int:
 
 
 def sync(path: Path) -> None:
-    """Have a file, or the names in a directory, on disk."""
+    """Sync a file, or the entries of a directory, to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -68,7 +72,7 @@ def sync(path: Path) -> None:
 
 
 def replace_database(path: Path, new: Path, why: str) -> None:
-    """Put `new` in the place of a database that nobody has open, whose files move to a folder `WHY-N` beside it."""
+    """Replace a closed database with `new`. The old files move to a folder `WHY-N` beside it."""
     sync(new)
     new.replace(f"{path}.{why}")
     sync(path.parent)
@@ -76,7 +80,7 @@ def replace_database(path: Path, new: Path, why: str) -> None:
 
 
 def finish_replacing(path: Path, why: str) -> None:
-    """Do what is left of `replace_database`, if anything: a crash may come between any two of its steps."""
+    """Finish an interrupted `replace_database`, if there is one. A crash may come between any two of its steps."""
     new = Path(f"{path}.{why}")
     if not new.exists():
         return
@@ -107,7 +111,7 @@ class Reserve:
         self._is_held = False
 
     def hold(self) -> bool:
-        """Make the file if there is room for it and an eighth; returns whether it is there, or not wanted."""
+        """Create the file if the disk has room for it plus an eighth. Return True if it exists or is not needed."""
         if self._size_bytes == 0 or self._is_held:
             return True
         with suppress(OSError):

@@ -34,7 +34,7 @@ class Births:
 
     @property
     def events(self) -> list[Rows]:
-        """One by one, the oldest first."""
+        """Return the births as single events, oldest first."""
         return list(self._by_topic.values())
 
     def keep(self, topic: bytes, birth: Rows) -> list[bytes]:

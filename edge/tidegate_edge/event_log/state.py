@@ -34,17 +34,24 @@ class LogLimits:
     """
     backlog_events_max: int | None = None
     when_full: WhenFull = "refuse"
-    """`refuse`: appends wait, so that devices see no acknowledgement. `drop_oldest`: the oldest events that are not
-    on their way go, and a loss record says so."""
+    """With `refuse`, appends wait, so devices get no acknowledgement.
+
+    With `drop_oldest`, the oldest events that are not in flight are dropped, with a loss record.
+    """
     policies: Mapping[str, StreamPolicy] = field(default_factory=dict)
-    """By stream."""
+    """The policies by stream."""
     disk_free_bytes_min: int = 128 * _MIB
-    """Free space on the file system below which appends wait: room for the write-ahead log, and for others."""
+    """Appends wait while the file system has less free space than this.
+
+    It leaves room for the write-ahead log and for other programs.
+    """
     reserve_bytes: int = 16 * _MIB
-    """A file given up when the disk is full all the same, so that what the core acknowledged can still be freed:
-    more than the write-ahead log as it usually is (`CHECKPOINT_BYTES`)."""
+    """The size of a file that is deleted when the disk fills up anyway, so that acknowledged events can still be freed.
+
+    It exceeds the usual size of the write-ahead log (`CHECKPOINT_BYTES`).
+    """
     refused_bytes_max: int = 16 * _MIB
-    """Refused batches kept for the operator; the oldest go first."""
+    """The most bytes of refused batches that are kept for the operator. The oldest are deleted first."""
     write_bytes_per_day: int = 4_000_000_000
     """The write budget (see `wear`), or 0 for none.
 
@@ -74,33 +81,33 @@ class StreamState:
     first_unbatched: EventSequence = _FIRST
     """The first unbatched event. All batched events precede it."""
     events: int = 0
-    """In the log."""
+    """The number of the stream's events in the log."""
     batches: tuple[RecordedBatch, ...] = ()
     """The unsettled batches, in the order in which they were built."""
     plan: BatchSetPlan | None = None
     is_batch_set_implied: bool = False
     """Whether the stored plan covers exactly the events that are unbatched now."""
     last_batch_sets: tuple[int, ...] = ()
-    """The numbers of the last `BATCH_SETS_RECOGNISED - 1`, settled or not."""
+    """The numbers of the last `BATCH_SETS_RECOGNISED - 1` batch sets, settled or not."""
     head: Rows = field(default_factory=lambda: NO_ROWS)
-    """The newest events, up to `next_sequence`, as far as they are in no table of runs."""
+    """The newest events, up to `next_sequence`, that are not in a table of runs yet."""
     planned: Rows = field(default_factory=lambda: NO_ROWS)
     """The events appended under the plan, while they are few, so that batching need not read them from the file."""
     settled: tuple[tuple[int, int], ...] = ()
-    """Ranges whose events have left since the last transaction, which takes them out if they lie above `first_kept`."""
+    """The ranges that were settled since the last transaction. The next one removes those above `first_kept`."""
     swept: int = 0
     stored_last: int = 0
     """The tables have rows that end above `swept`, up to here."""
     format1_last: int = 0
     stored_bytes: int | None = None
-    """Of its rows in the tables. Only counted for a stream with a limit in bytes."""
+    """The size of the stream's rows in the tables. It is only counted for a stream with a limit in bytes."""
 
     @classmethod
     def of(cls, queue: int, name: str, text: str, crc: int) -> StreamState:
-        """From what `row` gave.
+        """Decode what `row` returned.
 
         Raises:
-            Damage: it is something else.
+            Damage: the row is corrupted.
         """
         if crc != crc32c(f"{name}{text}".encode()):
             raise Damage(f"the checksum of the state of {name} is wrong")
@@ -115,7 +122,7 @@ class StreamState:
         return self
 
     def row(self) -> tuple[int, str, str, int]:
-        """As the tables have it: queue, name, state, checksum."""
+        """Return the row for the tables: queue, name, state and checksum."""
         text = f'{{"next":{self.next_sequence},"events":{self.events},"kept":{self.first_kept}'
         if self.batches:
             text += f',"uncut":{self.first_unbatched},"batches":{_numbers([*map(_batch_values, self.batches)])}'
@@ -127,12 +134,12 @@ class StreamState:
         return self.queue, self.name, text, crc32c(f"{self.name}{text}".encode())
 
     def copy(self) -> StreamState:
-        """One that can be changed."""
+        """Return a copy that can be changed."""
         return StreamState(*_stream_values(self))
 
     @property
     def unbatched(self) -> int:
-        """Events from `first_unbatched` on."""
+        """The number of events from `first_unbatched` on."""
         return self.events - sum([batch.record_count for batch in self.batches]) if self.batches else self.events
 
     @property
@@ -142,7 +149,7 @@ class StreamState:
 
     @property
     def first_kept(self) -> int:
-        """No event below is in the log."""
+        """The lowest sequence that may still be in the log."""
         return min(self.batches[0].first_sequence, self.first_unbatched) if self.batches else self.first_unbatched
 
     @property
@@ -162,9 +169,9 @@ class CommitStats:
     """Transactions since the log was opened; owned by the event loop's thread."""
 
     seconds: Histogram = field(default_factory=Histogram)
-    """Of each, its syncs included."""
+    """The duration of each transaction, including its syncs."""
     events: Histogram = field(default_factory=lambda: Histogram(COUNT_BOUNDS))
-    """Of each that stored events, how many."""
+    """The number of events in each transaction that stored any."""
 
 
 class HeldProducer(NamedTuple):
@@ -173,14 +180,14 @@ class HeldProducer(NamedTuple):
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
     cluster: str
-    """Where it is good; empty where nobody said."""
+    """The id of the cluster in which the producer id is valid. It is empty if the bridge named none."""
 
 
 class ClockSpan(NamedTuple):
     """A period in which the wall clock did not jump; see `backlog_clock`."""
 
     start_ms: int
-    """By the steady clock."""
+    """When the span began, by the steady clock."""
     wall_ahead_ms: int
     """Wall clock minus steady clock."""
     first_sequences: Mapping[str, int]
@@ -196,21 +203,21 @@ class LogStats:
 
     streams: dict[str, StreamState] = field(default_factory=dict)
     file_bytes: int = 0
-    """In pages of the database that are in use."""
+    """The bytes of the database pages that are in use."""
     host_bytes: int = 0
-    """Of them, what the host has folded its notes into. It has limits of its own."""
+    """The part of `file_bytes` that the broker's tables use. They have limits of their own."""
     lost_events: int = 0
-    """What loss records account for since the log was made."""
+    """The events in all loss records since the log was created."""
     unstored_events: int = 0
-    """Those of them that were never in the log."""
+    """The part of `lost_events` that was never in the log."""
     losses: Mapping[LossReason, int] = field(default_factory=lambda: dict.fromkeys(get_args(LossReason), 0))
-    """Events that were lost since the log was opened, by why."""
+    """The events that were lost since the log was opened, by cause."""
     producer: HeldProducer | None = None
-    """The last one taken."""
+    """The producer id that was taken last."""
     epochs: Mapping[str, tuple[Epoch, ...]] = field(default_factory=dict)
-    """By stream, the oldest first (`epochs`)."""
+    """Each stream's epochs, oldest first (see `epochs`)."""
     clock_spans: tuple[ClockSpan, ...] = ()
-    """The oldest first."""
+    """The clock spans, oldest first."""
 
     @property
     def used_bytes(self) -> int:
@@ -229,10 +236,13 @@ class LogState(LogStats):
 
     page_bytes: int = 0
     free_bytes: int = 0
-    """In free pages of the database."""
+    """The bytes of the free pages in the database."""
     next_batch: int = 1
     implies_batch_sets: bool = False
-    """From taking a producer id until a batch is not stored under it, or the log is closed."""
+    """Whether batch sets may be implied.
+
+    It is true from taking a producer id until one of its batches is not stored, or the log is closed.
+    """
     head: Mapping[str, tuple[int, str, str, int]] = field(default_factory=dict)
     """The rows of the streams that are in the table `head`."""
     notes: bytes = b""
@@ -246,7 +256,7 @@ class LogState(LogStats):
 
     @classmethod
     def of(cls, meta: Mapping[str, Any], page_bytes: int) -> LogState:
-        """What the table `meta` tells; no streams yet."""
+        """Build the state from the table `meta`, without any streams yet."""
         self = cls(page_bytes=page_bytes, host_bytes=meta.get("host_bytes", 0))
         self.lost_events, self.unstored_events = meta.get("lost_events", 0), meta.get("unstored_events", 0)
         if "producer_id" in meta:
@@ -256,7 +266,7 @@ class LogState(LogStats):
         return self
 
     def copy(self) -> LogState:
-        """One that can be changed; its streams are the same until they are copied too."""
+        """Return a copy that can be changed. It shares its streams with the original until they are copied too."""
         state = LogState(*_log_values(self))
         state.streams = self.streams.copy()
         return state
@@ -267,7 +277,7 @@ class LogState(LogStats):
 
     @property
     def batches(self) -> list[RecordedBatch]:
-        """Those of all streams that are not settled."""
+        """Return the unsettled batches of all streams."""
         return [batch for stream in self.streams.values() for batch in stream.batches]
 
 

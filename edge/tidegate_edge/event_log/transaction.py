@@ -22,7 +22,7 @@ from tidegate_wire.uplink.event import LOSS_STREAM
 LOSS_TOPIC: Final = "tidegate/losses"
 
 SWEEP_EVENTS: Final = 1_024
-"""While events arrive, acknowledged runs are deleted when they have so many, or when no other run is left."""
+"""While events arrive, acknowledged runs are deleted once they hold this many events, or when no other run is left."""
 
 _PAGE_OVERHEAD_BYTES: Final = 40
 _ROW_OVERHEAD_BYTES: Final = 20
@@ -53,18 +53,18 @@ class Transaction:
         self.limits = limits
         self.now_ms = now_ms
         self.spilled_bytes = 0
-        """Of events and notes that moved out of the head."""
+        """The bytes of events and notes that moved out of the head."""
         self._before = state
         self._encoder = encoder
         self._appended_bytes = 0
         self._folds_from_bytes: int | None = None
         self.statements: list[Statement] = []
-        """Those that wait."""
+        """The statements that are not executed yet."""
         self.has_swept = False
 
     @property
     def connection(self) -> sqlite3.Connection:
-        """With all that the transaction has done so far.
+        """The connection, after all deferred statements have been executed on it.
 
         Raises:
             NeedsDatabase: it is a draft.
@@ -112,7 +112,7 @@ class Transaction:
     def add_loss(
         self, stream: str, first: int, last: int, count: int, *, why: LossReason, reason: str, **facts: object
     ) -> None:
-        """Write down that `count` events of a range are gone, as an event of the loss stream."""
+        """Append a loss record which says that `count` events of a range are gone."""
         edge, state = self._encoder.edge, self.state
         fields = {
             "edge": edge,
@@ -138,7 +138,10 @@ class Transaction:
         self.state.notes += encode_varint(len(note)) + note
 
     def take_notes(self) -> list[bytes]:
-        """All notes so far, in order; they leave the log. What the change goes on to write counts as the host's."""
+        """Remove all notes from the log, and return them in order.
+
+        What the change writes afterwards counts as the broker's.
+        """
         data = read_notes(self.connection)
         if data:
             self.connection.execute("DELETE FROM notes")
@@ -182,7 +185,10 @@ class Transaction:
         return self.state.used_bytes + max(0, self._appended_bytes - self.spilled_bytes)
 
     def free(self, *, at_once: bool) -> None:
-        """Delete the runs whose events have left the log. Unless `at_once`, a few may wait for more."""
+        """Delete the runs whose events have left the log.
+
+        Unless `at_once` is set, a few may be left for a later deletion.
+        """
         for known in list(self.state.streams.values()):
             if not known.settled and known.swept >= known.stored_last:
                 continue
@@ -202,8 +208,9 @@ class Transaction:
                 stream.swept, self.has_swept = kept - 1, True
 
     def finish(self, *, copies_states: bool = False) -> None:
-        """Add the state; the last thing before `write`. With `copies_states` it goes to `queues` as well, from where
-        a damaged head's loss can be told.
+        """Add the statements that store the state, as the last step before `write`.
+
+        With `copies_states` the state also goes to `queues`, from which the loss of a damaged head can be worked out.
         """
         state = self.state
         self.free(at_once=not self._appended_bytes)
@@ -223,7 +230,7 @@ class Transaction:
         state.unwritten = frozenset()
 
     def write(self) -> None:
-        """Execute what waits and take the sizes that result, between the caller's BEGIN and COMMIT."""
+        """Execute the deferred statements and measure the resulting sizes, between the caller's BEGIN and COMMIT."""
         assert self._connection is not None, "a draft's statements are for `Procedures`"
         self._measure()
 
@@ -306,7 +313,7 @@ class Transaction:
         stream.stored_last = packed[-1].last_sequence
 
     def _measure(self) -> None:
-        """A draft goes by the sizes that it began with, for as long as it has no statement."""
+        """Measure the sizes. A draft keeps the sizes that it began with for as long as it has no statement."""
         if self._connection is not None or self.statements:
             self.state.file_bytes, self.state.free_bytes = used_bytes(self.connection, self.state.page_bytes)
 

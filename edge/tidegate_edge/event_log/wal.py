@@ -27,11 +27,11 @@ class Frame(NamedTuple):
     page: int
     ends_commit: bool
     offset: int
-    """Of the page's bytes in the file."""
+    """The offset of the page's bytes in the file."""
 
 
 def wal_of(database: Path) -> Path:
-    """The file."""
+    """Return the path of a database's write-ahead log."""
     return Path(f"{database}-wal")
 
 
@@ -45,7 +45,10 @@ def preallocate(database: Path, size_bytes: int) -> None:
 
 
 def reaches(database: Path, size_bytes: int, page_bytes: int) -> bool:
-    """Whether this round has come so far. True where that can't be told, such as without a free file descriptor."""
+    """Whether the current frames reach this far.
+
+    It is also true if that can't be determined, for example without a free file descriptor.
+    """
     offset = _HEADER.size + size_bytes - size_bytes % (_FRAME.size + page_bytes)
     try:
         descriptor = os.open(f"{database}-wal", os.O_RDONLY | os.O_CLOEXEC)
@@ -60,7 +63,7 @@ def reaches(database: Path, size_bytes: int, page_bytes: int) -> bool:
 
 
 def frames(database: Path, page_bytes: int) -> Iterator[Frame]:
-    """Those of this round, whatever their checksums."""
+    """Yield the frames that were written since the last restart of the file, without checking their checksums."""
     path = wal_of(database)
     size_bytes, step = path.stat().st_size if path.exists() else 0, _FRAME.size + page_bytes
     if size_bytes < _HEADER.size:

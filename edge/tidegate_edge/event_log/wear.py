@@ -18,7 +18,7 @@ WRITE_AMPLIFICATION: Final = 4
 """An assumption for consumer SD cards, whose makers publish neither figure. A 32 GB card then lasts for 8 TB."""
 
 BURST_S: Final = 3_600
-"""The credit that can be saved up, as time of the budget."""
+"""The most credit that can be saved up, in seconds of the budget."""
 
 BURST_BYTES_PER_S_MAX: Final = 1_000_000
 """Credit is spent no faster than this, so that it lasts through devices catching up: minutes, at the default."""
@@ -32,24 +32,24 @@ The next commit is then not delayed, or the device would never catch up.
 
 COUNT_INTERVAL_S_MIN: Final = 0.02
 COUNT_INTERVAL_S_MAX: Final = 1.0
-"""Between two questions to the kernel of what was written, three system calls each."""
+"""The longest time between two queries of the kernel's write counter, each of which takes three system calls."""
 
 AVERAGE_S: Final = 3_600
 """Time constant of the rate that is reported."""
 
 AVERAGE_S_MIN: Final = 10
-"""What is written in the first moments is spread over so long."""
+"""The shortest period over which writes are averaged, which matters just after the start."""
 
 
 class Wear(NamedTuple):
     """The wear that the log causes on the SD card."""
 
     written_bytes: int
-    """Since the log was opened."""
+    """The bytes written since the log was opened."""
     bytes_per_day: int
-    """At the rate of the last hour or so."""
+    """The bytes per day, at the rate of about the last hour."""
     budget_bytes_per_day: int
-    """0: there is none."""
+    """The write budget, or 0 if there is none."""
     commit_interval_ms: int
     """How long the last commit was delayed for the write budget."""
 
@@ -81,7 +81,7 @@ class WearBudget:
         return min(COUNT_INTERVAL_S_MAX, max(COUNT_INTERVAL_S_MIN, self._credit_bytes / BURST_BYTES_PER_S_MAX))
 
     def wrote(self, now_s: float, size_bytes: int) -> None:
-        """So much went to the disk since the last call."""
+        """Record the bytes that were written to disk since the last call."""
         spent = min(size_bytes, (now_s - self._written_s) * (BURST_BYTES_PER_S_MAX + self._bytes_per_s))
         debt_max = 2 * self._interval_s_max * self._bytes_per_s  # cap the debt that delaying could not avoid
         self._credit_bytes = max(-debt_max, self._credit(now_s) - spent)
@@ -90,7 +90,7 @@ class WearBudget:
         self._written_s = now_s
 
     def stored(self, senders: Iterable[tuple[str, int]]) -> None:
-        """A group was stored; of each part of it the device, and how many events await an acknowledgement."""
+        """Record a stored group. Each part gives its device, and how many of its events await an acknowledgement."""
         waiting: dict[str, int] = {}
         if self._credit_bytes < 0:
             for device, count in senders:
@@ -98,7 +98,7 @@ class WearBudget:
         self._is_device_behind = max(waiting.values(), default=0) >= DEVICE_WINDOW_MIN
 
     def gather_s(self, now_s: float) -> float:
-        """How long a group that begins now is to fill."""
+        """How long to batch a group that begins now."""
         debt = 0.0 if self._is_device_behind else -self._credit(now_s)
         self._interval_s = min(self._interval_s_max, debt / self._bytes_per_s) if debt > 0 else 0.0
         return self._interval_s

@@ -33,10 +33,10 @@ They take about 100 ms, which bounds the uplink's wait.
 
 RETRY_FIRST_S: Final = 0.1
 RETRY_MAX_S: Final = 5.0
-"""How long appends wait, at first and at most, before the log looks whether there is room again."""
+"""How long appends wait, at first and at most, before the log checks again for free space."""
 
 MAINTENANCE_PAUSE_S: Final = 0.05
-"""How long there must be nothing to do before pages are given back, and between two rounds of it."""
+"""How long the writer must be idle before it vacuums, and the pause between two vacuum steps."""
 
 FLUSH_AFTER_S: Final = 1.5
 """How long batch records and acknowledgements wait to share an event's transaction.
@@ -97,7 +97,7 @@ class Writer:
         self._estimated_bytes = 0
         self._loop = asyncio.get_running_loop()
         self._is_idle = False
-        """The steps wait to be woken, so that the committer may be used from this thread."""
+        """Whether the generator waits to be woken, so that the committer may be used from this thread."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._clock_timer = self._loop.call_later(SAVE_INTERVAL_MS / 1000, self._save_clock)
         self._unwritten_since_s: float | None = None
@@ -121,7 +121,7 @@ class Writer:
 
     @property
     def blocked(self) -> Blocked:
-        """Why appends wait; empty while they don't."""
+        """Why appends are waiting, or an empty string if they are not."""
         return self._blocked
 
     async def append(self, group: Group) -> None:
@@ -148,7 +148,7 @@ class Writer:
             result = self._defer(change)
         else:
             applied = self._enqueue(self._changes, change)
-            self._wake_soon()  # events of this round ride with it
+            self._wake_soon()  # events of this loop iteration share its transaction
             result = await applied
         return result
 
@@ -213,7 +213,7 @@ class Writer:
             self._flush()
 
     def _save_clock(self) -> None:
-        """A backlog also ages while no event arrives."""
+        """Save the backlog clock, because a backlog also ages while no event arrives."""
         self._clock_timer = self._loop.call_later(SAVE_INTERVAL_MS / 1000, self._save_clock)
         if self._committer.state.events and self._failure is None and self._blocked != "disk_full":
             self._flush()
@@ -223,7 +223,7 @@ class Writer:
         self._wake_soon()
 
     def _defer_queued(self) -> None:
-        """Those that came during a transaction need none of their own either."""
+        """Defer the changes that arrived during a transaction, since they need no transaction of their own either."""
         while self._changes and self._can_wait(self._changes[0][0]):
             change, done = self._changes.popleft()
             resolve(done, self._defer(change))
@@ -261,7 +261,7 @@ class Writer:
             self.turn.between_commits.set()
 
     def _wait(self) -> Steps:
-        """Until there is something new to do, or blocked groups are to be tried again; maintain the log meanwhile."""
+        """Wait until there is new work, or blocked groups are due for a retry. Maintain the log meanwhile."""
         if self._closing:
             return
         is_retry = bool(self._blocked and self._groups)
@@ -330,7 +330,7 @@ class Writer:
             self.budget.stored((one.device, sum(map(bool, one.packet_ids))) for one in incoming)
 
     def count_wear(self, now_s: float) -> None:
-        """Tell the budget what was written since it was last told."""
+        """Report to the write budget the bytes that were written since the last call."""
         counted, estimated = written_bytes(), self._committer.estimated_bytes
         if counted is None or self._written_bytes is None:
             self.budget.wrote(now_s, estimated - self._estimated_bytes)
@@ -346,7 +346,7 @@ class Writer:
             resolve(done, result, result if isinstance(result, Exception) else None)
 
     def _without_space(self, error: DiskFull, *, has_changes: bool, has_groups: bool) -> Steps:
-        """Changes are tried again without the groups, then with the reserve; groups wait."""
+        """Handle a full disk. Changes are retried without the groups, and then with the reserve. Groups wait."""
         self._note_blocked("disk_full", str(error))
         if self._closing:
             self._give_up(EventLogClosed("the event log was closed while the disk was full"))

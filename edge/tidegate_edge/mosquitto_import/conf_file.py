@@ -22,7 +22,7 @@ from tidegate_wire.errors import ConfigError
 Version = Literal["2.0", "2.1"]
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of all files together; a hundred times mosquitto's commented example."""
+"""The limit for all files together, which is a hundred times the size of mosquitto's commented example."""
 LINE_LENGTH_MAX: Final = 65_535
 """The longest value that mosquitto accepts."""
 DIRECTIVES_MAX: Final = 20_000

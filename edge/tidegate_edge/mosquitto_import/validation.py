@@ -21,7 +21,7 @@ from tidegate_runtime.address import Address
 from tidegate_wire.errors import ConfigError
 
 _STAND_INS: Final = {"id": "site", "uplink": "mqtt://127.0.0.1:1884", "data_dir": "edge"}
-"""For the three settings that the user adds."""
+"""Placeholders for the three settings that the user adds."""
 
 
 def validate(

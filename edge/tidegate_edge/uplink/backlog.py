@@ -51,7 +51,7 @@ class _EncodedAhead(NamedTuple):
     encoding: asyncio.Task[EncodedBatchSet | TooLarge | None]
 
     def fits(self, wanted: BuildBatchSet, first_unbatched: int) -> bool:
-        """Whether it is what is asked for; `rows_max` is only a guess at how many fill it."""
+        """Whether this batch set matches the request. `rows_max` is ignored, because it is only an estimate."""
         return self.read_from == first_unbatched and self.wanted == replace(wanted, rows_max=self.wanted.rows_max)
 
 
@@ -93,17 +93,17 @@ class Backlog:
         return None
 
     async def record_batch(self, batch: RecordedBatch) -> bytes:
-        """The same bytes every time."""
+        """Return a batch's bytes, which are the same every time."""
         if batch.number not in self._encoded:
             self._encoded[batch.number] = await self._encode_again(batch)
         return self._encoded[batch.number]
 
     async def probe(self, batch: RecordedBatch) -> bytes:
-        """Its first record alone."""
+        """Return a batch with only the first record of the given one."""
         return await self._encode_again(batch, 1)
 
     async def refusals(self, settle: Settle) -> dict[int, Refusal]:
-        """What is kept of refused batches."""
+        """Return what is kept of the refused batches."""
         return {
             number: Refusal(reason=reason, record_batch=await self.record_batch(self.batches[number]))
             for number, reason in settle.refused.items()
@@ -122,7 +122,7 @@ class Backlog:
             self._encoded.pop(number, None)
 
     async def take_producer(self, take: TakeProducer) -> None:
-        """Write a producer id down."""
+        """Record a producer id in the log."""
         await self._log.change(
             RememberProducer(producer_id=take.producer_id, producer_epoch=take.producer_epoch, cluster=take.cluster)
         )
@@ -148,7 +148,7 @@ class Backlog:
         }
         following, first = replace(wanted, base_sequences={**wanted.base_sequences, **bases}), cut.last_sequence + 1
         encoding = asyncio.create_task(self._encode(following, first))
-        # It may never be asked for, and a log that fails says so itself.
+        # The result may never be needed, and a failed log reports its error elsewhere.
         encoding.add_done_callback(lambda task: task.cancelled() or task.exception())
         self._ahead[wanted.stream] = _EncodedAhead(following, first, encoding)
 
@@ -212,13 +212,16 @@ class Resumption:
 
     def __init__(self, event_log: EventLog, by_device: Mapping[str, bool]) -> None:
         self.is_busy = False
-        """Sequences are changing, so that no hello may speak of them."""
+        """Whether events are being renumbered, so that no handshake may mention their sequences."""
         self._log = event_log
         self._by_device = by_device
         self._first_unsent = {name: stream.first_unbatched for name, stream in event_log.stats.streams.items()}
 
     def logs(self) -> dict[str, StreamLog]:
-        """For a hello that wants a producer id, which can vouch for no event that has left the log before."""
+        """Describe the streams for a `Hello` that requests a producer id.
+
+        That id can't account for events that left the log earlier.
+        """
         stats = self._log.stats
         return {
             name: StreamLog(
@@ -230,9 +233,9 @@ class Resumption:
         }
 
     def welcomed(self, welcome: Welcome) -> dict[str, Behind]:
-        """What is to be given to `catch_up` before the next hello; nearly always nothing."""
+        """Return what must be passed to `catch_up` before the next handshake. It is nearly always empty."""
         asked = {name for name in self._first_unsent if not self._log.stats.streams[name].batches}
-        if welcome.producer_id is not None:  # of a stream that it refuses, a bridge has looked at nothing
+        if welcome.producer_id is not None:  # the bridge has not checked the streams that it refuses
             for name in asked & {info.name for info in welcome.streams}:
                 del self._first_unsent[name]
             return {}

@@ -41,14 +41,14 @@ from tidegate_wire.mqtt.packets import (
 from tidegate_wire.mqtt.states import ClientConnection, State
 
 CONNECT_TIMEOUT_S: Final = 5.0
-"""For the TCP connection to one of a name's addresses."""
+"""The timeout for the TCP connection to one address of a host name."""
 HANDSHAKE_TIMEOUT_S: Final = 30.0
-"""For TLS: certificates both ways take ten seconds at 1 kB/s."""
+"""The timeout for the TLS handshake. Exchanging both certificates takes ten seconds at 1 kB/s."""
 GREETING_TIMEOUT_S: Final = 10.0
-"""From there to CONNACK and SUBACK."""
+"""The timeout from the end of the TLS handshake to CONNACK and SUBACK."""
 LOOK_INTERVAL_S: Final = 0.5
 INBOUND_BYTES_MAX: Final = 1024 * 1024
-"""Of a packet to the edge; a welcome that refuses a thousand streams has half of it."""
+"""The largest packet that the edge accepts. A `Welcome` that refuses a thousand streams is half as large."""
 
 _READ_BYTES_MAX: Final = 65_536
 _TCP_INFO: Final = struct.Struct("=2xB21xI92xQQIII")
@@ -59,11 +59,11 @@ _PING: Final = 0
 """Stands for PINGREQ among packet identifiers, which begin at 1."""
 
 Answered = Callable[[ReasonCode], None]
-"""Told of a PUBACK or SUBACK."""
+"""A callback for a PUBACK or SUBACK."""
 
 
 class BrokerUnreachable(Exception):  # noqa: N818  # says what happened
-    """No connection came about; the message says why."""
+    """The connection could not be established. The message says why."""
 
 
 class NotUnderstood(BrokerUnreachable):
@@ -110,16 +110,16 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._buffer = memoryview(bytearray(_READ_BYTES_MAX))
         self._packet_id = 0
         self._unanswered: dict[int, tuple[int, Answered | None]] = {}
-        """By packet identifier, the oldest first: the packet's size, and who waits."""
+        """The size and the callback of each unacknowledged packet, by packet id, oldest first."""
         self._held: deque[tuple[int, bytes, Answered | None]] = deque()
-        """Beyond the broker's Receive Maximum; the window bounds them."""
+        """The packets that wait because of the broker's Receive Maximum. The window limits their number."""
         self._counted = (0, 0)
 
     async def open(self, address: Address, filters: Sequence[str], tls: ClientTls | None = None) -> None:
         """Connect, and subscribe.
 
         Raises:
-            BrokerUnreachable: no connection came about, or the broker refused it or a subscription.
+            BrokerUnreachable: the connection failed, or the broker refused it or a subscription.
         """
         self._filters = filters
         try:
@@ -153,14 +153,15 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._request(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._next_id()), answered)
 
     def subscribe(self, filters: Sequence[str], answered: Answered) -> None:
-        """Subscribe with QoS 1; `answered` is told the worst of the reason codes."""
+        """Subscribe with QoS 1. `answered` gets the worst of the reason codes."""
         subscriptions = tuple(Subscription(topic_filter=name, qos=1) for name in filters)
         self._request(Subscribe(packet_id=self._next_id(), subscriptions=subscriptions), answered)
 
     async def close(self, timeout_s: float) -> None:
-        """Send what waits, then DISCONNECT, for at most so long; then the socket is closed in any case."""
+        """Send the waiting packets and DISCONNECT within the timeout, and then close the socket in any case."""
         try:
-            if self._is_open and not self._held:  # otherwise the last word would not get out: the will has to
+            # Otherwise the last report would not be sent, and the will must replace it.
+            if self._is_open and not self._held:
                 self._is_open = False
                 self._write(encode(Disconnect(), self._connect.version))
                 with suppress(TimeoutError):
@@ -189,11 +190,11 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._write(self.mqtt.greeting)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
-        """asyncio's own would be 256 KiB that are mapped and given back for each acknowledgement."""
+        """Return a reusable buffer. asyncio's own would map and unmap 256 KiB for each acknowledgement."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Handle the packets that are whole."""
+        """Handle the complete packets."""
         try:
             for packet in self.mqtt.receive(bytes(self._buffer[:nbytes])):
                 self._handle(packet)
@@ -201,7 +202,7 @@ class BrokerClient(asyncio.BufferedProtocol):
             self._fail(f"its response is not valid MQTT: {error}")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell why."""
+        """Report why the connection ended."""
         self._gone.set()
         if self._transport is None:
             return
@@ -302,7 +303,11 @@ class BrokerClient(asyncio.BufferedProtocol):
             self._send_held()
 
     def _wants_ping(self, by_s: float) -> bool:
-        """At the keep-alive; sooner for somebody who waits, or if the route is another: TCP does not tell of that."""
+        """Whether to ping.
+
+        That is due at the keep-alive, and sooner if someone is checking the uplink or the route has changed, which TCP
+        does not report.
+        """
         if self.liveness.wants_ping(by_s):
             return True
         if not self.liveness.is_quiet(by_s, QUICK_PING_S):
@@ -338,7 +343,7 @@ class BrokerClient(asyncio.BufferedProtocol):
 
 
 def in_words(code: ReasonCode | ConnectReturnCode) -> str:
-    """A reason code for people."""
+    """Return a reason code as readable text."""
     if code in (ReasonCode.UNSPECIFIED_ERROR, ReasonCode.SUCCESS):
         return "it gave no reason; see its log"
     if code is ReasonCode.SESSION_TAKEN_OVER:
@@ -347,7 +352,7 @@ def in_words(code: ReasonCode | ConnectReturnCode) -> str:
 
 
 async def _dial(address: Address) -> socket.socket:
-    """A connection to the first of a name's addresses that takes one."""
+    """Connect to the first address of a host name that accepts the connection."""
     loop = asyncio.get_running_loop()
     failure = OSError("its host name has no address")
     for family, kind, protocol, _, place in await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
@@ -363,7 +368,10 @@ async def _dial(address: Address) -> socket.socket:
 
 
 def _source_address(connected: socket.socket) -> str:
-    """What a new connection to the same peer would come from. Connecting a datagram socket sends nothing."""
+    """Return the local address that a new connection to the same peer would have.
+
+    Connecting a datagram socket sends nothing.
+    """
     try:
         with socket.socket(connected.family, socket.SOCK_DGRAM) as asking:
             asking.connect(connected.getpeername())

@@ -38,7 +38,7 @@ class UplinkOptions:
     edge: str
     address: Address
     by_device: Mapping[str, bool]
-    """Stream name to whether it is partitioned by device; streams that only the log knows are not."""
+    """Whether each stream is partitioned by device. Streams that are no longer configured are not."""
     linger_ms: int
     keepalive_s: int
     reconnect_delay_max_s: float
@@ -46,14 +46,14 @@ class UplinkOptions:
     software: str
     gather_ms: int = 0
     policies: Mapping[str, StreamPolicy] = field(default_factory=dict)
-    """By stream."""
+    """The policies by stream."""
     bytes_per_s_max: int | None = None
     metered: bool = False
     clock_repair: bool = True
     tls: ClientTls | None = None
-    """None: plain text."""
+    """The TLS configuration, or None for plain text."""
     username: str | None = None
-    """To log in with at a broker."""
+    """The user name for logging in to a broker."""
     password: str | None = field(default=None, repr=False)
     data_dir: Path | None = None
     """Where the addresses of other bridges are kept. None: they are forgotten at a restart."""
@@ -90,7 +90,7 @@ class Connector:
             raise BrokerUnreachable(str(error) + self._misnamed(error)) from error
 
     def gave_up_batch(self) -> None:
-        """A connection was taken for dead while a batch was on its way."""
+        """Note that a connection was considered dead while a batch was in flight."""
         self._patience = min(PATIENCE_MAX, 2 * self._patience)
 
     def settled_batch(self) -> None:
@@ -98,7 +98,7 @@ class Connector:
         self._patience = 1
 
     async def _open(self, address: Address, will: bytes) -> BrokerClient:
-        """MQTT 5 where it is understood: it names limits and reasons."""
+        """Connect with MQTT 5 if the broker supports it, because it reports limits and reasons."""
         options = self._options
         began_s = time.monotonic()
         if began_s >= self._without_v5_until_s:
@@ -116,7 +116,10 @@ class Connector:
         return client
 
     def _misnamed(self, error: BrokerUnreachable) -> str:
-        """A bridge lets an edge in only under the name in its certificate, and can't say so."""
+        """Return a hint if the certificate's name differs from the edge's id.
+
+        A bridge rejects such an edge, and can't tell it why.
+        """
         tls, edge = self._options.tls, self._options.edge
         with suppress(ConfigError):
             if isinstance(tls, TlsIdentity) and "not authorized" in str(error).lower() and tls.name() != edge:

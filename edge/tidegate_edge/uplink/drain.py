@@ -35,7 +35,10 @@ class DrainEstimate:
         self._last = (now_s, events) if is_busy else None
 
     def seconds(self, size_bytes: float) -> float | None:
-        """How long so many bytes take. Infinite if the backlog does not shrink; None before there is a measurement."""
+        """Estimate how long this many bytes take to drain.
+
+        It is infinite if the backlog does not shrink, and None before the first measurement.
+        """
         if self._measured_s < MEASURED_S_MIN:
             return None
         return size_bytes * self._measured_s / self._drained_bytes if self._drained_bytes > 0 else math.inf

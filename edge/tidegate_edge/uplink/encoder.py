@@ -24,7 +24,7 @@ class EncodedBatchSet:
     last_sequence: EventSequence
     batches: tuple[EncodedBatch, ...]
     encoded_bytes: int
-    """Before compression."""
+    """The size before compression."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

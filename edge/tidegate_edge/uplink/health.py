@@ -26,15 +26,15 @@ from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusR
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 TIME_S_MIN: Final = 1_735_689_600
-"""2025: a clock that shows less was never set."""
+"""The year 2025. A clock that shows an earlier time was never set."""
 TIME_S_MAX: Final = 4_102_444_800
-"""2100: a clock that shows more is wrong."""
+"""The year 2100. A clock that shows a later time is wrong."""
 TIME_SYNCHRONIZED: Final = Path("/run/systemd/timesync/synchronized")
 """systemd-timesyncd has the folder while it runs, and makes the file once it has set the clock."""
 DRAIN_S_MAX: Final = 3_650 * 86_400
 """A longer estimate means that the backlog does not shrink."""
 REASONS_MAX: Final = 100
-"""That are remembered as logged."""
+"""The most failure reasons that are remembered as already logged."""
 
 NO_BRIDGE: Final = (
     "connected, but no bridge answers: check that a bridge runs, reaches the core, and is allowed by the broker's ACL"
@@ -49,7 +49,7 @@ class Condition:
 
     def __init__(self, address: Address) -> None:
         self.trouble = "not connected yet"
-        """Why events do not get to the core; empty while they do."""
+        """Why events do not reach the core, or an empty string while they do."""
         self.connects = 0
         self.address = ""
         """Where the uplink comes from, as the bridge sees it."""
@@ -67,7 +67,7 @@ class Condition:
 
     @property
     def twin_address(self) -> str:
-        """Where another edge with this id connects from; empty: none did lately."""
+        """The address of another edge with this id, or an empty string if none has connected recently."""
         return self._twin if time.monotonic() < self._twin_until_s else ""
 
     @property
@@ -81,23 +81,23 @@ class Condition:
 
     @property
     def bytes_per_day(self) -> tuple[int, int]:
-        """Sent, and received."""
+        """The bytes sent and the bytes received per day."""
         now_s = time.monotonic()
         return self.sent.per_day(now_s), self.received.per_day(now_s)
 
     def carried(self, sent_bytes: int, received_bytes: int) -> None:
-        """The link carried so many bytes."""
+        """Count the bytes that the link has carried."""
         now_s = time.monotonic()
         self.sent.add(now_s, sent_bytes)
         self.received.add(now_s, received_bytes)
 
     def fails(self, event: str, reason: str) -> None:
-        """Events do not get to the core."""
+        """Record why events do not reach the core."""
         self.trouble = reason
         self.warn(event, reason)
 
     def warn(self, event: str, reason: str) -> None:
-        """Each reason is logged once, until the uplink has come back."""
+        """Log a failure. Each reason is logged only once until the uplink has recovered."""
         if (event, reason, self.bridge) not in self._logged:
             if len(self._logged) >= REASONS_MAX:
                 self._logged.clear()
@@ -105,12 +105,12 @@ class Condition:
             log.warning(event, address=str(self.bridge), reason=reason)
 
     def published(self, name: str, code: ReasonCode) -> None:
-        """The broker's PUBACK for a message on that topic."""
+        """Handle the broker's PUBACK for a message on this topic."""
         if code.is_error:
             self.warn("uplink.publish_refused", f"the broker refuses {name}: {in_words(code)}")
 
     def works(self) -> None:
-        """A bridge answers."""
+        """Record that a bridge answers."""
         if self.trouble in (NO_BRIDGE, STALLED):
             log.info("uplink.answered_again", address=str(self.bridge))
         if self.trouble:
@@ -118,14 +118,17 @@ class Condition:
             self._logged.clear()
 
     def welcomed(self, welcome: Welcome, asked_ms: float, answered_ms: float) -> None:
-        """Take what a bridge says of this edge; it did so between the two monotonic times."""
+        """Record what a bridge's `Welcome` reports about this edge.
+
+        The bridge sent it between the two monotonic times.
+        """
         self.address = welcome.address or self.address
         self.has_twin(welcome.twin_address)
         if welcome.time_ms is not None:
             self._bridge_clock_ms = (welcome.time_ms - answered_ms, welcome.time_ms + 1 - asked_ms)
 
     def has_twin(self, twin_address: str) -> None:
-        """A bridge says where another edge with this id is; empty: it knows of none."""
+        """Record the address of another edge with this id, as reported by a bridge. It is empty if there is none."""
         if not twin_address:
             return
         if not self.twin_address:
@@ -139,7 +142,7 @@ class Condition:
         self._twin, self._twin_until_s = twin_address, time.monotonic() + TWIN_MS / 1000
 
     def clock_header(self) -> str:
-        """What an event that arrives now says of its time; empty while nothing speaks against the clock."""
+        """Return the header `edge-clock` for an event that arrives now. It is empty while the clock seems right."""
         offset_ms = self.clock_offset_ms
         if offset_ms is not None:
             return str(offset_ms) if abs(offset_ms) > CLOCK_OFFSET_MS_MAX else ""
@@ -168,7 +171,7 @@ class Condition:
         return self._awaits_time or time.time() < TIME_S_MIN
 
     def check_clock(self) -> None:
-        """Say when the clock has become wrong, or right."""
+        """Log when the clock has become wrong, or right again."""
         offset_ms = self.clock_offset_ms or 0
         was_off, self._is_clock_off = self._is_clock_off, abs(offset_ms) > CLOCK_OFFSET_MS_MAX
         if self._is_clock_off and not was_off:
@@ -187,17 +190,17 @@ class StatusSource(Protocol):
     """Provides the contents of the edge's status report."""
 
     async def online(self, session: str) -> StatusReport:
-        """How it does now, but for what the uplink knows.
+        """Return the current status, without the fields that the uplink adds.
 
         Raises:
             EventLogFailed: the log can't be read.
         """
 
     def offline(self, session: str) -> StatusReport:
-        """The last word of an edge that stops."""
+        """Return the last status report of an edge that is stopping."""
 
     def will(self, session: str) -> StatusReport:
-        """What the broker says for an edge that is gone without a word."""
+        """Return the last will, which the broker publishes if the edge disconnects unexpectedly."""
 
 
 class Reporter:
@@ -235,7 +238,7 @@ class Reporter:
             self._report_now.set()
 
     async def run(self, client: BrokerClient, session: str, broker_bytes_max: int | None) -> None:
-        """Look at the figures again and again, and send those that are due."""
+        """Check the edge's status periodically, and send a report when one is due."""
         self._report_now.clear()
         while True:
             with suppress(TimeoutError):
@@ -273,7 +276,7 @@ class Reporter:
     async def _say(
         self, client: BrokerClient, presence: StatusReport, slow_bytes_per_s: float | None, broker_bytes_max: int | None
     ) -> None:
-        """Returns when the broker has it: reports must not queue up before a slow link."""
+        """Send a report and wait until the broker has it, so that reports do not queue up on a slow link."""
         now_s = time.monotonic()
         bytes_max = min(
             PRESENCE_BYTES_MAX if broker_bytes_max is None else broker_bytes_max,

@@ -36,7 +36,10 @@ OUT_OF_ORDER_MS: Final = 2_500.0
 later: by then it is no answer from the time when a batch before it was missing, nor a deposed leader's."""
 
 GATHERED_BYTES: Final = 128 * 1024
-"""Of records: more would not travel cheaper together, and do not wait for `uplink_linger_ms`."""
+"""Once this many bytes of records wait, they are sent without waiting for `uplink_linger_ms`.
+
+A larger batch would not be cheaper.
+"""
 
 COMPRESSION_MAX: Final = 10.0
 """The highest compression ratio that is assumed from the last batch.
@@ -51,45 +54,48 @@ class InFlightBatch:
 
     batch: RecordedBatch
     tries: int
-    """Transmissions; `TRIES_UNKNOWN` and more where an earlier process may have sent it."""
+    """The number of transmissions. It is `TRIES_UNKNOWN` or more if an earlier process may have sent the batch."""
     encoded_bytes: int = 0
     """The size before compression, or 0 if an earlier process built the batch."""
     is_sent: bool = False
-    """On its way, as far as we know; False again when it has to be sent (again)."""
+    """Whether the batch is believed to be in transit. It is False while the batch waits to be sent or resent."""
     first_sent_ms: float | None = None
-    """On this connection."""
+    """When the batch was first sent on this connection."""
     sent_ms: float = 0.0
     confirmed_ms: float | None = None
-    """When the broker had it: the time for the core's answer runs from here, whatever the link's speed."""
+    """When the broker's PUBACK arrived.
+
+    The timeout for the core's answer counts from here, whatever the link's speed.
+    """
     queued_bytes: int = 0
-    """What the broker had not confirmed when it was sent, itself included."""
+    """The bytes that the broker had not acknowledged when the batch was sent, including the batch."""
     out_of_order: tuple[int, float] | None = None
     """The transmission that was first answered `out_of_order_sequence_number` while it was the chain's first; when."""
     is_inherited: bool = False
     """An earlier process built the batch, and may have probed it."""
     is_absent: bool = False
-    """The core does not have it whole."""
+    """Whether the core is known not to have the whole batch."""
     too_large: str = ""
-    """Which limit keeps it from being sent as it is."""
+    """The size limit that keeps the batch from being sent unchanged."""
     was_refused_at_once: bool = False
-    """For its size, at its only transmission."""
+    """Whether its only transmission was refused because of its size."""
     is_probing: bool = False
-    """Its first record travels in its place."""
+    """Whether a probe, which has only its first record, is sent in its place."""
     strikes: int = 0
-    """Connections that ended over it."""
+    """How many connections have ended while it was being sent."""
     size_strikes: int = 0
-    """The last so many of them ended as they do over a packet that is too large."""
+    """How many of the latest strikes looked like a disconnect for an oversized packet."""
     stored_records: int = 0
     fate: Fate | None = None
     reason: str = ""
 
     @property
     def link_bytes(self) -> int:
-        """About what a transmission takes."""
+        """The approximate bytes that one transmission takes on the link."""
         return self.batch.size_bytes // (self.batch.record_count if self.is_probing else 1)
 
     def is_meant_by(self, records: int | None) -> bool:
-        """Whether an ack about so many records answers what is being sent of it."""
+        """Whether an ack for this many records refers to what is being sent now, the batch or its probe."""
         return records == 1 if self.is_probing else records in (None, self.batch.record_count)
 
 
@@ -100,10 +106,10 @@ class Chain:
     key: ChainKey
     flights: deque[InFlightBatch] = field(default_factory=deque)
     retries: int = 0
-    """Rounds of sending again since the last answer that says stored."""
+    """The rounds of retransmission since the last answer that a batch was stored."""
     not_before_ms: float = 0.0
     is_broken: bool = False
-    """A batch of it was refused for good or returned: what follows it can't be stored any more."""
+    """Whether one of its batches was permanently refused or returned, so that later ones can't be stored."""
 
     def next_to_send(self) -> InFlightBatch | None:
         """Return the batch that may be sent now, if any.
@@ -120,7 +126,7 @@ class Chain:
         return None
 
     def stays_out_of_order(self, now_ms: float, flight: InFlightBatch) -> bool:
-        """Note that a batch was answered as out of order; whether that is the last word on it."""
+        """Note that a batch was answered as out of order, and return whether that answer is final."""
         if flight is not self.flights[0]:
             return False
         if flight.out_of_order is None:
@@ -130,7 +136,7 @@ class Chain:
         return flight.tries > tries and (self.is_broken or now_ms - since_ms >= OUT_OF_ORDER_MS)
 
     def first_sent(self) -> InFlightBatch | None:
-        """What has been on its way for longest."""
+        """Return the batch that has been in flight longest."""
         return next((flight for flight in self.flights if flight.is_sent), None)
 
 
@@ -151,7 +157,7 @@ class BatchSet:
         return all(flight.fate is not None for flight in self.flights)
 
     def outcome(self) -> Settle:
-        """What the log has to do once it is resolved."""
+        """Return what the log must do once the batch set is resolved."""
         return Settle(
             cut=self.number,
             returned=frozenset(item.batch.number for item in self.flights if item.fate == "returned"),
@@ -172,11 +178,11 @@ class StreamWindow:
     by_device: bool
     priority: int = PRIORITY_DEFAULT
     gather_ms: float = 0.0
-    """How long its events wait to be sent together."""
+    """How long the stream's events are delayed for batching."""
     partitions: int = 0
-    """0 until a welcome grants the stream."""
+    """The number of partitions, or 0 until a `Welcome` grants the stream."""
     is_held: bool = False
-    """The bridge will not take it: its rows and batches wait until a later welcome grants it."""
+    """Whether the bridge refuses the stream. Its rows and batches then wait until a later `Welcome` grants it."""
     is_registered: bool = False
     """The bridge compared it with the core when it gave out the producer id, and notes how far that gets in it."""
     unbatched_rows: int = 0
@@ -184,15 +190,18 @@ class StreamWindow:
     due_rows: int = 0
     """How many unbatched rows have reached the end of their batching delay."""
     gathering_since_ms: float | None = None
-    """When the oldest of the others came; None before the rows were first counted."""
+    """When the oldest row that is not due yet arrived, or None before the rows were first counted."""
     event_bytes: float = 200.0
     """The uncompressed size of an event in the last batch set."""
     link_event_bytes: float = 200.0
-    """The same, after compression."""
+    """The compressed size of an event in the last batch set."""
     compression: float = 1.0
     """The compression ratio of the last batch set."""
     target_bytes_max: int | None = None
-    """Before compression: the core found batches of twice this too large. Stays for as long as the process runs."""
+    """A limit on the uncompressed batch size, set when the core refused batches of twice this size.
+
+    It lasts until the process exits.
+    """
     batch_sets: dict[int, BatchSet] = field(default_factory=dict)
     """The unsettled batch sets, in the order in which they were built."""
     batch_sets_built: int = 0
@@ -213,7 +222,7 @@ class StreamWindow:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether it has anything for the link."""
+        """Whether the stream has anything to send."""
         return not self.is_held and (self.unbatched_rows > 0 or self.has_unsent)
 
     def count_rows(self, now_ms: float, count: int) -> None:
@@ -245,5 +254,5 @@ class StreamWindow:
         return target_bytes if self.target_bytes_max is None else min(target_bytes, self.target_bytes_max)
 
     def too_large(self, encoded_bytes: int) -> None:
-        """The core does not take a batch of so many bytes before compression: batches get half as large."""
+        """Halve the batch size, because the core refused a batch of this uncompressed size."""
         self.target_bytes_max = max(1, min(encoded_bytes, self.target_bytes_max or encoded_bytes) // 2)

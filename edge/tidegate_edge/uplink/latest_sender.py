@@ -136,7 +136,10 @@ class LatestSender:
         await asyncio.sleep(sent_s + link_s / LINK_SHARE - time.monotonic() if flow.slow_bytes_per_s else 0)
 
     def _encode(self, stream: _Stream, copies: list[Copy], number: BatchSequence) -> bytes:
-        """The producer id means nothing here. The base sequence tells the bridge's answers apart."""
+        """Encode a batch of copies.
+
+        Its producer id has no meaning, and its base sequence identifies the bridge's answer.
+        """
         rows = corrected(self._log.stats.clock_spans, stream.name, rows_of(copies))
         record_batch = BatchSetPlan(ProducerId(0), ProducerEpoch(0), 0, 0, {0: number}).encode(0, rows).record_batch
         stream.compression = min(COMPRESSION_MAX, max(1.0, rows.size_bytes / len(record_batch)))

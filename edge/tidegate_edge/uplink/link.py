@@ -7,49 +7,69 @@ from collections import deque
 from typing import Final, NamedTuple
 
 FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Bytes of batches on the way: 100 ms of round trip on a 600 Mbit/s link, and memory that a Raspberry Pi can spare."""
+"""The most bytes of batches in flight.
+
+It covers a round trip of 100 ms at 600 Mbit/s, and a Raspberry Pi can spare it.
+"""
 FLIGHT_BYTES_START: Final = 24 * 1024
-"""The first batch takes the slowest link eight seconds; a fast one is at the maximum after five batches."""
+"""The initial limit.
+
+The first batch takes eight seconds on the slowest link, and a fast link reaches the maximum after five batches.
+"""
 FLIGHT_BYTES_MIN: Final = 6 * 1024
-"""Smaller batches than a third of it would be mostly headers."""
+"""The lowest limit. Batches smaller than a third of it would be mostly headers."""
 FLIGHT_MS: Final = 6_000.0
-"""How much of the link's time is on the way: a new batch waits for no longer than that."""
+"""The data in flight should take the link this long. A new batch waits no longer than that."""
 GROWTH_MAX: Final = 12
 """The limit is at most so many times what was seen to pass: shapers let a first burst through at any speed."""
 PRIORITY_FLIGHT_MS: Final = 1_000.0
 PRIORITY_GROWTH_MAX: Final = 2
-"""The same two where streams differ in priority. Nothing overtakes in a TCP connection, so its queue must be short."""
+"""The same two values for streams that differ in priority.
+
+Nothing overtakes within a TCP connection, so its queue must be short.
+"""
 CAPPED_BATCH_S: Final = 0.5
 CAPPED_BATCH_BYTES_MIN: Final = 1_024
-"""Under a rate cap, a batch takes so much of the link's time, but is not mostly headers."""
+"""Under a rate cap, a batch is sized to take a fixed time on the link, but is large enough not to be mostly headers."""
 CEILING_MS: Final = 3_600_000.0
-"""How long batches stay below a size that seemed to end connections: it may have been a bad hour of the link."""
+"""How long batches stay below a size that seemed to end connections.
+
+It expires, because the link may just have been bad for a while.
+"""
 
 STALL_S: Final = 5.0
 """If an answer is missing for this long and no bytes move, the link is reported as down."""
 GIVE_UP_S: Final = 20.0
 SLOWEST_BYTES_PER_S: Final = 500
 UNSEEN_KEEPALIVES_MAX: Final = 4
-"""A proxy on the way (satellite modems have one) takes bytes at once and passes them on unseen: a packet gets the time
-that the slowest link needs for it, up to so many keep-alives."""
+"""A packet gets the time that the slowest link needs for it, up to this many keep-alives.
+
+A proxy, as in a satellite modem, may accept bytes at once and forward them slowly.
+"""
 
 QUICK_PING_S: Final = 4.0
 """With `STALL_S`, a link failure shows within 10 s. Pinging this often all day would cost about 5 MB."""
 QUICK_PINGS_DAY_MAX: Final = 120
-"""Eight minutes of them, 24 kB: what keep-alives and reports leave of 0.5 MB."""
+"""The most fast pings a day.
+
+They last eight minutes and take 24 kB, which is what keep-alives and reports leave of 0.5 MB.
+"""
 ATTENTION_GAP_S: Final = 5.0
 ATTENTION_S: Final = 15.0
-"""Whoever asks twice within the gap waits for news, and is no scraper; pings are quick for so long after."""
+"""Two requests within the gap come from a person and not from a scraper. Pings are then fast for this long."""
 
 _HOUR_S: Final = 3_600
 _DAY_S: Final = 24 * _HOUR_S
 
 START_MS: Final = 5_000.0
-"""Before the first measurement. Generous, because a batch sent again for nothing costs a slow link dearly."""
+"""The timeout before the first measurement.
+
+It is generous, because a needless retransmission is costly on a slow link.
+"""
 MIN_MS: Final = 1_000.0
-"""A core that syncs its disks may take half a second without being ill."""
+"""The shortest timeout. A healthy core may need half a second to sync its disks."""
 MAX_MS: Final = 60_000.0
-"""Also the bound of what doubling makes of it."""
+"""The longest timeout, even after exponential backoff."""
 
 
 class RetransmissionTimeout:
@@ -63,7 +83,7 @@ class RetransmissionTimeout:
 
     @property
     def smoothed_ms(self) -> float | None:
-        """The round trip as it usually is; None before the first measurement."""
+        """The smoothed round-trip time, or None before the first measurement."""
         return self._smoothed_ms
 
     def measured(self, round_trip_ms: float) -> None:
@@ -88,9 +108,9 @@ class RateCap:
 
     _MESSAGE_OVERHEAD_BYTES: Final = 250
     _PACKET_OVERHEAD: Final = 1.05
-    """MQTT, TLS and TCP/IP around a message, and the acknowledgements that go up for it."""
+    """The bytes of MQTT, TLS and TCP/IP around a message, and of the acknowledgements that the edge sends for it."""
     _CREDIT_MS: Final = 100.0
-    """What a late timer may make up for."""
+    """How much lost time may be made up after a late timer."""
 
     def __init__(self, bytes_per_s: int | None) -> None:
         self.bytes_per_s = bytes_per_s
@@ -127,7 +147,7 @@ class FlowLimit:
         return min(self.bytes_max // 3, max(CAPPED_BATCH_BYTES_MIN, int(CAPPED_BATCH_S * self.cap.bytes_per_s)))
 
     def ceiling_bytes(self, now_ms: float) -> int:
-        """What a batch of several events should not exceed, though nobody has said so."""
+        """The size that a batch of several events should not exceed. It is inferred, and no peer has announced it."""
         return self._ceiling_bytes if now_ms < self._ceiling_until_ms else 2**31
 
     def confirmed(self, size_bytes: int, queued_bytes: int, after_ms: float, planned_bytes: int = 0) -> None:
@@ -143,19 +163,19 @@ class FlowLimit:
             slow_ms = flight_ms - PRIORITY_FLIGHT_MS / 2
         bytes_per_ms = queued_bytes / max(after_ms, 1.0)
         fitting = int(min(bytes_per_ms * flight_ms, growth * max(queued_bytes, planned_bytes)))
-        if after_ms < flight_ms:  # little was sent: that says nothing against more
+        if after_ms < flight_ms:  # little was sent, so this does not show that more would fail
             fitting = max(fitting, self.bytes_max)
         self.bytes_max = max(FLIGHT_BYTES_MIN, min(FLIGHT_BYTES_MAX, fitting))
         rates = (1000 * bytes_per_ms if after_ms > slow_ms else None, self.cap.bytes_per_s)
         self.slow_bytes_per_s = min(filter(None, rates), default=None)
 
     def disconnected(self) -> None:
-        """The next connection may go over another link."""
+        """Forget the measured rate, because the next connection may use another link."""
         self.bytes_max = min(self.bytes_max, self._start_bytes)
         self._fastest_ms = math.inf
 
     def does_not_pass(self, now_ms: float, size_bytes: int) -> None:
-        """Connections end whenever a batch of this size is sent."""
+        """Record that connections end whenever a batch of this size is sent."""
         self._ceiling_bytes = min(self.ceiling_bytes(now_ms), size_bytes // 2)
         self._ceiling_until_ms = now_ms + CEILING_MS
 
@@ -186,28 +206,28 @@ class Liveness:
         self._tcp = TcpState()
 
     def asked(self, now_s: float) -> None:
-        """A packet was sent that has to be answered."""
+        """Record that a packet was sent that needs an answer."""
         self._asked_s = now_s
         if self._still_since_s is None:
             self._still_since_s = now_s
 
     def answered(self, now_s: float, *, is_waiting: bool) -> None:
-        """One was answered; `is_waiting`: others are not yet."""
+        """Record an answer. `is_waiting` says whether other packets are still unanswered."""
         if self._still_since_s is not None:
             self._usual_wait_s = max(now_s - self._still_since_s, 0.8 * self._usual_wait_s)
         self._still_since_s = now_s if is_waiting else None
         self.is_stalled = False
 
     def is_quiet(self, now_s: float, for_s: float) -> bool:
-        """Whether nothing was asked for so long, and no answer is awaited."""
+        """Whether nothing has been sent for this long, and no answer is pending."""
         return self._still_since_s is None and now_s - self._asked_s >= for_s
 
     def wants_ping(self, now_s: float) -> bool:
-        """Whether nothing else shows that the connection lives."""
+        """Whether a ping is needed, because nothing else shows that the connection is alive."""
         return self.is_quiet(now_s, self.keepalive_s)
 
     def look(self, now_s: float, tcp: TcpState, oldest_bytes: int) -> None:
-        """Judge anew; the oldest packet without an answer has `oldest_bytes`."""
+        """Check the connection again. The oldest unanswered packet has `oldest_bytes`."""
         before, self._tcp = self._tcp, tcp
         if self._still_since_s is None:
             return
@@ -234,7 +254,10 @@ class FastPings:
         self._asked_s = now_s
 
     def watched(self, now_s: float, for_s: float) -> None:
-        """A monitor looks. Beside the reports that it gets, pings are not worth counting."""
+        """Note that a monitor is watching.
+
+        Pings are not counted then, because they are small compared with its reports.
+        """
         self._watched_until_s = max(self._watched_until_s, now_s + for_s)
 
     def take_ping(self, now_s: float) -> bool:
@@ -257,12 +280,15 @@ class Meter:
         """When each of the last hours began, and the total by then."""
 
     def add(self, now_s: float, size_bytes: int) -> None:
-        """The link carried so many bytes."""
+        """Count the bytes that the link has carried."""
         if now_s - self._hours[-1][0] >= _HOUR_S:
             self._hours.append((now_s, self.total_bytes))
         self.total_bytes += size_bytes
 
     def per_day(self, now_s: float) -> int:
-        """By the last 24 hours. The first ten minutes count as whole, lest a handshake be taken for the usual."""
+        """Return the daily rate over the last 24 hours.
+
+        The period counts as at least ten minutes, so that a handshake does not inflate it.
+        """
         since_s, before = next((hour for hour in self._hours if now_s - hour[0] <= _DAY_S), (now_s, self.total_bytes))
         return round((self.total_bytes - before) * _DAY_S / max(now_s - since_s, 600))

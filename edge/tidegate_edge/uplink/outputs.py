@@ -22,7 +22,7 @@ class SendBatch:
 
     number: int
     is_probe: bool = False
-    """Its first record alone, under the same producer id and base sequence."""
+    """Whether to send only the batch's first record, with the same producer id and base sequence."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class TakeProducer:
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
     cluster: str = ""
-    """Where it is good."""
+    """The id of the cluster in which the producer id is valid."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,13 +45,13 @@ class BuildBatchSet:
     producer_id: ProducerId
     producer_epoch: ProducerEpoch
     base_sequences: Mapping[int, BatchSequence]
-    """For each partition that had a batch of this producer before; the others begin at 0."""
+    """The base sequence for each partition that this producer has written to. Other partitions begin at 0."""
     target_bytes: int
     """Where to stop adding records, before compression."""
     rows_max: int
-    """Rows that fill it, and some more: further ones need not be read."""
+    """The most rows to read: enough to fill the batch, and some more."""
     batch_bytes_max: int
-    """What a batch may take at most; one record alone may only fit compressed."""
+    """The largest batch. A single record may fit only after compression."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,9 +64,9 @@ class Settle:
     cut: int
     returned: frozenset[int] = frozenset()
     refused: Mapping[int, str] = field(default_factory=dict)
-    """Batch number to the reason."""
+    """The reason for each refused batch, by batch number."""
     stored_records: Mapping[int, int] = field(default_factory=dict)
-    """Of returned batches, by number: how many of their first records the core has all the same."""
+    """For returned batches, by number: how many of their first records the core has anyway."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,20 +12,20 @@ from typing import Final
 from tidegate_wire.uplink.status_report import StatusReport
 
 LOOK_INTERVAL_S: Final = 5.0
-"""How often an edge looks at its figures, and reports them while it is watched."""
+"""How often an edge checks its status, and how often it reports while it is watched."""
 NEWS_INTERVAL_S: Final = 30.0
 """Between reports that nobody asked for: a figure that swings must not cost what a monitor does."""
 COUNTS_INTERVAL_S: Final = 3_600.0
-"""Counts that merely go on are reported after so long, or sooner where they are a small part of the traffic."""
+"""Counters that only increase are reported after this long, or sooner if reports are a small part of the traffic."""
 QUIET_INTERVAL_S: Final = 6 * 3_600.0
-"""Where nothing happens: four reports that name 200 devices are 70 kB a day."""
+"""The interval while nothing changes. Four reports that name 200 devices are 70 kB a day."""
 TRAFFIC_SHARE: Final = 0.05
-"""What reports may take of the bytes that are sent anyway, and of a link that batches queue for."""
+"""The share that reports may take of the bytes that are sent anyway, and of a saturated link."""
 
 BACKLOG_EVENTS_MIN: Final = 1_000
-"""Fewer are events on their way, and no news."""
+"""A smaller backlog is just events in flight, and causes no report."""
 FILL_STEP: Final = 0.02
-"""Of the disk, or of the backlog's limit."""
+"""The change in the fill level of the disk, or of the backlog's limit, that causes a report."""
 CLOCK_STEP_MS: Final = 10_000
 
 
@@ -37,7 +37,7 @@ class ReportSchedule:
         self._is_fixed = interval_s is not None
         self._metered = metered
         self.can_be_called = True
-        """An older bridge can't say when somebody looks."""
+        """Whether the bridge can notify the edge that a monitor is watching. An older bridge can't."""
         self._watched_until_s = -math.inf
         self._last: StatusReport | None = None
         self._last_s = -math.inf
@@ -46,11 +46,11 @@ class ReportSchedule:
         self._looks = 0
 
     def begin(self) -> None:
-        """A bridge listens that may know nothing of this edge."""
+        """Start over, because the bridge may know nothing of this edge."""
         self._last = None
 
     def called(self, now_s: float, for_s: float) -> bool:
-        """Somebody looks, for so long, or (0) wants one report. Returns whether that calls for a report at once."""
+        """Note that a monitor watches for this long. 0 asks for one report. Return whether a report is due at once."""
         is_news = now_s >= self._watched_until_s or for_s == 0
         self._watched_until_s = max(self._watched_until_s, now_s + for_s)
         if is_news:
@@ -58,13 +58,13 @@ class ReportSchedule:
         return is_news
 
     def watched(self, now_s: float) -> bool | None:
-        """Whether somebody looks; None where that makes no difference."""
+        """Whether a monitor is watching, or None if that does not affect the schedule."""
         if self._is_fixed or not (self.can_be_called or self._metered):
             return None
         return now_s < self._watched_until_s
 
     def interval_s(self, now_s: float, size_bytes: int, slow_bytes_per_s: float | None) -> float:
-        """When a report of this size is followed by the next, at the latest."""
+        """Return the longest time from a report of this size to the next."""
         if self.watched(now_s) is False:
             return QUIET_INTERVAL_S
         if slow_bytes_per_s is None:
@@ -72,7 +72,7 @@ class ReportSchedule:
         return max(self.look_interval_s, size_bytes / (TRAFFIC_SHARE * slow_bytes_per_s))
 
     def is_due(self, now_s: float, presence: StatusReport, traffic_bytes: int, slow_bytes_per_s: float | None) -> bool:
-        """Whether to send what a look has found; the uplink has sent `traffic_bytes` since it started."""
+        """Whether this report should be sent. The uplink has sent `traffic_bytes` since it started."""
         self._looks += 1
         last, age_s = self._last, now_s - self._last_s
         if last is None or _state(last) != _state(presence):
@@ -93,7 +93,7 @@ class ReportSchedule:
 
 
 def _state(presence: StatusReport) -> tuple[object, ...]:
-    """What is reported as soon as it changes."""
+    """Return the fields whose change is reported at once."""
     return (
         presence.session,
         presence.watched,
@@ -110,7 +110,7 @@ def _counts(presence: StatusReport) -> tuple[object, ...]:
 
 
 def _has_moved(last: StatusReport, now: StatusReport) -> bool:
-    """Whether a figure that alerts stand on is another one by now."""
+    """Whether a value that alerts depend on has changed significantly."""
     fewer, more = sorted((last.backlog_events, now.backlog_events))
     return (
         last.lost_events != now.lost_events

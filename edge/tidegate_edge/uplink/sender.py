@@ -45,10 +45,10 @@ OUT_OF_ORDER: Final = "out_of_order_sequence_number"
 STREAM_NOT_ALLOWED: Final = "stream_not_allowed"
 TOO_LARGE: Final = "message_too_large"
 PRODUCER_GONE: Final = frozenset({"unknown_producer_id", "invalid_producer_epoch", "producer_fenced"})
-"""Answers that say nothing against the batch: the core has no state of its producer id, and has not stored it."""
+"""The errors which mean that the core has no state for the producer id. The batch is valid, and was not stored."""
 
 SILENT_ROUNDS_MAX: Final = 3
-"""Rounds of sending again without any ack, before another connection is tried."""
+"""After this many rounds of retransmission without any ack, the edge reconnects."""
 
 RETRY_MS: Final = 200.0
 RETRY_MAX_MS: Final = 30_000.0
@@ -58,7 +58,7 @@ STRIKES_MAX: Final = 3
 """After this many connections fail on one batch, it is rebuilt smaller, if that costs only time."""
 
 STRIKES_COSTLY_MAX: Final = 8
-"""The same where events may be doubled by it (an older bridge), or one is given up."""
+"""Like `STRIKES_MAX`, for when rebuilding may duplicate events (with an older bridge) or drop one."""
 
 STRIKE_BYTES_MIN: Final = 2_048
 """A smaller batch can't be the cause, because status reports are just as large."""
@@ -69,10 +69,10 @@ class SizeLimit(NamedTuple):
 
     size_bytes: int
     name: str
-    """Whose, and what to set."""
+    """Names who has the limit, and which setting raises it."""
 
     def exceeded_by(self, size_bytes: int) -> str:
-        """For logs and loss records."""
+        """Describe an excess over the limit, for logs and loss records."""
         return f"{size_bytes} bytes, but the limit is {self.size_bytes}; to allow more, raise {self.name}"
 
 
@@ -84,7 +84,7 @@ class Sender:
         self.flow = flow
         self.priorities = Priorities(streams, flow)
         self.welcome: Welcome | None = None
-        """The last on this connection."""
+        """The last `Welcome` on this connection."""
         self.producer: tuple[ProducerId, ProducerEpoch] | None = None
         """The producer for new batches, or None once one of its chains has a gap."""
         self._streams = streams
@@ -99,14 +99,17 @@ class Sender:
     # Inputs, as the window's -----------------------------------------------------------------------------------------
 
     def connected(self, now_ms: float) -> None:
-        """No pause of the last connection holds."""
+        """Note a new connection, which cancels the pauses of the previous one."""
         self._last_ack_ms = now_ms
         for chain in self._chains.values():
             chain.retries = 0
             chain.not_before_ms = 0.0
 
     def disconnected(self, now_ms: float, *, may_be_size: bool = False) -> None:
-        """The connection is gone, perhaps over a packet's size; what was on its way may have arrived or not."""
+        """Note that the connection has ended, perhaps because of a packet's size.
+
+        Batches in flight may or may not have arrived.
+        """
         if unconfirmed := self._unconfirmed():
             self._strike(now_ms, max(unconfirmed, key=lambda flight: flight.link_bytes), may_be_size=may_be_size)
         self.welcome = None
@@ -134,7 +137,7 @@ class Sender:
         cut.flights.append(flight)
 
     def confirmed(self, now_ms: float, number: int) -> bool:
-        """The broker has a batch; returns whether an answer is due from now on."""
+        """Note the broker's PUBACK for a batch. Return whether the timeout for its answer starts now."""
         flight = self._by_number.get(number)
         if flight is None or not flight.is_sent or flight.confirmed_ms is not None:
             return False
@@ -144,7 +147,7 @@ class Sender:
         return True
 
     def too_large(self, sent: SendBatch, reason: str) -> None:
-        """A transmission did not get past the broker for its size."""
+        """Note that the broker refused a transmission because of its size."""
         flight = self._by_number.get(sent.number)
         if flight is not None and flight.fate is None and flight.is_probing == sent.is_probe:
             self._refused_for_size(flight, reason)
@@ -169,7 +172,7 @@ class Sender:
                     del self._by_number[flight.batch.number]
 
     def tick(self, now_ms: float) -> None:
-        """Send again what has no answer in time."""
+        """Resend the batches whose answer is overdue."""
         for chain in list(self._chains.values()):
             self._check_answer_time(now_ms, chain)
 
@@ -225,7 +228,8 @@ class Sender:
         times = [self.flow.cap.free_at_ms] if self.flow.cap.free_at_ms > now_ms else []
         for chain in self._chains.values():
             first = chain.first_sent()
-            if first is not None and first.confirmed_ms is not None:  # until then it is the connection's affair
+            # Until the PUBACK, the connection's liveness check applies.
+            if first is not None and first.confirmed_ms is not None:
                 times.append(first.confirmed_ms + self.timeout.timeout_ms(chain.retries))
             if chain.not_before_ms > now_ms:
                 times.append(chain.not_before_ms)
@@ -237,7 +241,7 @@ class Sender:
             self._outputs.append(Reconnect(reason=reason))
 
     def notice(self, event: str, **facts: object) -> None:
-        """Ask for a line in the log."""
+        """Ask the uplink to log a message."""
         self._outputs.append(Notice(event=event, facts=facts))
 
     def _transmit(self, now_ms: float, flight: InFlightBatch) -> None:
@@ -264,7 +268,7 @@ class Sender:
 
     def _stored(self, now_ms: float, chain: Chain, flight: InFlightBatch, records: int | None) -> None:
         if records is None and flight.is_probing:
-            return  # of an older bridge beside a newer one: nobody knows what it is about
+            return  # an older bridge beside a newer one sent it, so it may be about the batch or its probe
         if records == 1 and flight.batch.record_count > 1:
             flight.stored_records = 1
             self._return_from(chain, flight)
@@ -341,7 +345,10 @@ class Sender:
             self._resolve(chain, behind, "returned")
 
     def _break(self, chain: Chain) -> None:
-        """The core will not take what follows in this chain under this producer id; hear it out, then leave the id."""
+        """Mark a chain as broken, because the core won't accept its later batches under this producer id.
+
+        Wait for their answers, and then take a new id.
+        """
         chain.is_broken = True
         self._leave_producer(chain.key.producer_id)
         for flight in chain.flights:
@@ -398,8 +405,10 @@ class Sender:
             self._hold(chain, flight, reason)
 
     def _strike(self, now_ms: float, flight: InFlightBatch, *, may_be_size: bool) -> None:
-        """A connection ends over a batch. MQTT 3.1.1 has no other way to say that it is too large; and on a link that
-        breaks before a batch is through, smaller ones help as well.
+        """Count a connection that ended while a batch was being sent.
+
+        MQTT 3.1.1 has no other way to say that a packet is too large. Smaller batches also help on a link that fails
+        before a batch is through.
         """
         size_bytes = flight.batch.size_bytes
         if size_bytes < STRIKE_BYTES_MIN:
@@ -415,7 +424,10 @@ class Sender:
             )
 
     def _fit(self, now_ms: float, chain: Chain, limit: SizeLimit) -> None:
-        """Hold back what is known not to pass, and decide on the chain's first batch if it is held."""
+        """Hold back the batches that are known to be too large.
+
+        If the chain's first batch is held, decide what to do with it.
+        """
         for flight in chain.flights:
             size_bytes = flight.batch.size_bytes
             if flight.is_sent or flight.too_large or flight.is_probing:
@@ -461,7 +473,7 @@ class Sender:
 
     def _retry_from(self, now_ms: float, chain: Chain, flight: InFlightBatch) -> None:
         if not flight.is_sent:
-            return  # an answer to an earlier transmission: it waits to be sent again already
+            return  # it answers an earlier transmission, and the batch already waits to be resent
         pause_ms = min(RETRY_MAX_MS, RETRY_MS * 2 ** min(chain.retries, 16))
         chain.retries += 1
         chain.not_before_ms = now_ms + pause_ms

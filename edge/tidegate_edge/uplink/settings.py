@@ -100,7 +100,7 @@ class UplinkSettings(BaseModel):
     def uplink_options(
         self, by_device: Mapping[str, bool], policies: Mapping[str, StreamPolicy], software: str
     ) -> UplinkOptions:
-        """What the uplink runs with."""
+        """The options with which the uplink runs."""
         uplink = MqttUrl.parse(self.uplink)
         return UplinkOptions(
             edge=self.id,

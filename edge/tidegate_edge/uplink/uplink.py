@@ -52,11 +52,14 @@ from tidegate_wire.uplink.status_report import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
 
 INBOX_MAX: Final = 1_024
-"""Messages from the broker that wait to be handled; an ack beyond it is lost, and comes again when its batch does."""
+"""The most messages from the broker that wait to be handled.
+
+A further ack is dropped, and comes again when its batch is resent.
+"""
 
 RECONNECT_FIRST_S: Final = 0.5
 STEADY_S: Final = 10.0
-"""After a connection that a bridge answered on, but that did not last so long, the pause grows too."""
+"""If a connection with a bridge lasted less than this, the reconnect backoff still grows."""
 CLOSE_TIMEOUT_S: Final = 2.0
 """The time allowed for the last status report and DISCONNECT at shutdown."""
 
@@ -64,10 +67,10 @@ CLOCK_LOOK_S: Final = 2.0
 """How often the edge checks whether its clock was set."""
 
 ROLL_CALL_SPREAD_MS: Final = 5_000.0
-"""Edges answer a roll call within so long, not all at once."""
+"""When a bridge asks all edges for a handshake, they spread their answers over this time."""
 
 PACKET_OVERHEAD_BYTES: Final = 32
-"""Of a PUBLISH around a record batch, beside the names of topic and stream."""
+"""The bytes of a PUBLISH around a record batch, without the names of its topic and stream."""
 BROKER_LIMIT: Final = "the broker's maximum packet size (mosquitto: max_packet_size, message_size_limit)"
 
 log = structlog.get_logger()
@@ -77,7 +80,10 @@ class CommandReceiver(Protocol):
     """Handles the command messages that bridges send."""
 
     def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
-        """A bridge is there that takes polls; an older one would hang up. `send` calls back at the PUBACK."""
+        """Note a connection to a bridge that accepts polls.
+
+        An older bridge would disconnect. `send` calls back at the PUBACK.
+        """
 
     def disconnected(self) -> None:
         """The connection is gone."""
@@ -149,12 +155,12 @@ class Uplink:
         self._session = ""
         self._works: set[asyncio.Task[None]] = set()
         self._hello = ("", 0.0)
-        """The last one that has no answer yet, and when it was sent."""
+        """The last unanswered `Hello`, and when it was sent."""
         self._may_hear_roll_call = True
         event_log.on_commit(self._committed)
 
     async def run(self) -> None:
-        """Connect, and connect again, until cancelled; then say goodbye to the broker.
+        """Connect and reconnect until cancelled, and then disconnect cleanly.
 
         Raises:
             EventLogFailed, EventLogDamaged: the log can't be read or written.
@@ -193,7 +199,7 @@ class Uplink:
 
     @property
     def hears_no_bridge(self) -> bool:
-        """Whether there is a connection, on which none does."""
+        """Whether there is a connection, but no bridge answers on it."""
         return self.condition.trouble == NO_BRIDGE
 
     @property
@@ -223,7 +229,10 @@ class Uplink:
         return {name: stream.events for name, stream in self._log.stats.streams.items()}
 
     async def _watch_clock(self) -> None:
-        """A correction must reach the disk before the next power cut, even while the uplink is down."""
+        """Store clock corrections as they become known.
+
+        They must reach the disk before the next power cut, even while the uplink is down.
+        """
         while True:
             await asyncio.sleep(CLOCK_LOOK_S)
             if self._log.stats.events:
@@ -232,7 +241,7 @@ class Uplink:
     # Connecting ------------------------------------------------------------------------------------------------------
 
     async def _serve(self, client: BrokerClient) -> bool:
-        """Carry out what the window asks for until the connection ends; whether a bridge answered on it."""
+        """Execute the window's actions until the connection ends. Return whether a bridge answered on it."""
         log.info("uplink.connected", address=str(self.condition.bridge), session=self._session)
         self._client = client
         self.condition.connects += 1
@@ -302,7 +311,10 @@ class Uplink:
         await self._wake.wait()
 
     def _wake_by(self, time_ms: float) -> None:
-        """An alarm that is early costs one step; setting one for each step would cost more."""
+        """Wake up no later than this time.
+
+        An early timer costs one step, which is cheaper than setting a timer in each step.
+        """
         if self._alarm is None or time_ms < self._alarm.when() * 1000:
             if self._alarm is not None:
                 self._alarm.cancel()
@@ -339,7 +351,10 @@ class Uplink:
                 log.warning(output.event, **output.facts)
 
     def _ask_log(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """While the uplink keeps up, the log answers from memory, and no task is needed."""
+        """Start an operation on the log.
+
+        While the uplink keeps up, the log answers from memory, and no task is needed.
+        """
         if (task := begin(coroutine)) is not None:
             self._watch(task)
 
@@ -429,7 +444,7 @@ class Uplink:
         self._window.confirmed(_now_ms(), send.number)
         if len(self._backlog.batches) > 1 or any(self._unbatched.values()):
             self._wake.set()
-        else:  # nothing waits for room, and the ack comes in a moment: spare a step
+        else:  # nothing waits for room and the ack follows soon, so save a step
             self._wake_by(_now_ms() + MIN_MS)
 
     def _looked(self, sent_bytes: int, received_bytes: int) -> None:

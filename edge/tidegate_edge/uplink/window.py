@@ -29,17 +29,19 @@ from tidegate_wire.uplink.messages import Ack, Welcome
 
 HELLO_TIMEOUT_MS: Final = 2_000.0
 HELLO_TRIES_MAX: Final = 5
-"""Hellos without a welcome, each waited for twice as long, before another connection is tried."""
+"""After this many unanswered `Hello` messages, the edge reconnects. The timeout doubles with each."""
 
 RECHECK_MS: Final = 60_000.0
-"""How long a stream that the bridge would not take waits for the next hello."""
+"""How long a stream that the bridge refused waits for the next handshake."""
 
 UNANSWERED_MS: Final = 15_000.0
-"""A hello or a batch that no bridge answers for so long is worth a word: an election takes a few seconds."""
+"""A handshake or batch that is unanswered for this long is reported. A leader election takes a few seconds."""
 
 SPAN_BATCHES_MAX: Final = 5
-"""Of a stream, from the oldest batch that is not settled on: those that a Kafka log recognises when they are sent again
-(ProducerStateEntry.NUM_BATCHES_TO_RETAIN)."""
+"""The most batches of a stream, counted from its oldest unsettled one.
+
+Kafka recognises duplicates of this many (ProducerStateEntry.NUM_BATCHES_TO_RETAIN).
+"""
 
 ROWS_MIN: Final = 64
 ROWS_MARGIN: Final = 1.25
@@ -64,7 +66,7 @@ class Handshake:
     def __init__(self, session: str) -> None:
         self.pending: PendingHello | None = None
         self.deadline_ms: float | None = 0.0
-        """When to say hello (again)."""
+        """When to send the next `Hello`."""
         self._session = session
         self._count = 0
         self._tries = 0
@@ -79,22 +81,23 @@ class Handshake:
         self.deadline_ms = now_ms + HELLO_TIMEOUT_MS * 2**self._tries
         self._count += 1
         self._tries += 1
-        # A word for each hello: a late copy of an earlier welcome must not bring an earlier producer id back.
+        # Each `Hello` has its own token, so that a late copy of an earlier `Welcome` can't bring back an earlier
+        # producer id.
         self.pending = PendingHello(f"{self._session}-{self._count}", wants_producer_id)
         return SendHello(session=self.pending.session, wants_producer_id=wants_producer_id)
 
     def welcomed(self) -> None:
-        """The pending hello has its answer."""
+        """Note that the pending `Hello` was answered."""
         self.pending = self.deadline_ms = None
         self._tries = 0
 
     def answered_in_vain(self, again_ms: float) -> None:
-        """The answer is of no use, but a bridge is there."""
+        """Note an answer that can't be used, but shows that a bridge is running."""
         self._tries = 0
         self.again_by(again_ms)
 
     def again_by(self, time_ms: float) -> None:
-        """Say hello again, no later than that."""
+        """Send another `Hello` no later than this time."""
         self.deadline_ms = time_ms if self.deadline_ms is None else min(self.deadline_ms, time_ms)
 
 
@@ -120,7 +123,7 @@ class Window:
         batch is in flight.
         """
         self.limit: SizeLimit | None = None
-        """The least of the bridge's and the broker's, as of the last welcome."""
+        """The lower of the bridge's and the broker's size limits, as of the last `Welcome`."""
         self._broker_limit: SizeLimit | None = None
         self._streams = {name: StreamWindow(name, by_device) for name, by_device in streams}
         for batch in in_flight:  # perhaps of an earlier configuration
@@ -136,7 +139,7 @@ class Window:
         self._used: deque[ProducerId] = deque(maxlen=PRODUCERS_REMEMBERED)
         self._next_base: dict[tuple[str, int], BatchSequence] = {}
         self._greeting: Handshake | None = None
-        """None without a connection."""
+        """The handshake of the current connection, or None without a connection."""
         self._unanswered_since_ms: float | None = None
         self._now_ms = 0.0
         self._outputs: list[Output] = []
@@ -153,14 +156,17 @@ class Window:
     # Inputs ---------------------------------------------------------------------------------------------------------
 
     def connected(self, now_ms: float, session: str, limit: SizeLimit | None = None) -> None:
-        """The broker took our subscriptions; `session` is a random word for this connection."""
+        """Note that the broker has accepted the subscriptions. `session` is a random token for this connection."""
         self._greeting = Handshake(session)
         self._broker_limit = limit
         self._sender.connected(now_ms)
         self._now_ms = now_ms
 
     def disconnected(self, now_ms: float, *, may_be_size: bool = False) -> None:
-        """The connection is gone, perhaps over a packet's size; what was on its way may have arrived or not."""
+        """Note that the connection has ended, perhaps because of a packet's size.
+
+        Batches in flight may or may not have arrived.
+        """
         self._sender.disconnected(now_ms, may_be_size=may_be_size)
         if not self.hears_no_bridge(now_ms):
             self._unanswered_since_ms = None
@@ -199,7 +205,7 @@ class Window:
         self._now_ms = now_ms
 
     def hello_by(self, time_ms: float) -> None:
-        """Say hello again no later than that: what the last welcome said may have changed."""
+        """Repeat the handshake no later than this time, because the last `Welcome` may be out of date."""
         if self._greeting is not None:
             self._greeting.again_by(time_ms)
 
@@ -212,13 +218,13 @@ class Window:
         self._now_ms = now_ms
 
     def confirmed(self, now_ms: float, number: int) -> None:
-        """The broker has a batch."""
+        """Note the broker's PUBACK for a batch."""
         if self._sender.confirmed(now_ms, number):
             self._expect_answer(now_ms)
         self._now_ms = now_ms
 
     def too_large(self, now_ms: float, sent: SendBatch, reason: str) -> None:
-        """A transmission did not get past the broker for its size."""
+        """Note that the broker refused a transmission because of its size."""
         self._sender.too_large(sent, reason)
         self._now_ms = now_ms
 
@@ -270,7 +276,7 @@ class Window:
     # What the shell asks ---------------------------------------------------------------------------------------------
 
     def take_outputs(self) -> list[Output]:
-        """What to do, in order; each is given once."""
+        """Return the pending actions in order. Each is returned only once."""
         self._sender.sort_out(self._now_ms, self.limit, self._cutting)
         if self._greeting is not None:
             self._say_hello(self._now_ms, self._greeting)
@@ -336,8 +342,10 @@ class Window:
         )
 
     def _enter(self, cluster: str) -> None:
-        """Another cluster has none of the batches on their way, and may know their producer ids from somebody else, or
-        from a time when this edge was there before: then it would take new batches for old ones.
+        """Handle a change of cluster.
+
+        The new one has none of the batches in flight. It may also know their producer ids from another client or an
+        earlier time, and would then mistake new batches for duplicates.
         """
         before, self._cluster = self._cluster, cluster or self._cluster
         if before in ("", self._cluster):
@@ -346,7 +354,7 @@ class Window:
         self._sender.return_all()
 
     def _check_registered(self) -> None:
-        """A stream that is granted late takes a new producer id: its log may be an older copy, or become one."""
+        """Take a new producer id if a stream was granted late, because its log may be an older copy, or become one."""
         if not all(stream.is_held or stream.is_registered for stream in self._streams.values()):
             self._sender.producer = None
 
