@@ -25,7 +25,10 @@ READ_BYTES: Final = 65_536
 FREE_BUFFER_BYTES: Final = 8_192
 """A client that has logged in may always have this much buffered in each direction. More is charged to `Buffers`."""
 TOPIC_CACHE_BYTES: Final = 12_288
-"""For the permitted topics of a client with access rules. It holds about 100, and most devices have a few."""
+"""The memory for caching the permitted topics of a client with access rules.
+
+It holds about 100, and most devices have a few.
+"""
 WINDOW_ENTRIES_MAX: Final = 1 << 20
 """The entries of all retransmission windows. They are divided among the devices."""
 OFFLINE_WINDOWS_MAX: Final = 16_384

@@ -12,7 +12,7 @@ from tidegate_broker.storage.journal import Journal
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """One for each broker. It holds no sessions and no connections."""
+    """The shared limits and counters of one broker. It holds no sessions and no connections."""
 
     limits: EndpointLimits
     stats: EndpointStats

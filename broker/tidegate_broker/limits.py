@@ -12,7 +12,7 @@ class EndpointLimits:
     connections_max: int = 1_000
     """The clients that may be connected at once. The default suits a large site."""
     user_connections_max: int | None = None
-    """Connections of one user name, which may have twice as many sessions. Devices often share an account."""
+    """The most connections of one user name, which may have twice as many sessions. Devices often share an account."""
     user_share: float = 1.0
     """The part of all subscriptions and retained messages that one user name may hold."""
     buffered_bytes_max: int = 25_165_824
@@ -48,7 +48,10 @@ class EndpointLimits:
     sessions_max: int = 4_000
     """All sessions, connected or not. Beyond this limit, the session that has been offline longest is dropped."""
     session_expiry_max_s: int = 604_800
-    """A week. It also ends persistent MQTT 3.1.1 sessions, which have no expiry of their own."""
+    """The longest session expiry, by default a week.
+
+    It also applies to persistent MQTT 3.1.1 sessions, which have no expiry of their own.
+    """
     keep_alive_max_s: int = 3_600
     """MQTT 5 clients that ask for more, or for none, get this as Server Keep Alive. So a half-open connection is
     noticed within 90 minutes. MQTT 3.1.1 has no such field, and its clients get what they ask for.

@@ -56,7 +56,7 @@ class PasswordHash:
         """Parse the part of a line that follows the user name.
 
         Raises:
-            ConfigError: it is no hash that can be checked here; the message says why, of "it".
+            ConfigError: it is not a hash that can be checked here. The message says why.
         """
         kind, *fields = text.removeprefix("$").split("$")
         if kind.startswith("argon2"):
@@ -98,7 +98,7 @@ class PasswordFile(NamedTuple):
 
 
 def scan_passwords(text: str, source: str) -> PasswordFile:
-    """Read a file as mosquitto 2.0 does: a line that is no account is skipped, and a user's last account wins.
+    """Read a file as mosquitto 2.0 does: a line that is not an account is skipped, and a user's last account wins.
 
     `source` names the file in the mistakes, of which at most `MISTAKES_MAX` of each kind are kept.
     """
@@ -121,7 +121,7 @@ def parse_passwords(text: str, source: str) -> dict[str, PasswordHash]:
     """The accounts of a password file that has no mistakes, by user name; `source` names the file in errors.
 
     Raises:
-        ConfigError: a line is no account, or repeats a user; the message names the line.
+        ConfigError: a line is not an account, or repeats a user; the message names the line.
     """
     accounts, mistakes = scan_passwords(text, source)
     if mistakes:
@@ -152,7 +152,7 @@ def _add_account(accounts: dict[str, PasswordHash], line: str, where: str) -> No
 
 
 def with_password(text: str, username: str, password_hash: PasswordHash) -> str:
-    """The password file with one line for the user, in place of the old ones or at the end; other lines stay."""
+    """Return the file with the user's line replaced, or appended if the user is new. Other lines are unchanged."""
     lines = text.removesuffix("\n").split("\n") if text else []
     is_old = [not line.startswith("#") and line.partition(":")[0].strip() == username for line in lines]
     kept = [line for line, old in zip(lines, is_old, strict=True) if not old]

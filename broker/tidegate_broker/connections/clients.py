@@ -41,7 +41,7 @@ class Clients(Generic[C]):
     rules: Mapping[str, Access | None]
     """The access rules of the listeners, by name."""
     judge_login: Callable[[C, Login], None]
-    """Has the listener's `Access` check a login, and then calls the connection's `admit` or `turn_away`."""
+    """Asks the listener's `Access` to check a login, and then calls the connection's `admit` or `turn_away`."""
     make_client_id: Callable[[], str]
     on_connect: Callable[[str], None] | None
     on_disconnect: Callable[[str, str], None] | None

@@ -209,7 +209,8 @@ class ServerConnection:
                 self._finish("the client does not read", now_s)
                 self._link.abort()
         elif self._waits_for_intake:
-            # It may last for weeks, in which nobody would see the client die; one that lives gets no PINGRESP either.
+            # This may last for weeks. A dead client would go unnoticed all that time, and a live one gets no PINGRESP
+            # anyway.
             host = self._ingress.host
             is_stalled = host.refuses_some or not host.has_room
             if is_stalled and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:

@@ -41,7 +41,7 @@ class Ingress:
             allow_control_characters=context.limits.allow_control_characters,
         )
         self.open_topics = TopicVerdicts(host.is_event, None, SHARED_CACHE_BYTES)
-        """For the clients that have no access rules."""
+        """The topic cache that all clients without access rules share."""
         self.small_bytes = 0
         """A message with at most these `content_bytes` is certain not to be too large. See `read_size_limit`."""
         self._shed = Losses()

@@ -47,7 +47,7 @@ class Acks:
         self.pubrecs: list[int] = []
         """The packet ids of the QoS 2 messages."""
         self.position = 0
-        """How far they reach in the client's retransmission window."""
+        """The position that these messages reach in the client's retransmission window."""
         self.held_bytes = 0
         """The memory that the connection's messages and acknowledgements take in this group."""
 

@@ -37,7 +37,7 @@ number of packet ids, so a device whose ids wrap around does not match its own o
 HEARD_AFTER_S: Final = 60.0
 """A TCP connection does not work in only one direction for this long."""
 WITNESSES: Final = 16
-"""This many entries that are retransmitted in their order are duplicates, whatever follows."""
+"""If this many entries are retransmitted in their original order, they are duplicates, whatever follows."""
 
 FIRST_ID_MAX: Final = 8
 """An id this low may be the first after a wake even if it follows the last one. SUBSCRIBE and QoS 0 use up ids too."""
@@ -152,7 +152,7 @@ class Window:
         if self.held:
             if position != self._held_from + len(self.held):
                 return [*self.give_up(), (message, False)]
-        elif position >= self._own or position == self._expected:  # within a connection TCP loses no first try
+        elif position >= self._own or position == self._expected:  # TCP loses no first attempt within a connection
             return self._repeated([message], position)
         elif self.entries.count(self.entries[position - self.start]) > 1:
             return [(message, False)]  # this device has sent the same content with the same id before

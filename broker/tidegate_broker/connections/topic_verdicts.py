@@ -8,7 +8,7 @@ from typing import Final
 from tidegate_wire.mqtt.topics import is_the_brokers
 
 SHARED_CACHE_BYTES: Final = 1_048_576
-"""For all clients without access rules together."""
+"""The size of the cache that all clients without access rules share."""
 _ENTRY_BYTES: Final = 90
 
 

@@ -33,7 +33,7 @@ class Poller:
         self._end_turn = end_turn
         self._watched: dict[int, Polled] = {}
         self._epoll: select.epoll
-        """Open while any is watched."""
+        """The epoll object, which is open while any socket is watched."""
 
     def watch(self, descriptor: int, protocol: Polled, loop: asyncio.AbstractEventLoop) -> None:
         """Begin to read a socket."""

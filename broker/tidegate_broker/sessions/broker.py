@@ -88,7 +88,10 @@ class Broker:
         self.tick(now_s)
 
     def _restore_shares(self, session: Session) -> None:
-        """The disk does not say which subscription a message came through. It was a shared one if no other matches."""
+        """Work out which restored messages came through a shared subscription, which the disk does not record.
+
+        A message did if no other subscription matches.
+        """
         if not any(topic_filter.startswith(SHARE_PREFIX) for topic_filter in session.subscriptions):
             return
         for delivery in session.deliveries():

@@ -20,7 +20,10 @@ from tidegate_broker.storage.journal import Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
 
 WORK_PER_TURN: Final = 2_000
-"""Some milliseconds of work. A message costs 1, and 1 more for each `_BYTES_PER_WORK` of its payload."""
+"""The work limit of one turn, which takes a few milliseconds.
+
+A message costs 1, and 1 more for each `_BYTES_PER_WORK` of its payload.
+"""
 _BYTES_PER_WORK: Final = 256
 _SEARCH_WORK: Final = 10
 

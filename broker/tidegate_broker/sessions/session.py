@@ -414,7 +414,7 @@ class Session:
         else:
             self._enqueue([delivery], delivery.size_bytes)
             number = self._next_number - 1
-            if self.is_kept:  # on the page on which it was put, so the disk never has it
+            if self.is_kept:  # deleted on the same page on which it was added, so it never reaches the disk
                 self._journal.delete(("deliveries", self.number, number))
             self._receipts[number] = receipt
             self.send_queued(now_s)

@@ -113,7 +113,7 @@ class Subscriptions(Generic[S]):
 
     def __init__(self) -> None:
         self._exact: dict[str, dict[S, Grant]] = {}
-        """Filters without wildcards, which need no tree."""
+        """The filters without wildcards, which need no tree."""
         self._plain: TopicTree[dict[S, Grant]] = TopicTree()
         self._shared: TopicTree[dict[str, ShareGroup[S]]] = TopicTree()
         self._size = 0
