@@ -17,7 +17,7 @@ _IS_SWAPPED: Final = sys.byteorder == "little"
 
 
 def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
-    """The value of each key: what many share is worked out once."""
+    """Return the value of each key. A key that occurs many times is looked up only once."""
     if len(table) > 1 and len(keys) > 1:
         values: Sequence[V] = itemgetter(*keys)(table)
         return values
@@ -25,14 +25,14 @@ def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
 
 
 def distinct(column: Sequence[V]) -> tuple[V, ...]:
-    """Each of its values once; quickest where there is one."""
+    """Return each value of a column once. It is fastest if all values are equal."""
     if column and column[0] == column[-1] and column.count(column[0]) == len(column):
         return (column[0],)
     return tuple(set(column))
 
 
 def encode_words(words: Iterable[int]) -> bytes:
-    """Numbers of two bytes, big-endian."""
+    """Encode numbers as two big-endian bytes each."""
     copy = array("H", words)
     if _IS_SWAPPED:
         copy.byteswap()
@@ -40,7 +40,7 @@ def encode_words(words: Iterable[int]) -> bytes:
 
 
 def decode_words(data: bytes | bytearray) -> array[int]:
-    """What `encode_words` was given."""
+    """Decode what `encode_words` wrote."""
     words = array("H", data)
     if _IS_SWAPPED:
         words.byteswap()
@@ -48,7 +48,7 @@ def decode_words(data: bytes | bytearray) -> array[int]:
 
 
 def has_zero(words: array[int]) -> bool:
-    """As `0 in words`, which makes an object of each."""
+    """Like `0 in words`, but without creating an object for each number."""
     return b"\0\0" in words.tobytes() and 0 in words
 
 

@@ -14,7 +14,7 @@ NodeId = NewType("NodeId", int)
 """A core node (int32)."""
 
 ProducerId = NewType("ProducerId", int)
-"""Who wrote a batch, given out by the core with InitProducerId (int64); -1 is nobody."""
+"""Identifies the writer of a batch (int64). The core assigns it with InitProducerId, and -1 means none."""
 
 ProducerEpoch = NewType("ProducerEpoch", int)
 """Fences older holders of the same producer id (int16)."""

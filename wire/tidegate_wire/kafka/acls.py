@@ -11,13 +11,13 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 NAME_CHARS_MAX: Final = 249
-"""Of a pattern: the longest name of a topic. A longer group id can be named by its beginning."""
+"""The longest pattern, which is the longest topic name. A longer group id can be matched by a prefix."""
 
 EVERYBODY: Final = "User:*"
 ANY_HOST: Final = "*"
 ANY_NAME: Final = "*"
 CLUSTER: Final = "kafka-cluster"
-"""The one name of the one resource of type CLUSTER."""
+"""The name of the only resource of type CLUSTER."""
 
 
 class ResourceType(IntEnum):
@@ -43,7 +43,7 @@ def parse_pattern(text: str) -> tuple[PatternType, str]:
 
 
 class Operation(IntEnum):
-    """An operation that an ACL's permission must be allow or deny."""
+    """An operation that an ACL allows or denies."""
 
     ALL = 2
     READ = 3
@@ -59,7 +59,7 @@ class Operation(IntEnum):
 
 
 class Permission(IntEnum):
-    """Whether an ACL's permission must be allow or deny."""
+    """Whether an ACL allows or denies."""
 
     DENY = 2
     ALLOW = 3
@@ -96,7 +96,10 @@ _IMPLIED_BY: Final = {
 _ALLOWED_BY: Final = {
     operation: frozenset({operation, Operation.ALL} | _IMPLIED_BY.get(operation, set())) for operation in Operation
 }
-"""Who is allowed one of these is allowed the operation; denied it is by itself and by ALL alone."""
+"""For each operation, the operations whose permission implies it.
+
+A deny applies only to the operation itself and through ALL.
+"""
 
 
 class Acl(NamedTuple):
@@ -129,7 +132,7 @@ class Acl(NamedTuple):
         """Read what `to_words` wrote.
 
         Raises:
-            KeyError, ValueError: it did not.
+            KeyError, ValueError: the fields are not valid.
         """
         resource, pattern, name, principal, host, operation, permission = words
         return cls(
@@ -144,10 +147,10 @@ class Acl(NamedTuple):
 
 
 ANY: Final = 1
-"""In a filter: of every type, every operation, every permission."""
+"""In a filter, it matches every type, operation or permission."""
 
 MATCH: Final = 2
-"""In a filter, as the type of pattern: all patterns that a resource of this name falls under."""
+"""As a filter's pattern type, it matches all patterns that apply to a resource of this name."""
 
 
 class AclFilter(NamedTuple):
@@ -162,7 +165,7 @@ class AclFilter(NamedTuple):
     permission: int = ANY
 
     def takes(self, acl: Acl) -> bool:
-        """Whether an ACL is one of them."""
+        """Whether an ACL matches the filter."""
         return (
             self.resource in (ANY, acl.resource)
             and self.operation in (ANY, acl.operation)
@@ -189,10 +192,10 @@ class AclBook:
 
     def __init__(self) -> None:
         self.version = 0
-        """Rises with every change: a decision may be kept while it stays."""
+        """Increases with every change. A decision may be cached while it stays the same."""
         self._acls: dict[Acl, None] = {}
         self._by_pattern: dict[_Pattern, dict[str, list[Acl]]] = {}
-        """And by principal."""
+        """The ACLs by pattern, and then by principal."""
 
     def __len__(self) -> int:
         return len(self._acls)
@@ -204,14 +207,14 @@ class AclBook:
         return acl in self._acls
 
     def add(self, acl: Acl) -> None:
-        """Let it be in force."""
+        """Add an ACL."""
         if acl not in self._acls:
             self._acls[acl] = None
             self._by_pattern.setdefault(acl[:3], {}).setdefault(acl.principal, []).append(acl)
             self.version += 1
 
     def remove(self, acl: Acl) -> None:
-        """Let it be in force no more."""
+        """Remove an ACL."""
         if acl in self._acls:
             del self._acls[acl]
             by_principal = self._by_pattern[acl[:3]]
@@ -223,7 +226,7 @@ class AclBook:
             self.version += 1
 
     def begin_anew(self, other: AclBook) -> None:
-        """Have what `other` has, and nothing else."""
+        """Replace all ACLs with those of `other`."""
         self._acls, self._by_pattern = other._acls, other._by_pattern
         self.version += 1
 
@@ -241,7 +244,7 @@ class AclBook:
         return is_allowed
 
     def _about(self, principal: str, resource: ResourceType, name: str) -> Iterator[Acl]:
-        """The ACLs of a principal whose patterns a resource falls under."""
+        """Return a principal's ACLs whose patterns match a resource."""
         patterns = [(PatternType.LITERAL, name), (PatternType.LITERAL, ANY_NAME)]
         patterns += ((PatternType.PREFIXED, name[:end]) for end in range(1, min(len(name), NAME_CHARS_MAX) + 1))
         for pattern, text in patterns:
@@ -266,7 +269,7 @@ class AclBook:
 
 
 def _is_covered(pattern: PatternType, name: str, denied: set[tuple[PatternType, str]]) -> bool:
-    """Whether everything that falls under a pattern is denied by others, none of which is "*"."""
+    """Whether deny rules other than "*" cover every name that a pattern matches."""
     if pattern is PatternType.LITERAL:
         if name == ANY_NAME:
             return False

@@ -15,7 +15,10 @@ from typing import Any, Final, get_args, get_origin
 
 Frame = bytes | memoryview
 Skip = Callable[[Frame, int], int]
-"""From where something begins to where it ends; raises IndexError or ValueError where the frame can't hold it."""
+"""Takes the offset at which a value begins, and returns the offset after it.
+
+It raises IndexError or ValueError if the value does not fit the frame.
+"""
 
 _WIDTHS: Final = {
     **dict.fromkeys(("bool", "int8", "uint8"), 1),
@@ -25,12 +28,15 @@ _WIDTHS: Final = {
     "uuid": 16,
 }
 _LENGTH_WIDTHS: Final = {"string": 2, "bytes": 4, "records": 4, "array": 4}
-"""In versions that are not flexible; in the others a length is a varint, of one more."""
+"""The widths of length fields in versions that are not flexible.
+
+In flexible versions, a length is a varint of the length plus one.
+"""
 
 
 @cache
 def skipper(schema: Any) -> Skip:
-    """What steps over a message, or a struct within one."""
+    """Return the function that skips a message, or a struct within one."""
     steps: list[tuple[int, Skip]] = []
     tagged: dict[int, Skip | int] = {}
     fixed_bytes = 0
@@ -70,7 +76,7 @@ def over_tags(frame: Frame, at: int, known: Mapping[int, Skip | int] = MappingPr
 
 
 def _step(kind: Any, kafka_type: str, *, is_flexible: bool) -> Skip | int:
-    """For a field; its width, if that is fixed."""
+    """Return the function that skips a field, or the field's width if that is fixed."""
     is_nullable = get_origin(kind) is UnionType
     if is_nullable:
         kind = get_args(kind)[0]

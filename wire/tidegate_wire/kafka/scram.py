@@ -20,12 +20,12 @@ from typing import Final
 
 ITERATIONS_MIN: Final = 4096
 ITERATIONS_MAX: Final = 16384
-"""What Kafka stores."""
+"""The most iterations that Kafka stores."""
 
 SALT_BYTES: Final = 24
 
 _ITERATIONS_TAKEN_MAX: Final = 1_000_000
-"""A second of a client's time."""
+"""The most iterations that a client accepts, which take it about a second."""
 
 _BASE64: Final = rb"((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)"
 _CLIENT_FIRST: Final = re.compile(rb"([ny],(?:a=([^,]+))?,)(n=([^,]+),r=([!-+\--~]+)(?:,.*)?)")
@@ -45,7 +45,7 @@ class Scram(IntEnum):
 
     @classmethod
     def named(cls, mechanism: str) -> Scram:
-        """By its name in SASL."""
+        """Look up a mechanism by its SASL name."""
         return cls[mechanism.removeprefix("SCRAM-").replace("-", "_")]
 
     @property
@@ -75,7 +75,7 @@ class Credential:
 
     @classmethod
     def of(cls, scram: Scram, salted_password: bytes, salt: bytes, iterations: int) -> Credential:
-        """From a salted password."""
+        """Derive the credential from a salted password."""
         stored_key = hashlib.new(scram.digest, _client_key(scram, salted_password)).digest()
         return cls(scram, salt, iterations, stored_key, hmac.digest(salted_password, b"Server Key", scram.digest))
 
@@ -95,7 +95,7 @@ class ScramClient:
         self.first = b"n,," + self._bare
 
     def final(self, server_first: bytes) -> bytes:
-        """The proof."""
+        """Return the client's final message, which has its proof."""
         match = _SERVER_FIRST.fullmatch(server_first)
         if match is None or not match[1].startswith(self._nonce):
             raise ScramError("its SCRAM challenge does not match the client's nonce")
@@ -110,13 +110,16 @@ class ScramClient:
         return unproved + b",p=" + b64encode(_masked(_client_key(self._scram, salted), credential, said))
 
     def check(self, server_final: bytes) -> None:
-        """Go on if the server has the credential."""
+        """Check the server's proof that it has the credential."""
         if not hmac.compare_digest(server_final.partition(b",")[0], self._server_final):
             raise ScramError("its SCRAM signature does not prove that it knows this user's password")
 
 
 class ScramServer:
-    """One login, begun with the client's first message: `first` for `username`, then `final`. Raises `ScramError`."""
+    """The server's side of one login, created from the client's first message.
+
+    Call `first` with the credential of `username`, and then `final`. Each raises `ScramError`.
+    """
 
     _credential: Credential
 
@@ -129,16 +132,16 @@ class ScramServer:
         self.username = match[4].replace(b"=2C", b",").replace(b"=3D", b"=").decode(errors="replace")
 
     def first(self, credential: Credential) -> bytes:
-        """The challenge."""
+        """Return the server's challenge."""
         self._credential = credential
         challenge = b"r=%b,s=%b,i=%d" % (self._nonce, b64encode(credential.salt), credential.iterations)
         self._said += b"," + challenge
         return challenge
 
     def final(self, client_final: bytes) -> bytes:
-        """The server's proof, if the client's is right."""
+        """Check the client's proof, and return the server's."""
         match = _CLIENT_FINAL.fullmatch(client_final)
-        nonces = (self._nonce, self._client_nonce + self._nonce)  # librdkafka before 2.6.1 says its own twice
+        nonces = (self._nonce, self._client_nonce + self._nonce)  # librdkafka before 2.6.1 repeats its own nonce
         if match is None or match[2] != b64encode(self._header) or match[3] not in nonces:
             raise ScramError("the SCRAM response does not match the challenge")
         credential, said, proof = self._credential, self._said + b"," + match[1], b64decode(match[4])
@@ -153,7 +156,7 @@ def _client_key(scram: Scram, salted_password: bytes) -> bytes:
 
 
 def _masked(value: bytes, credential: Credential, said: bytes) -> bytes:
-    """The proof from the client's key, and the key from the proof."""
+    """Compute the proof from the client's key, or the key from the proof. The operation is the same."""
     signature = hmac.digest(credential.stored_key, said, credential.scram.digest)
     return bytes(a ^ b for a, b in zip(value, signature, strict=False))
 

@@ -3,10 +3,10 @@
     server    AWAITING_CONNECT --> AUTHENTICATING --> CONNECTED --> REFUSING
     client    AWAITING_CONNACK ---------------------> CONNECTED
 
-Every state leads to CLOSED too. In a state in which nothing may come the socket is not read: what a client sent behind
-its CONNECT waits until it is let in. A full socket or intake pauses reading as well, but changes no state.
+Every state leads to CLOSED too. The socket is not read in a state that allows no packet, so what a client sent after
+its CONNECT waits until the login is accepted. A full socket or intake pauses reading as well, but changes no state.
 
-`ClientConnection` is all of the client's end; the server's, which has much more to do, is in `connection`.
+`ClientConnection` is the client's whole end. The server's end is in `tidegate_broker.connections.connection`.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class StateMachine:
         """Reject a packet from the other end that is not allowed in this state.
 
         Raises:
-            ProtocolViolationError: it is such a one.
+            ProtocolViolationError: the packet is not allowed.
         """
         if type(packet) not in self.may_come:
             raise ProtocolViolationError(

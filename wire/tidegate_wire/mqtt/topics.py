@@ -49,7 +49,7 @@ class TopicNames:
 
         Raises:
             MalformedPacketError: it is not a UTF-8 string.
-            ProtocolViolationError: it is no topic name, or one above the limits.
+            ProtocolViolationError: it is not a topic name, or is above the limits.
         """
         name = self.known.get(raw)
         if name is not None:

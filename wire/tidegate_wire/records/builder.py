@@ -66,11 +66,11 @@ _ATTRIBUTES: Final = b"\0"
 
 _COLUMN_MIN: Final = 8
 _COLUMN_MAX: Final = 512
-"""Records that are added in one go: fewer are quicker one by one, and more leave the processor's cache."""
+"""How many records are added at once. Fewer are faster one by one, and more do not fit the CPU's cache."""
 
 
 class RecordBatchBuilder:
-    """Takes records one after the other, then gives the batch; it can't be used again after `build`.
+    """Collects records and builds one batch. It can't be used again after `build`.
 
     With compression ZSTD the records are stored uncompressed where zstd can't make them smaller. The first record's
     time is the batch's base timestamp; later ones may be earlier.
@@ -151,7 +151,7 @@ class RecordBatchBuilder:
                 at += 1
 
     def _extend(self, timestamps_ms: Sequence[int], bodies: Sequence[bytes]) -> None:
-        """Add records whose offsets are all of one length."""
+        """Add records whose offset deltas all have the same encoded length."""
         start, end = self.record_count, self.record_count + len(bodies)
         deltas = {ms: _ATTRIBUTES + encode_varint(ms - self._base_timestamp_ms) for ms in distinct(timestamps_ms)}
         times, sizes, shared_bytes = look_up(deltas, timestamps_ms), list(map(len, bodies)), len(encode_varint(start))
@@ -169,7 +169,7 @@ class RecordBatchBuilder:
         self.size_bytes += len(self._parts[-1])
 
     def build(self) -> bytes:
-        """The batch, base offset 0 and no leader epoch: the log that takes it stamps both."""
+        """Return the batch, with base offset 0 and no leader epoch. The log that appends it sets both."""
         assert self.record_count > 0, "a batch has at least one record"
         payload = b"".join(self._parts)
         compression = Compression.NONE

@@ -25,7 +25,10 @@ _ZSTD_WINDOW_BYTES_MAX: Final = 8 * 1024 * 1024
 _CHUNK_BYTES: Final = 256 * 1024
 _GZIP_WBITS: Final = 31
 _GZIP_MEMBERS_MAX: Final = 16
-"""Producers write one; each further one copies what follows it, so thousands of tiny ones would cost a minute."""
+"""The most gzip members.
+
+Producers write one. Each further member copies the data after it, so thousands of tiny ones would take a minute.
+"""
 
 _XERIAL_MAGIC: Final = b"\x82SNAPPY\x00"
 _XERIAL_HEADER_BYTES: Final = 16
@@ -49,7 +52,7 @@ def compress_zstd(data: bytes, level: int = ZSTD_LEVEL_DEFAULT) -> bytes:
 
 
 def decompress(codec: Compression, data: Buffer, bytes_max: int) -> Buffer:
-    """The records that `data` is compressed from; `data` itself where the codec is NONE.
+    """Decompress a batch's records. With the codec NONE, return `data` itself.
 
     Raises:
         RecordsTooLarge: they take more than `bytes_max` bytes.
@@ -186,7 +189,7 @@ def _unlz4(data: Buffer, bytes_max: int) -> memoryview:
 
 
 def _lz4_output_bytes_max(view: memoryview) -> int:
-    """What the frames of `view` can hold at most, read from their block heads: the LZ4 frame format, version 1.6."""
+    """Return the most bytes that the LZ4 frames in `view` can hold, from their block headers (LZ4 frame format 1.6)."""
     total = position = 0
     try:
         while position < len(view):

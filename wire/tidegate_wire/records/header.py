@@ -122,7 +122,7 @@ class BatchHeader(NamedTuple):
 
     @property
     def has_gaps(self) -> bool:
-        """Whether offsets of the batch have no record any more: compaction took them. Never so in a new batch."""
+        """Whether compaction has removed some of the batch's records. A new batch never has gaps."""
         return self.record_count <= self.last_offset_delta
 
     @property

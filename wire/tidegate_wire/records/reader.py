@@ -13,8 +13,11 @@ from tidegate_wire.records.header import HEADER_BYTES, RECORD_BYTES_MIN, BatchHe
 from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint
 
 RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024
-"""What a batch may unpack to: 64 times the usual limit of a batch (1 MiB), which real telemetry does not reach, and
-little enough that a reader of a few partitions survives a decompression bomb in each."""
+"""The most bytes that a batch may decompress to.
+
+It is 64 times the usual batch limit of 1 MiB, which real telemetry does not reach. It is also small enough that a
+reader of a few partitions survives a decompression bomb in each.
+"""
 
 _HEADER_BYTES_MIN: Final = 2
 """A header with an empty name and a null value."""

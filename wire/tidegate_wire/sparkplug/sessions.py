@@ -94,7 +94,7 @@ class Sessions:
         is_unbroken = before == source
         if not is_unbroken:
             session.seq = None
-            if before is None or before.partition == source.partition:  # what is known is of another time
+            if before is None or before.partition == source.partition:  # the known state is from before the jump
                 for device in list(session.births):
                     self._drop(session, device)
         if topic.type != "NDEATH":

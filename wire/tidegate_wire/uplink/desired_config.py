@@ -19,11 +19,14 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get,
 SETTINGS_HANDLER: Final = "settings"
 """The `topic` of such a command."""
 SETTINGS_TOPICS: Final = "tidegate/settings/"
-"""At an edge; goes on with the device, whose document is retained there."""
+"""The topic prefix at an edge under which each device's document is retained. The device's name follows it."""
 APPLIED_TOPICS: Final = "tidegate/applied/"
-"""At an edge; goes on with the device, which says there what it made of its document."""
+"""The topic prefix at an edge under which each device reports whether it applied its document.
+
+The device's name follows it.
+"""
 DEVICES_HANDLER: Final = "device-settings"
-"""The `topic` of a command that asks an edge what its devices have said."""
+"""The `topic` of a command that asks an edge what its devices have reported."""
 ERROR_LENGTH_MAX: Final = 200
 
 HOLD_S: Final = 60.0
@@ -31,7 +34,7 @@ HOLD_S: Final = 60.0
 TRIAL_S: Final = 300.0
 TRIAL_S_MAX: Final = 86_400.0
 VERSION_MAX: Final = 2**53
-"""What JSON's numbers hold in any language. No version is above it, so any version may follow it."""
+"""The largest integer that JSON holds in any language. No version is above it, so any version may follow it."""
 DEPTH_MAX: Final = 64
 """Levels of lists and tables in a value."""
 
@@ -49,15 +52,15 @@ class Document:
     """
 
     version: int = 0
-    """Above that of every document before it; 0 stands for none."""
+    """The version, which is higher than that of every earlier document. 0 means none."""
     settings: Mapping[str, Any] = field(default_factory=dict)
-    """Of the edge; they win over its own."""
+    """The edge's desired settings, which override its local ones."""
     devices: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """By client id; what they mean only the device knows."""
+    """The desired settings of devices, by client id. Only the device interprets them."""
     hold_s: float = field(default=HOLD_S, compare=False)
     """New settings are kept once the uplink has worked with them for so long without a break."""
     trial_s: float = field(default=TRIAL_S, compare=False)
-    """If that has not happened after so long, the edge goes back."""
+    """If the new settings have not been kept after this long, the edge rolls them back."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.version <= VERSION_MAX:
@@ -74,7 +77,7 @@ class Document:
             raise UplinkMessageError(f"the document has {size_bytes} bytes; the limit is {PAYLOAD_BYTES_MAX}")
 
     def to_fields(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the fields as JSON values."""
         return {one.name: getattr(self, one.name) for one in fields(self)}
 
     def encode(self) -> bytes:
@@ -83,10 +86,10 @@ class Document:
 
     @classmethod
     def decode(cls, payload: bytes) -> Self:
-        """Read a payload. An unknown field is an error: a misspelt `settings` would take them all away.
+        """Read a payload. An unknown field is an error: a misspelt `settings` would remove all settings.
 
         Raises:
-            UplinkMessageError: it is no document.
+            UplinkMessageError: the payload is not a valid document.
         """
         given, known = from_json(payload, "wanted settings"), [one.name for one in fields(cls)]
         if unknown := given.keys() - known:
@@ -99,7 +102,7 @@ class Document:
         """The reverse of `to_fields`, without `check_values`: an earlier version may have stored deeper values.
 
         Raises:
-            UplinkMessageError: they are no document's.
+            UplinkMessageError: the fields are not those of a document.
         """
         return cls(
             version=get(given, "version", int),
@@ -154,7 +157,7 @@ class Applied(NamedTuple):
 
     version: int
     error: str = ""
-    """Why it does not run with it."""
+    """Why the device did not apply the document."""
 
     @classmethod
     def decode(cls, payload: bytes) -> Self:
@@ -177,11 +180,11 @@ class DeviceStandings:
     applied: Sequence[str]
     silent: Sequence[str]
     refused: Mapping[str, str]
-    """With the device's reason."""
+    """The devices that refused their configuration, each with its reason."""
 
     @classmethod
     def of(cls, versions: Mapping[str, int], said: Mapping[str, Applied]) -> Self:
-        """From the versions that devices are to have."""
+        """Group the devices, given the version that each should have."""
         errors = {name: one.error for name, one in said.items() if one.version == versions.get(name)}
         return cls(
             applied=[name for name in versions if errors.get(name) == ""],
@@ -216,5 +219,5 @@ class DeviceStandings:
 
 
 def as_text(value: Any) -> str:
-    """What values are compared by: to Python `true` is 1, and to a device it is not."""
+    """Return the text by which values are compared. In Python `true` equals 1, but for a device it does not."""
     return json.dumps(value, sort_keys=True, ensure_ascii=False)

@@ -42,7 +42,10 @@ USER_PREFIX: Final = "user."
 _TAKEN: Final = re.compile(
     r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock(-corrected)?|mqtt-(client|retain|will|expiry-s))"
 )
-"""Our names, and those that the prefix makes of them: these get it once more, so that it can be undone."""
+"""Tidegate's header names, with and without the prefix.
+
+A user property with such a name gets the prefix once more, so that the renaming can be undone.
+"""
 
 EVENT_OVERHEAD_BYTES: Final = 170
 """What a batch of one event takes at most beside payload, topic, device, edge and the device's headers."""
@@ -53,13 +56,16 @@ LOSS_STREAM: Final = "tidegate.losses"
 """The stream of loss records: one JSON object for each range of events that an edge dropped, and why."""
 
 PRODUCERS_STREAM: Final = "tidegate.producers"
-"""Compacted; producer id (decimal) -> {"edge": ...}. How any bridge knows whose batches are whose."""
+"""A compacted stream that maps each producer id (decimal) to {"edge": ...}.
+
+It tells every bridge which edge owns a batch.
+"""
 
 EDGES_STREAM: Final = "tidegate.edges"
 """A compacted stream with each edge's last status report (`uplink.status_report`), keyed by edge id."""
 
 BRIDGES_STREAM: Final = "tidegate.bridges"
-"""Compacted; bridge id -> its last report."""
+"""A compacted stream with each bridge's last report, keyed by bridge id."""
 
 BATCHES_STREAM: Final = "tidegate.batches"
 """Batch traces, kept for an hour: one JSON object for each batch, or for a sample of them."""

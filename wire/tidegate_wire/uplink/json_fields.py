@@ -20,15 +20,15 @@ class UplinkMessageError(ValueError):
 
 
 def to_json(fields: dict[str, Any]) -> bytes:
-    """Without white space, in UTF-8."""
+    """Encode as JSON in UTF-8, without white space."""
     return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def from_json(payload: bytes | memoryview, kind: str) -> dict[str, Any]:
-    """The object of a payload.
+    """Parse a payload as a JSON object.
 
     Raises:
-        UplinkMessageError: it is none.
+        UplinkMessageError: it is not a JSON object.
     """
     return _load(bytes(payload), kind, DEPTH_MAX)
 
@@ -101,10 +101,10 @@ _MISSING: Final = object()
 
 
 def get(fields: Any, key: str, kind: type, default: Any = _MISSING) -> Any:
-    """A key's value, which has to be of a type.
+    """Return a key's value, which must have the given type.
 
     Raises:
-        UplinkMessageError: it is of another, or missing without a default.
+        UplinkMessageError: it has another type, or is missing and has no default.
     """
     value = fields.get(key, default) if isinstance(fields, dict) else _MISSING
     if value is _MISSING:
@@ -140,7 +140,7 @@ def strings(values: list[Any], key: str) -> list[str]:
 
 
 def _check_unicode(text: str, key: str) -> None:
-    """JSON can spell half a surrogate pair, which can't be encoded, logged or stored."""
+    """Reject half a surrogate pair, which JSON can express but which can't be encoded, logged or stored."""
     try:
         text.encode()
     except UnicodeEncodeError as error:

@@ -17,7 +17,7 @@ from tidegate_wire.uplink.resumption import Behind, StreamLog, read_behind, read
 PROTOCOL_VERSION: Final = 1
 
 TWIN_MS: Final = 300_000
-"""Two edges with one id are taken to be there for so long after they last threw each other out."""
+"""A duplicate edge id is reported for this long after the two edges last disconnected each other."""
 
 __all__ = ["TWIN_MS", "Ack", "AckError", "Batch", "Feature", "Hello", "StreamInfo", "UplinkMessageError", "Welcome"]
 
@@ -32,13 +32,13 @@ class Feature(StrEnum):
     """An optional feature. A `Hello` offers features, and the `Welcome` names those that both sides will use."""
 
     PROBE = "probe"
-    """An ack says how many records it is about, so that a batch and its first record alone can be told apart."""
+    """An ack states how many records it covers, so that a batch can be told from a probe with only its first record."""
     WATCH = "watch"
     """The bridge tells the edge when a monitor is watching (`status_report.Call`)."""
     ROLL_CALL = "roll-call"
     """A bridge that uses a broker publishes on `topics.ROLL_CALL` when it starts or stops."""
     COMMANDS = "commands"
-    """The edge may be rung, and may poll (`commands.Poll`)."""
+    """The edge accepts notifications of commands, and may poll (`commands.Poll`)."""
     PARTITION_WINDOW = "partition-window"
     """The edge obeys `Welcome.partition_batches_max`."""
     LATEST = "latest"
@@ -62,7 +62,7 @@ class Hello:
 
     edge: str
     session: str
-    """A random word of this connection; the welcome repeats it, so that an old welcome is not taken for a new one."""
+    """A random token of this connection. The `Welcome` repeats it, so that an old one is not mistaken for a new one."""
     streams: tuple[str, ...]
     wants_producer_id: bool
     """False while batches of an earlier producer id still wait for their acks."""
@@ -70,11 +70,11 @@ class Hello:
     protocol_version: int = PROTOCOL_VERSION
     features: tuple[str, ...] = ()
     instance: str = ""
-    """A random word of the edge's process: where two take turns, two edges have one id."""
+    """A random token of the edge's process. If two tokens alternate, two edges have the same id."""
     address: str = ""
     """The edge's address as the edge sees it. A bridge can't see it through a broker."""
     logs: dict[str, StreamLog] = field(default_factory=dict)
-    """By stream, where a producer id is wanted."""
+    """The state of each stream. It is sent only with a request for a producer id."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -118,14 +118,14 @@ class Welcome:
     """How many batches of one partition may be unacknowledged: as many as the cluster recognises after a restart."""
     bridge: str = ""
     cluster: str = ""
-    """The core's own name (Kafka's cluster id): producer ids are good in one cluster only."""
+    """Kafka's cluster id. A producer id is valid in only one cluster."""
     features: tuple[str, ...] = ()
     time_ms: int | None = None
     """The bridge's clock (Unix time)."""
     address: str = ""
     """Where the edge connects from."""
     twin_address: str = ""
-    """Where another edge with its id does."""
+    """The address of another edge with the same id."""
     behind: dict[str, Behind] = field(default_factory=dict)
     """Streams in which the edge had got further than its log knows. It gets no producer id until it has caught up."""
 
@@ -175,7 +175,7 @@ class Batch:
     record_batch: bytes | memoryview
     """One whole record batch (magic 2) with producer id, epoch and base sequence in its header."""
     sent_ms: int
-    """When the edge gave it to its connection, the last time; Unix time by the edge's clock."""
+    """When the edge last passed the batch to its connection, as Unix time by the edge's clock."""
 
     def encode(self) -> bytes:
         """A binary payload: layout version (1), sent_ms (8), partition (4), name length (2), name, record batch."""
@@ -231,7 +231,7 @@ class Ack:
     """The batch's first offset in the partition; None where the core only knows that it has the batch."""
     error: AckError | None = None
     records: int | None = None
-    """How many the batch has; an older bridge does not say."""
+    """The number of records in the batch. An older bridge does not report it."""
 
     def encode(self) -> bytes:
         """The JSON payload."""

@@ -13,11 +13,11 @@ from typing import Any, Final, NamedTuple
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 EPOCHS_MAX: Final = 256
-"""In one hello, of all streams together."""
+"""The most epochs in one `Hello`, over all streams."""
 
 NAME_LENGTH_MAX: Final = 32
 OPEN_END: Final = 2**53 - 1
-"""The last sequence of an epoch that goes on; any reader of JSON can hold it."""
+"""The last sequence of an epoch that has not ended. Every JSON parser can hold this number."""
 
 
 class Epoch(NamedTuple):
@@ -32,7 +32,10 @@ class StreamLog(NamedTuple):
     """The state of one stream, as sent in a `Hello` that requests a producer id."""
 
     first_unsent: int
-    """As far as the log knew at the start, no event from here on has left it. 0: that has been cleared up."""
+    """According to the log at the start, no event from this sequence on has been sent.
+
+    It is 0 once that has been checked.
+    """
     by_device: bool
     epochs: tuple[Epoch, ...]
 
@@ -42,20 +45,23 @@ class Mark(NamedTuple):
 
     sequence: int
     offset: int | None
-    """Of its batch. None: the core has lost it since."""
+    """The offset of the event's batch, or None if the core has lost it since."""
 
 
 class Reach(NamedTuple):
     """The progress of one producer in one stream."""
 
     epochs: tuple[Epoch, ...]
-    """Of its log, from the oldest event that was still to be delivered."""
+    """The epochs of the producer's log, from the oldest event that was still to be delivered."""
     device_partitions: int
-    """0: all events go to one partition. Otherwise each to that of its device, among so many."""
+    """With 0, all events go to one partition.
+
+    Otherwise it is the number of partitions, and each event goes to its device's.
+    """
     marks: Mapping[int, Mark]
-    """By partition."""
+    """The marks by partition."""
     topic_id: str = ""
-    """A stream that is deleted and made anew has another. Empty: the core tells none."""
+    """The topic id, which changes when a stream is recreated. It is empty if the core reports none."""
 
 
 class Delivered(NamedTuple):
@@ -78,7 +84,10 @@ class Behind(NamedTuple):
 
 
 def compare(log: StreamLog, reaches: Iterable[Reach]) -> Behind | None:
-    """A log against what the edge's producers have delivered; None if it knows of all that."""
+    """Compare a log with what the edge's producers have delivered.
+
+    Return None if the log already accounts for all of it.
+    """
     own = {epoch.name: epoch for epoch in log.epochs}
     reached = shared = 0
     lasts: dict[tuple[int, int, int], int] = {}
@@ -92,7 +101,7 @@ def compare(log: StreamLog, reaches: Iterable[Reach]) -> Behind | None:
         reached, shared = max((reached, shared), (highest, max((last for _, last in common), default=0)))
         partitions = reach.device_partitions
         if 0 < partitions <= max(reach.marks, default=0):
-            continue  # the stream has got more partitions meanwhile: nobody knows which event went where
+            continue  # the stream has gained partitions since, so it is unknown which event went where
         for partition, (sequence, offset) in reach.marks.items():
             for first, last in () if offset is None else common:
                 key = (first, partition if partitions else 0, partitions)
@@ -107,7 +116,7 @@ def read_epochs(values: Any) -> tuple[Epoch, ...]:
     """Epochs from JSON.
 
     Raises:
-        UplinkMessageError: they are none.
+        UplinkMessageError: they are not valid epochs.
     """
     if not isinstance(values, list):
         raise UplinkMessageError("epochs are a list")

@@ -21,7 +21,10 @@ from typing import Any, Final, Self
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
 
 PRESENCE_BYTES_MAX: Final = 32 * 1024
-"""200 devices with ids of some 60 bytes, and a dozen streams; one that would be larger leaves devices out."""
+"""The largest report, which holds 200 devices with ids of about 60 bytes, and a dozen streams.
+
+A larger one leaves devices out.
+"""
 
 DEVICES_MAX: Final = 200
 """The most devices in one report. They fill a screen or two, and cost 20 kB on an uplink that may be slow."""
@@ -51,7 +54,7 @@ class DeviceStatus:
     connected: bool
     events: int
     last_event_time_ms: int
-    """By the event's own time (Unix time)."""
+    """The event time of the device's last event (Unix time)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +68,7 @@ class StatusReport:
     """When the edge wrote this (Unix time)."""
     backlog_events: int = 0
     backlog_bytes: int = 0
-    """Of the event log's file that are in use."""
+    """The bytes of the event log's file that are in use."""
     backlog_drain_ms: int | None = None
     """How long the backlog will take to drain, by estimate; None if that is unknown, or if it does not shrink."""
     oldest_event_time_ms: int | None = None
@@ -74,12 +77,12 @@ class StatusReport:
     started_ms: int | None = None
     """When the edge's process started (Unix time); the counts below begin there."""
     interval_ms: int | None = None
-    """The edge says this again within so long."""
+    """The edge sends its next report within this time."""
     software: str = ""
     received_events: int = 0
-    """PUBLISH packets of devices."""
+    """The PUBLISH packets received from devices."""
     repeats: int = 0
-    """Of those, recognised as sent again, and not stored again."""
+    """How many of those were recognised as retransmissions, and were not stored again."""
     connects: int = 0
     """Connections that the uplink made."""
     backlog_bytes_max: int | None = None
@@ -89,23 +92,26 @@ class StatusReport:
     devices_known: int = 0
     """Devices that sent something since the edge started, as far as it remembers."""
     watched: bool | None = None
-    """Whether it reports often because somebody looks; None: it reports every `interval_ms` in any case."""
+    """Whether the edge reports often because a monitor is watching.
+
+    None means that it reports every `interval_ms` anyway.
+    """
     metered: bool = False
-    """The setting: its link is paid by the byte."""
+    """The setting `metered`, which says that the link is billed by the byte."""
     linger_ms: int | None = None
     """The setting `uplink_linger_ms`: events that wait no longer than this are no backlog to worry about."""
     hears_bridge: bool | None = None
-    """False: it is connected, but its hellos or batches get no answer."""
+    """False if the edge is connected, but its handshakes or batches get no answer."""
     link_sent_bytes_day: int | None = None
     """Bytes a day that its uplink sends, by the last 24 hours, TLS and TCP/IP included."""
     link_received_bytes_day: int | None = None
-    """The same, received."""
+    """Bytes a day that its uplink receives, counted in the same way."""
     disk_written_bytes_day: int | None = None
     """Bytes a day that its event log writes to the disk."""
     disk_write_budget_bytes_day: int | None = None
     """The daily write budget, which limits SD card wear."""
     certificate_ends_ms: int | None = None
-    """When its certificate ends; None: it has none."""
+    """When its certificate expires, or None if it has none."""
     clock_offset_ms: int | None = None
     """How far its clock is ahead of the bridge's, at least; negative: behind."""
     address: str = ""
@@ -115,12 +121,12 @@ class StatusReport:
     settings_version: int = 0
     """The version of the desired configuration in use, or 0 for none."""
     settings_trouble: str = ""
-    """Why it did not keep the last ones that it was sent."""
+    """Why the edge did not keep the last desired configuration that it received."""
     complete_ms: int | None = None
     """Every event received before this time has left the log, except in streams with an earlier `complete_ms`."""
     streams: tuple[StreamStatus, ...] = ()
     devices: tuple[DeviceStatus, ...] = ()
-    """The most recently heard first, as many as fit."""
+    """The most recently seen devices first, as many as fit."""
 
     def encode(self, bytes_max: int = PRESENCE_BYTES_MAX) -> bytes:
         """The JSON payload, of at most `bytes_max`: it names as many devices as fit."""
@@ -223,14 +229,14 @@ __all__ = [
 
 
 WATCHES_STREAM: Final = "tidegate.watches"
-"""Bridges create it, and read its partition 0; a record's key may say who asks."""
+"""The stream of watches. Bridges create it and read its partition 0. A record's key may name who asks."""
 
 WATCH_MS: Final = 30_000
 WATCH_RENEWAL_MS: Final = 10_000
-"""A monitor that asks so often may fail twice before edges fall quiet."""
+"""How often a monitor renews its watch. Two renewals may fail before edges stop reporting often."""
 
 WATCH_MS_MAX: Final = 600_000
-"""What one request can cost a metered link; a longer one counts as this."""
+"""The longest watch, which limits what one request can cost a metered link. A longer one is shortened to this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -238,7 +244,7 @@ class Watch:
     """A monitor's request for frequent status reports."""
 
     edges: tuple[str, ...] = ()
-    """Empty: all of them."""
+    """The edges to watch. If it is empty, all edges are watched."""
     for_ms: int = WATCH_MS
 
     def encode(self) -> bytes:
@@ -269,7 +275,7 @@ class Call:
 
     watched_for_ms: int
     twin_address: str = ""
-    """Where another edge with its id connects from, to another bridge."""
+    """The address of another edge with the same id, which is connected to another bridge."""
 
     def encode(self) -> bytes:
         """The JSON payload."""

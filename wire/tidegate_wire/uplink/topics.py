@@ -16,7 +16,7 @@ No edge can have this name, and a broker that lets a bridge answer any edge also
 """
 
 CLIENT_ID_MAX_LENGTH: Final = 128
-"""What AWS IoT Core takes."""
+"""The longest client id that AWS IoT Core accepts."""
 
 EDGE_ID_MAX_LENGTH: Final = 128
 """Keeps every uplink topic short of 200 bytes, and an edge's id readable in a table."""
