@@ -128,7 +128,9 @@ class BrokerStore:
         self._notes_bytes_max = min(NOTES_BYTES_MAX, settings.backlog_bytes_max // _NOTES_SHARE_OF_BACKLOG)
         is_raised = settings.message_bytes_max > MESSAGE_BYTES_DEFAULT
         self._assumed_bytes_max = settings.endpoint_limits.packet_bytes_max if is_raised else MESSAGE_BYTES_DEFAULT
-        """Until the uplink knows: a bridge's default, unless the operator says that it takes more."""
+        """The batch size limit until the uplink knows it: a bridge's default, unless the operator has
+        configured more.
+        """
 
     async def load(self) -> Kept:
         """Load the broker's stored state, even if the disk has no room to fold the notes.

@@ -140,7 +140,8 @@ class EventLog:
                 self._appending_ms.remove(time_ms)
 
     async def complete_times_ms(self) -> tuple[int, dict[str, int]]:
-        """A time before which every received event was stored, and when each stream's oldest event was received.
+        """Return a time before which every received event is stored, and the receive time of each stream's oldest
+        event.
 
         Raises:
             EventLogFailed: the log can't be read.

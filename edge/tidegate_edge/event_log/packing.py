@@ -232,5 +232,7 @@ def _sealed(stream: str, checked: bytes) -> bytes:
 
 
 def _checksum(stream: str, checked: bytes | memoryview) -> int:
-    """Getting the interpreter lock back would take longer than the sum of a run does."""
+    """Compute a run's checksum without releasing the GIL, because getting it back would take longer than the
+    checksum.
+    """
     return crc32c(checked, crc32c(stream.encode()), gil_release_mode=0)

@@ -50,7 +50,9 @@ _RESERVED_PART: Final = 4
 dropped, and stay for as long as the uplink is down. Sparkplug births may take as much."""
 _WEIGHED_EVENTS_MAX: Final = 2_048
 _OVERDUE_MS: Final = 1_000
-"""A full log drops expired events once the oldest is so much too old, to write at most one loss record a second."""
+"""A full log drops expired events once the oldest is overdue by this much, so that it writes at most one loss record a
+second.
+"""
 
 _FULL: Final = "backlog full: oldest events dropped"
 _STREAM_FULL: Final = "backlog full: oldest events dropped at the stream's backlog_bytes_max"

@@ -60,7 +60,9 @@ class LogLimits:
     commit_interval_ms_max: int = 200
     """The longest that a commit may be delayed for the write budget."""
     wal_bytes_max: int = 64 * _MIB
-    """The write-ahead log beyond which the writer waits for readers, so that it can begin again at its start."""
+    """Beyond this size of the write-ahead log, the writer waits for readers, so that it can restart the write-ahead
+    log.
+    """
 
     def policy(self, stream: str) -> StreamPolicy:
         """The policy of any stream."""

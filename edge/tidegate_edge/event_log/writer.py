@@ -48,7 +48,9 @@ after a day.
 T = TypeVar("T")
 
 Steps = Generator[Callable[[], object] | None, Any, None]
-"""Yields a function for the connection's thread, and is sent what that gave; or None, to wait until it is woken."""
+"""A generator that yields a function for the connection's thread and receives its result, or yields None to wait until
+it is woken.
+"""
 
 log = structlog.get_logger()
 

@@ -202,7 +202,9 @@ class Backlog:
 
 
 def _is_followed(wanted: BuildBatchSet, cut: EncodedBatchSet, unbatched_rows: int) -> bool:
-    """Whether another like it will be asked for: a whole one waits, and the link takes the largest there are."""
+    """Whether a batch set of the same size will follow, because enough rows wait and batches have their
+    maximum size.
+    """
     is_largest = wanted.target_bytes >= wanted.batch_bytes_max
     return is_largest and unbatched_rows >= 2 * sum(batch.record_count for batch in cut.batches)
 

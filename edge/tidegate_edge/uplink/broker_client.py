@@ -52,7 +52,9 @@ INBOUND_BYTES_MAX: Final = 1024 * 1024
 
 _READ_BYTES_MAX: Final = 65_536
 _TCP_INFO: Final = struct.Struct("=2xB21xI92xQQIII")
-"""Of Linux's `tcp_info`: retransmits, unacked, bytes_acked, bytes_received, segs_out, segs_in, notsent_bytes."""
+"""These fields of Linux's `tcp_info`: retransmits, unacked, bytes_acked, bytes_received, segs_out, segs_in and
+notsent_bytes.
+"""
 _SEGMENT_OVERHEAD_BYTES: Final = 52
 """IPv4, and TCP with timestamps."""
 _PING: Final = 0

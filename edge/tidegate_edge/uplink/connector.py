@@ -25,10 +25,14 @@ from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
 from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
 
 PATIENCE_MAX: Final = 16
-"""Each connection that is given up before it settled a batch lets the next one wait twice as long, up to this."""
+"""The limit on the liveness timeout's multiplier, which doubles whenever a connection is abandoned before it has
+settled a batch.
+"""
 
 WITHOUT_V5_S: Final = 3_600.0
-"""A broker that meets MQTT 5 with silence is not asked again for so long: the wait would delay every reconnect."""
+"""After a broker has ignored an MQTT 5 CONNECT, MQTT 5 is not tried for this long, because the wait would delay every
+reconnect.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -32,8 +32,11 @@ TRIES_UNKNOWN: Final = 2
 """The attempt count of a batch from an earlier process, which may have been sent and stored any number of times."""
 
 OUT_OF_ORDER_MS: Final = 2_500.0
-"""`out_of_order_sequence_number` for a chain's first batch is believed when a later transmission gets it too, so much
-later: by then it is no answer from the time when a batch before it was missing, nor a deposed leader's."""
+"""`out_of_order_sequence_number` for a chain's first batch counts as final if a transmission this much later gets it
+too.
+
+By then it can't come from a former leader, or from the time when an earlier batch was missing.
+"""
 
 GATHERED_BYTES: Final = 128 * 1024
 """Once this many bytes of records wait, they are sent without waiting for `uplink_linger_ms`.
@@ -70,7 +73,9 @@ class InFlightBatch:
     queued_bytes: int = 0
     """The bytes that the broker had not acknowledged when the batch was sent, including the batch."""
     out_of_order: tuple[int, float] | None = None
-    """The transmission that was first answered `out_of_order_sequence_number` while it was the chain's first; when."""
+    """The number and time of the first transmission that got `out_of_order_sequence_number` while the batch was first
+    in its chain.
+    """
     is_inherited: bool = False
     """An earlier process built the batch, and may have probed it."""
     is_absent: bool = False
@@ -184,7 +189,9 @@ class StreamWindow:
     is_held: bool = False
     """Whether the bridge refuses the stream. Its rows and batches then wait until a later `Welcome` grants it."""
     is_registered: bool = False
-    """The bridge compared it with the core when it gave out the producer id, and notes how far that gets in it."""
+    """Whether the bridge compared the stream with the core when it assigned the producer id, and tracks that id's
+    progress in it.
+    """
     unbatched_rows: int = 0
     unbatched_since_ms: float = 0.0
     due_rows: int = 0

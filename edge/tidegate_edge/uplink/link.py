@@ -21,7 +21,9 @@ FLIGHT_BYTES_MIN: Final = 6 * 1024
 FLIGHT_MS: Final = 6_000.0
 """The data in flight should take the link this long. A new batch waits no longer than that."""
 GROWTH_MAX: Final = 12
-"""The limit is at most so many times what was seen to pass: shapers let a first burst through at any speed."""
+"""The limit is at most this multiple of what has passed so far, because traffic shapers let a first burst through at
+any speed.
+"""
 PRIORITY_FLIGHT_MS: Final = 1_000.0
 PRIORITY_GROWTH_MAX: Final = 2
 """The same two values for streams that differ in priority.

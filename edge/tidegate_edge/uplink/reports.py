@@ -14,7 +14,9 @@ from tidegate_wire.uplink.status_report import StatusReport
 LOOK_INTERVAL_S: Final = 5.0
 """How often an edge checks its status, and how often it reports while it is watched."""
 NEWS_INTERVAL_S: Final = 30.0
-"""Between reports that nobody asked for: a figure that swings must not cost what a monitor does."""
+"""The shortest time between unsolicited reports, so that a fluctuating value does not cost as much as a
+monitor does.
+"""
 COUNTS_INTERVAL_S: Final = 3_600.0
 """Counters that only increase are reported after this long, or sooner if reports are a small part of the traffic."""
 QUIET_INTERVAL_S: Final = 6 * 3_600.0

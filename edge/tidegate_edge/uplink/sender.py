@@ -177,7 +177,9 @@ class Sender:
             self._check_answer_time(now_ms, chain)
 
     def return_all(self) -> None:
-        """The core is another one: it has none of the batches, nor the producer id."""
+        """Return all batches to the log, because the edge now talks to another cluster, which has neither them nor the
+        producer id.
+        """
         self.producer = None
         for chain in list(self._chains.values()):
             for flight in list(chain.flights):
@@ -460,7 +462,9 @@ class Sender:
         chain.retries = 0
 
     def _return_unprobed(self, chain: Chain, flight: InFlightBatch) -> None:
-        """The core can't be asked: the bridge is an older one, or the first record alone is too large."""
+        """Return a batch without a probe, because the bridge is too old for probes or the first record alone is too
+        large.
+        """
         if flight.is_absent or flight.tries == 0 or flight.was_refused_at_once:
             self._return_from(chain, flight)
             return
