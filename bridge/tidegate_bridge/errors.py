@@ -45,7 +45,7 @@ class BridgeConfigError(ConfigError):
 
 
 Chance = Callable[[], float]
-"""A random number from 0 to less than 1, as `random.random` gives."""
+"""Returns a random number from 0 to less than 1, as `random.random` does."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,9 +26,9 @@ _log = structlog.get_logger()
 
 
 async def run(settings: BridgeSettings) -> None:
-    """Serve until cancelled, then answer what is in flight, for a few seconds at most.
+    """Serve until cancelled, and then answer the batches in flight for at most a few seconds.
 
-    A core that does not answer is waited for; edges then get no welcome, and keep their events.
+    While the core does not answer, the bridge waits for it. Edges then get no `Welcome`, and keep their events.
 
     Raises:
         ConfigError: the address can't be listened on, or a file of the TLS identity can't be used.
@@ -36,7 +36,7 @@ async def run(settings: BridgeSettings) -> None:
     """
     chance = SystemRandom().random
     if settings.tls_identity is not None:
-        settings.tls_identity.client_context()  # what is wrong with its files shows now, not at the first connection
+        settings.tls_identity.client_context()  # raises now if its files are wrong, not at the first connection
     if settings.listen is not None:
         await _listen(settings, Address.parse(settings.listen), chance)
     else:

@@ -54,7 +54,7 @@ class TopicMetadata:
 
     error_code: ErrorCode
     leaders: tuple[NodeId | None, ...]
-    """By partition; None where there is no leader now. Empty if the topic does not exist."""
+    """The leader of each partition, or None where there is none now. It is empty if the topic does not exist."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,12 +70,12 @@ class ClusterMetadata:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicSpec:
-    """How a topic is created where it is missing."""
+    """The settings with which a missing topic is created."""
 
     partitions: int
     configs: Mapping[str, str]
     configs_if_known: Mapping[str, str] = field(default_factory=dict)
-    """Left out where the core refuses a setting: not every Kafka has them."""
+    """Optional topic settings. They are left out if the core refuses them, because not every Kafka version has them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +89,7 @@ class Fetched:
 
 
 def missing_versions(offered: Mapping[int, VersionRange]) -> dict[int, int]:
-    """Which of the needed versions (API key to version) a core with these does not speak."""
+    """Return the needed API versions that a core with the given versions does not support."""
     return {
         key: version
         for key, version in VERSIONS_NEEDED.items()
@@ -108,7 +108,10 @@ def metadata_request(topics: Iterable[str]) -> metadata.MetadataRequest:
 
 
 def topic_ids_request(topics: Iterable[str]) -> metadata_with_ids.MetadataRequest:
-    """The one request that a core need not know: Apache Kafka has topic ids since 2.8 (KIP-516)."""
+    """Ask for topic ids.
+
+    This is the only optional request, because Apache Kafka has topic ids only since 2.8 (KIP-516).
+    """
     return metadata_with_ids.MetadataRequest(
         topics=tuple([metadata_with_ids.MetadataRequestTopic(topic_id=None, name=TopicName(name)) for name in topics]),
         allow_auto_topic_creation=False,
@@ -118,7 +121,7 @@ def topic_ids_request(topics: Iterable[str]) -> metadata_with_ids.MetadataReques
 
 
 def read_metadata(response: MetadataResponse) -> ClusterMetadata:
-    """The response in plain values."""
+    """Convert a Metadata response to plain values."""
     topics: dict[str, TopicMetadata] = {}
     for topic in response.topics:
         leaders: list[NodeId | None] = [None] * len(topic.partitions)
@@ -162,7 +165,7 @@ def create_topics_request(specs: Mapping[str, TopicSpec], timeout_ms: int) -> cr
 
 
 def init_producer_id_request() -> init_producer_id.InitProducerIdRequest:
-    """Asks for a producer id that nobody ever had: without a transactional id the core never gives one twice."""
+    """Ask for a new producer id. Without a transactional id, the core never issues the same one twice."""
     return init_producer_id.InitProducerIdRequest(transactional_id=None, transaction_timeout=_milliseconds(60_000))
 
 
@@ -182,7 +185,7 @@ def earliest_offset_request(topic: str, partition: int) -> list_offsets.ListOffs
 
 
 def read_offset(response: ListOffsetsResponse) -> tuple[ErrorCode, Offset]:
-    """Error code and offset of the one partition asked for."""
+    """Return the error code and offset of the one requested partition."""
     answer = _only(_only(response.topics).partitions)
     return answer.error_code, Offset(answer.offset)
 
@@ -200,7 +203,7 @@ def fetch_request(topic: str, partition: int, offset: Offset, bytes_max: int) ->
 
 
 def read_fetched(response: FetchResponse) -> Fetched:
-    """The one partition asked for."""
+    """Return the result for the one requested partition."""
     if response.error_code is not ErrorCode.none:
         return Fetched(error_code=response.error_code, high_watermark=Offset(-1), records=b"")
     answer = _only(_only(response.responses).partitions)
@@ -231,7 +234,7 @@ class ClusterView:
     _leaders: dict[str, list[NodeId | None]] = field(default_factory=dict)
 
     def update(self, metadata: ClusterMetadata) -> None:
-        """Take what a response says; topics that it does not name stay as they were."""
+        """Apply a Metadata response. Topics that it does not name are unchanged."""
         self.cluster_id = metadata.cluster_id
         self._nodes = dict(metadata.nodes)
         self.controller = metadata.controller
@@ -246,7 +249,7 @@ class ClusterView:
         return list(self._nodes.values())
 
     def node_at(self, address: Address) -> NodeId | None:
-        """Who listens there; None for an address that only leads to the cluster."""
+        """Return the node at this address, or None for an address that is only used for bootstrapping."""
         return next((node for node, known in self._nodes.items() if known == address), None)
 
     def partition_count(self, topic: str) -> int | None:
@@ -267,7 +270,7 @@ class ClusterView:
         return None if self.controller is None else self._nodes.get(self.controller)
 
     def forget_leader(self, topic: str, partition: int) -> None:
-        """The leader said that it is none, or does not answer: the next look-up asks again."""
+        """Forget a leader that has denied leading or does not answer, so that the next lookup asks again."""
         leaders = self._leaders.get(topic)
         if leaders is not None and partition < len(leaders):
             leaders[partition] = None

@@ -58,7 +58,7 @@ class ProducerConnection(KafkaConnection):
     def produce(
         self, topic: str, partition: int, batch: bytes | memoryview, timeout_ms: int
     ) -> asyncio.Future[ProduceResult]:
-        """Send one record batch now; the future fails with CoreUnreachable if it is not known what became of it."""
+        """Send one record batch now. The future fails with `CoreUnreachable` if the batch's fate is unknown."""
         if not self.conversation.waiting:
             self.partitions.clear()
         self.partitions.add((topic, partition))
@@ -91,9 +91,9 @@ CLIENT_ID: Final = "tidegate-bridge"
 CONNECT_TIMEOUT_MS: Final = 5_000
 """TCP retries a lost SYN after 1 and 3 seconds; a node that took neither is not there."""
 FETCH_BYTES_MAX: Final = 1024 * 1024
-"""Of a compacted topic read at start: a round trip for some ten thousand small records."""
+"""The size of one Fetch of a compacted topic at start-up. It holds some ten thousand small records."""
 TOPIC_CREATION_TIMEOUT_MS: Final = 10_000
-"""From CreateTopics until each partition has a leader; a healthy cluster takes well under a second."""
+"""The timeout from CreateTopics until each partition has a leader. A healthy cluster takes well under a second."""
 OVERDUE_S: Final = 1.0
 """After this long without a response, the client asks other nodes who leads, because a frozen node reports nothing."""
 
@@ -151,7 +151,7 @@ class KafkaClient:
 
     @property
     def connections(self) -> int:
-        """Nodes to which there is a connection."""
+        """The number of nodes to which there is a connection."""
         return len(self._pool.open_ones())
 
     def nodes(self) -> list[Address]:
@@ -160,7 +160,7 @@ class KafkaClient:
 
     @property
     def cluster_id(self) -> str:
-        """The core's own name; empty before the first metadata, or if it has none."""
+        """The cluster id. It is empty before the first metadata, or if the cluster has none."""
         return self._view.cluster_id
 
     def partition_count(self, topic: str) -> int | None:
@@ -197,11 +197,13 @@ class KafkaClient:
         return connection
 
     def forget_leader(self, topic: str, partition: int) -> None:
-        """The leader answered that it is none, or not at all: look it up again before the next request."""
+        """Forget a leader that has denied leading or does not answer, so that it is looked up before the next
+        request.
+        """
         self._view.forget_leader(topic, partition)
 
     async def refresh(self, topics: Iterable[str]) -> api.ClusterMetadata:
-        """Ask for the metadata of `topics`; calls that come while one request is on its way share the next.
+        """Ask for the metadata of `topics`. Calls that arrive while a request is in flight share the next one.
 
         Raises:
             CoreUnreachable: no node answered.
@@ -216,7 +218,7 @@ class KafkaClient:
     def _refreshed(self, task: asyncio.Task[api.ClusterMetadata]) -> None:
         self._refreshes.discard(task)
         if not task.cancelled():
-            task.exception()  # whoever waited has it; if nobody does any more, it is not worth a warning
+            task.exception()  # any waiter has received it; without waiters it is not worth a warning
 
     async def _refresh(self) -> api.ClusterMetadata:
         async with self._refreshing:
@@ -233,7 +235,7 @@ class KafkaClient:
         """Look up topics, and create those that are missing.
 
         Returns:
-            For each topic its number of partitions, or why it can't be had. A missing topic for which `may_create`
+            For each topic its number of partitions, or why it is not available. A missing topic for which `may_create`
             returns False is left out.
 
         Raises:
@@ -265,7 +267,7 @@ class KafkaClient:
         return found | not_made
 
     async def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
-        """In hexadecimal, of those for which the core tells one.
+        """Return the topic ids in hexadecimal, for the topics for which the core reports one.
 
         Raises:
             CoreUnreachable: no node answered.
@@ -364,10 +366,10 @@ class KafkaClient:
             raise CoreUnreachable(f"topics without a leader: {', '.join(sorted(wanted))}") from error
 
     async def init_producer_id(self) -> tuple[ProducerId, ProducerEpoch]:
-        """A producer id that nobody ever had.
+        """Request a new producer id.
 
         Raises:
-            CoreUnreachable: no answer, or no producer ids to be had right now.
+            CoreUnreachable: no answer, or no producer id is available at the moment.
             CoreRefused: the core does not give one.
         """
         response = await self._call_any(api.init_producer_id_request())
@@ -406,10 +408,10 @@ class KafkaClient:
         return await self._ask_leader(topic, partition, request, read)
 
     async def produce(self, topic: str, partition: int, batch: bytes) -> Offset:
-        """Write one batch of the bridge's own, without a second try.
+        """Write one of the bridge's own batches, without retrying.
 
         Raises:
-            CoreUnreachable: no leader, or no answer, or a passing trouble of the core.
+            CoreUnreachable: no leader, or no answer, or a transient error in the core.
             CoreRefused: the core refuses the batch.
         """
         connection = await self.leader(topic, partition)
@@ -448,7 +450,10 @@ class KafkaClient:
         raise last_error
 
     async def _explained(self, error: TidegateError, address: Address) -> TidegateError:
-        """A listener that requires a login lets a client without one connect, and closes at its first request."""
+        """Explain a closed connection.
+
+        A listener that requires a login accepts a client without one, and closes at its first request.
+        """
         if not isinstance(error, CoreUnreachable) or not error.is_down:
             return error
         if address in self._pool.failures or self._view.addresses():  # it did not connect, or the login has worked
@@ -463,7 +468,11 @@ class KafkaClient:
         return await (await self._pool.get(address)).call(request)
 
     def _candidates(self) -> list[Address]:
-        """Every known address: those with a connection first, then those whose next try is due, the overdue last."""
+        """Return every known address.
+
+        Those with a connection come first, then those whose next attempt is due, and those with an overdue response
+        last.
+        """
 
         def order(address: Address) -> tuple[bool, bool, float, float]:
             connection, failure = self._pool.ready(address), self._pool.failures.get(address)

@@ -43,7 +43,7 @@ class _QueueState:
         self.key = key
         self.lane = lane
         self.search: asyncio.Task[None] | None = None
-        """Looks for a connection to the leader."""
+        """The task that looks for a connection to the leader."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -54,7 +54,7 @@ class Dispatcher:
         self, client: KafkaClient, journeys: BatchTraces, *, produce_timeout_ms: int, retry_ms: int, chance: Chance
     ) -> None:
         self.produce_seconds = Histogram()
-        """From each request to its answer, or to its failure."""
+        """The time from each request to its response or failure."""
         self._client = client
         self._journeys = journeys
         self._produce_timeout_ms = produce_timeout_ms
@@ -65,7 +65,7 @@ class Dispatcher:
         self._closed = False
 
     def submit(self, batch: CheckedBatch, settled: Settled) -> None:
-        """Send a batch as soon as its turn comes; `settled` is called once, never from within this call's caller."""
+        """Queue a batch for sending. `settled` is called once, and never from within this call."""
         header = batch.header
         key = (header.producer_id, header.producer_epoch, batch.stream, batch.partition)
         way = self._ways.get(key)
@@ -75,7 +75,7 @@ class Dispatcher:
         self._pump(way)
 
     async def close(self) -> None:
-        """Stop sending; what has no answer yet never gets one from here."""
+        """Stop sending. Batches without an answer will not get one."""
         self._closed = True
         searches = [way.search for way in self._ways.values() if way.search is not None]
         for way in self._ways.values():
@@ -145,7 +145,7 @@ class Dispatcher:
     ) -> None:
         if self._closed:
             if not future.cancelled():
-                future.exception()  # noted: nobody else will look
+                future.exception()  # retrieve it, because nobody else will
             return
         _, _, stream, partition = way.key
         error = future.exception()

@@ -71,7 +71,7 @@ class CompactedWriter:
                 await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
 
     async def flush(self) -> None:
-        """Write what waits; it waits on if the core does not take it, or if this is cancelled.
+        """Write the queued values. They stay queued if the core does not accept them, or if this is cancelled.
 
         Raises:
             TidegateError: the core did not take it.
@@ -141,7 +141,7 @@ class StreamReader:
         self._positions: dict[int, Offset] = {}
 
     async def partitions(self) -> int:
-        """How many the stream has.
+        """Return the stream's number of partitions.
 
         Raises:
             CoreUnreachable, CoreRefused: the core does not say.
@@ -155,7 +155,7 @@ class StreamReader:
         return found
 
     async def read_on(self) -> AsyncIterator[list[Record]]:
-        """The records that were not read yet, up to the end, those of a Fetch at a time.
+        """Yield the unread records up to the end of the stream, one Fetch at a time.
 
         Raises:
             CoreUnreachable, CoreRefused: the core does not give them.

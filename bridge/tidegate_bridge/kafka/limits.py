@@ -41,7 +41,7 @@ class ClusterLimits:
     def __init__(self, batch_bytes_max: int) -> None:
         self._wanted_bytes = batch_bytes_max
         self._topics: dict[str, int] = {}
-        """The largest batch of each, up to the setting."""
+        """The largest batch that each topic accepts, capped at the bridge's setting."""
         self._not_created: set[str] = set()
         self._knows_node = False
 
@@ -54,7 +54,7 @@ class ClusterLimits:
         return max(BATCH_BYTES_MIN, max(self._topics.values(), default=self._wanted_bytes))
 
     async def look_at_topics(self, call: Call, names: Iterable[str]) -> None:
-        """Ask about those that are new.
+        """Ask for the limits of the topics that were not checked yet.
 
         Raises:
             CoreUnreachable: no answer; they are asked about again.
@@ -74,7 +74,7 @@ class ClusterLimits:
             self._topics[topic] = size_bytes
 
     async def look_at_node(self, call: Call, node: int) -> None:
-        """Ask a node, until one has answered: it stands for all."""
+        """Ask for a node's limits, unless one has already answered. One node stands for all."""
         if self._knows_node:
             return
         self._knows_node = True
@@ -101,13 +101,13 @@ class ClusterLimits:
 
 
 async def node_setting(call: Call, node: int | None, setting: str) -> int | None:
-    """A number among the settings of the node that `call` reaches, where it is told."""
+    """Return a numeric setting of the node that `call` reaches, if the node reveals it."""
     name = "" if node is None else str(node)
     return (await _numbers(call, _BROKER, [name], setting)).get(name)
 
 
 async def _numbers(call: Call, kind: int, names: Iterable[str], setting: str) -> dict[str, int]:
-    """One setting of topics or nodes, where it is told."""
+    """Return one numeric setting of each topic or node that reveals it."""
     resources = tuple(
         DescribeConfigsResource(resource_type=i8(kind), resource_name=name, configuration_keys=(setting,))
         for name in names

@@ -13,7 +13,10 @@ from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 API_KEY: Final = 0
 API_VERSION: Final = 8
-"""The newest that is not flexible; carries an error message for people. Kafka has it since 2.4."""
+"""The newest version that is not flexible.
+
+Its response has a readable error message, and Kafka supports it since 2.4.
+"""
 
 _ACKS_ALL: Final = -1
 _HEAD: Final = struct.Struct(">ihhi")  # frame length, API key, version, correlation id
@@ -30,14 +33,14 @@ class ProduceResult(NamedTuple):
 
     error_code: ErrorCode
     base_offset: int
-    """-1 where the core does not know it any more."""
+    """The batch's first offset, or -1 if the core no longer knows it."""
     message: str
 
 
 def encode_produce(
     correlation_id: int, client_id: bytes, topic: bytes, *, partition: int, batch_bytes: int, timeout_ms: int
 ) -> bytes:
-    """Everything of the frame that stands before the batch, which is sent right after it."""
+    """Encode the part of the frame that precedes the batch. The batch is sent right after it."""
     head = b"".join(
         (
             len(client_id).to_bytes(2),

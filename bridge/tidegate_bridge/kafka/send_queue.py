@@ -1,9 +1,9 @@
 """Keeps one producer's batches for one partition in order, despite pipelining, reconnects and retries. No I/O.
 
-Up to five batches are with the core at once: as many as a Kafka log remembers of a producer, so that each can be
-recognised when it is sent again. When one comes back that may be tried again, nothing more is sent until every other
-one has come back too; then all of them go out again in the order of their sequences, after a wait. When the time for
-tries is over, everything in the queue is handed back to the edge, which starts again from its own disk.
+Up to five batches are in flight at once. A Kafka log remembers that many for each producer, so it can recognise a
+duplicate of any of them. When a batch fails with a retriable error, nothing more is sent until all others are answered.
+After a backoff, they are all resent in the order of their sequences. When the retry time is over, the whole queue is
+returned to the edge, which resends from its own disk.
 
     add ----> waiting (by sequence) --take--> in flight --settle--> stored | refused
                  ^                                           |
@@ -29,7 +29,7 @@ class Verdict(Enum):
 
     STORED = "stored"
     REFUSED = "refused"
-    """This batch will never be taken."""
+    """The batch will never be accepted."""
     RETRY = "retry"
     RETRY_IN_ORDER = "retry in order"
     """An earlier batch, perhaps the producer's first, is missing.
@@ -60,8 +60,11 @@ repair.
 """
 
 _BEFORE_IS_MISSING: Final = frozenset({ErrorCode.out_of_order_sequence_number, ErrorCode.not_enough_replicas})
-"""A core says NOT_ENOUGH_REPLICAS first. Apache Kafka means something else by it, but then too it does no harm to try
-again sooner, and to hand the batch back to the edge earlier."""
+"""The errors which mean that an earlier batch is missing.
+
+The built-in core answers NOT_ENOUGH_REPLICAS at first. Apache Kafka means something else by that code, but retrying
+sooner and returning the batch earlier does no harm there.
+"""
 
 _NOT_THE_LEADER: Final = frozenset(
     {
@@ -87,7 +90,7 @@ def verdict_of(code: ErrorCode, base_sequence: int) -> Verdict:
 
 
 def is_refused_after_retries(code: ErrorCode) -> bool:
-    """Whether an error that lasted through all tries is the batch's own fault, or its producer's, after all."""
+    """Whether an error that lasted through all retries is caused by the batch or its producer after all."""
     return code in (ErrorCode.corrupt_message, ErrorCode.unknown_producer_id)
 
 
@@ -104,7 +107,7 @@ OUT_OF_ORDER_MS: Final = 3_000
 
 RETRY: Final = Backoff(first_ms=50, longest_ms=2_000)
 RETRY_IN_ORDER: Final = Backoff(first_ms=4, longest_ms=200)
-"""The other bridge has the missing batch right now: try again within milliseconds."""
+"""The backoff while another bridge has the missing batch, which is a few milliseconds."""
 
 Settled = Callable[[int | None, AckError | None], None]
 """Called once with a batch's result: its offset (None if the core does not report it), or an error."""
@@ -117,15 +120,15 @@ class QueuedBatch:
     batch: CheckedBatch
     added_ms: int
     waiters: list[Settled] = field(default_factory=list)
-    """Several if an edge sent the same batch again while it was here."""
+    """The callbacks for the result. There are several if an edge resent the batch while it was queued."""
 
     @property
     def key(self) -> tuple[int, int]:
-        """The same for the same bytes sent again."""
+        """A key that is equal for a batch and its retransmissions."""
         return self.batch.header.base_sequence, self.batch.header.crc
 
     def settle(self, offset: int | None, error: AckError | None) -> None:
-        """Tell everyone who waits."""
+        """Pass the result to all waiters."""
         for waiter in self.waiters:
             waiter(offset, error)
 
@@ -137,7 +140,7 @@ class Answer:
     verdict: Verdict
     offset: int | None = None
     error: AckError | None = None
-    """Set unless the batch is stored; `retriable` says what the edge is told if there are no more tries."""
+    """The error, unless the batch is stored. `retriable` is what the edge is told when no retries are left."""
 
 
 class SendQueue:
@@ -161,11 +164,11 @@ class SendQueue:
 
     @property
     def hold_until_ms(self) -> int | None:
-        """When `take` is worth another try, if waiting is all that is missing."""
+        """When to call `take` again, if the queue is only waiting for its backoff."""
         return self._hold_until_ms if self._waiting and not self._in_flight else None
 
     def add(self, batch: CheckedBatch, settled: Settled, now_ms: int) -> None:
-        """Take a batch in; one that is here already is not sent twice, but answered twice."""
+        """Queue a batch. One that is already queued is not sent twice, but is answered twice."""
         entry = QueuedBatch(batch, now_ms, [settled])
         known = self._known.get(entry.key)
         if known is not None:
@@ -209,7 +212,7 @@ class SendQueue:
             self._wait_or_give_up(self._last_answer, now_ms)
 
     def unreachable(self, answer: Answer, now_ms: int) -> None:
-        """There is no way to the leader: wait, or hand everything back."""
+        """Handle an unreachable leader: back off, or return all batches to the edge."""
         if self._in_flight:
             self._hold_until_ms = now_ms + RETRY.delay_ms(1, self._chance)
         elif self._waiting:
@@ -243,7 +246,7 @@ class SendQueue:
 
 
 def _comes_before(one: QueuedBatch, other: QueuedBatch) -> bool:
-    """By sequence, which wraps: whichever way round is shorter."""
+    """Whether one sequence precedes another. Sequences wrap around, so the shorter distance decides."""
     ahead = (other.batch.header.base_sequence - one.batch.header.base_sequence) & SEQUENCE_MAX
     return 0 < ahead <= SEQUENCE_MAX // 2
 

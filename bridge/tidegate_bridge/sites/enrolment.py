@@ -43,7 +43,7 @@ LATE_MAX: Final = timedelta(days=365)
 CHECK_INTERVAL_S: Final = 86_400
 
 PAGE_RECORDS_MAX: Final = 1_000
-"""In one answer to `records`."""
+"""The most records in one answer to `records`."""
 
 _NEW_TOKEN: Final = "`tidegate site add` makes a new token"
 
@@ -108,7 +108,7 @@ class Sites:
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[str | None]:
-        """Gives the address that `join_listen` became.
+        """Listen at `join_listen`, and yield the bound address.
 
         Raises:
             ConfigError: it can't be listened on.
@@ -263,7 +263,7 @@ class Sites:
         await self._list.read()
         _log.warning("revoked", name=statement.name)
         if statement.kind == "remove":
-            await asyncio.sleep(FOLLOW_INTERVAL_S + 2 * REVIEW_INTERVAL_S)  # until no bridge hears the site any more
+            await asyncio.sleep(FOLLOW_INTERVAL_S + 2 * REVIEW_INTERVAL_S)  # until no bridge accepts the site any more
             await self._list.delete_status(statement.name)
         return {}
 
@@ -289,14 +289,17 @@ class Sites:
         return answer | {"again_s": 0 if wait else again_s}
 
     async def _ask_self(self, question: Mapping[str, Any]) -> Answer:
-        """It can't wait for the register: the core may refuse this bridge until it is renewed."""
+        """Answer this bridge's own renewal request.
+
+        It can't wait for the site list, because the core may refuse this bridge until it is renewed.
+        """
         if "successor" not in question:
             return {"again_s": CHECK_INTERVAL_S}
         own = read_pem(self._identity.certificate)[0]
         return self._succession(own.public_bytes(Encoding.DER), question["successor"])
 
     def _succession(self, der: bytes, sealed: str) -> Answer:
-        """For a node or a bridge."""
+        """Answer the renewal request of a node or a bridge."""
         self._check_standing(Certificate.decode(der))
         successor, due_s = self._signer.unseal(sealed, of=x509.load_der_x509_certificate(der))
         if (left_s := due_s - time.time()) > 0:

@@ -41,7 +41,7 @@ class Request(NamedTuple):
     wants_pem: bool
 
     def response(self, answer: Mapping[str, Any]) -> bytes:
-        """The bytes that give this answer."""
+        """Encode an answer as an HTTP response."""
         if "error" in answer:
             status = HTTPStatus.SERVICE_UNAVAILABLE if answer["passes"] else HTTPStatus.FORBIDDEN
             return _response(status, "\nhint: ".join(filter(None, (answer["error"], answer["hint"]))).encode() + b"\n")
@@ -54,7 +54,7 @@ class Request(NamedTuple):
 
 
 def read_request(received: bytes, *, bytes_max: int) -> Request | None:
-    """None: more has to come.
+    """Parse a request, or return None if it is incomplete.
 
     Raises:
         BadRequestError: it can't be answered.
@@ -93,7 +93,10 @@ def _token(authorization: bytes) -> str:
 
 
 def _key(body: bytes) -> str:
-    """All else in the request is passed over: the token, or the certificate shown, says who the device is."""
+    """Return the public key of a certificate request.
+
+    Its other fields are ignored, because the token or the client certificate identifies the device.
+    """
     with suppress(ValueError, IndexError, UnsupportedAlgorithm, x509.InvalidVersion):
         request = x509.load_der_x509_csr(base64.b64decode(body.split(b"-----")[2] if b"-----" in body else body))
         if request.is_signature_valid:

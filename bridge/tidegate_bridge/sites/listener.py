@@ -19,9 +19,9 @@ from tidegate_runtime.tls.identity import ListenerContext
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
 STRANGERS_MAX: Final = 256
-"""Connections without a certificate, and as many handshakes. The oldest is closed to make room."""
+"""The most connections without a certificate, and the most handshakes. The oldest is closed to make room."""
 REFUSALS_LOGGED_MAX: Final = 20
-"""In a minute."""
+"""The most refusals that are logged in a minute."""
 
 Answer = Mapping[str, object]
 

@@ -21,10 +21,10 @@ from tidegate_wire.uplink.event import BATCHES_STREAM
 from tidegate_wire.uplink.json_fields import to_json
 
 INTERVAL_S: Final = 1.0
-"""One Produce a second, whatever passes through."""
+"""How often traces are written, which is one Produce request a second at any load."""
 
 JOURNEYS_MAX: Final = 100
-"""In an interval; a busy bridge writes down the first of each second, and says so (`sampled`)."""
+"""The most traces in an interval. A busy bridge records only the first ones, and marks them as `sampled`."""
 
 _MIB: Final = 1024 * 1024
 
@@ -36,7 +36,7 @@ TOPIC: Final = TopicSpec(
         "retention.bytes": str(64 * _MIB),
     },
 )
-"""An hour is what a person looks back to; 64 MiB bound it whatever the rate."""
+"""The settings of the traces' stream. It keeps an hour, and at most 64 MiB at any rate."""
 
 _log = structlog.get_logger()
 
@@ -49,20 +49,20 @@ class BatchTrace:
     stream: str
     partition: int
     base_offset: int
-    """Of the batch's first event in the partition."""
+    """The offset of the batch's first event in the partition."""
     count: int
     """Events in the batch."""
     sent_ms: int
-    """The edge gave it to its connection, by the edge's clock."""
+    """When the edge passed the batch to its connection, by the edge's clock."""
     received_ms: int
-    """The bridge had the whole batch."""
+    """When the bridge had received the whole batch."""
     produced_ms: int
-    """The Produce request that was answered was sent."""
+    """When the Produce request that succeeded was sent."""
     acked_ms: int
-    """The core answered that it has the batch."""
+    """When the core acknowledged the batch."""
     bridge: str
     sampled: bool = False
-    """The bridge took more batches in that second than it wrote down."""
+    """Whether the bridge received more batches in that second than it traced."""
 
 
 class BatchTraces:
@@ -75,7 +75,7 @@ class BatchTraces:
         self._passed_over = 0
 
     def note(self, batch: CheckedBatch, offset: int, *, received_ms: int, produced_ms: int, acked_ms: int) -> None:
-        """The core has `batch` at `offset`; times by this host's clock (Unix time)."""
+        """Record that the core has stored `batch` at `offset`. The times are this host's Unix time."""
         if len(self._unwritten) >= JOURNEYS_MAX:
             self._passed_over += 1
             return
@@ -95,7 +95,7 @@ class BatchTraces:
         )
 
     async def run(self) -> None:
-        """Write until cancelled. What the core does not take is given up: a trace is a help, not a promise."""
+        """Write traces until cancelled. Traces are best effort, so those that the core does not accept are dropped."""
         failed = False
         while True:
             await asyncio.sleep(INTERVAL_S)
@@ -124,7 +124,10 @@ class BatchTraces:
 
 
 REPORT_INTERVAL_S: Final = 5.0
-"""Often enough for a rate that a person watches; some 300 bytes each time."""
+"""How often the bridge reports.
+
+That is enough for a rate that a person watches, and costs about 300 bytes each time.
+"""
 
 SOFTWARE: Final = f"tidegate-bridge {version('tidegate')}"
 
@@ -142,15 +145,18 @@ class BridgeReport:
     interval_ms: int
     edges_online: int
     batches: int
-    """That the core has."""
+    """The batches that the core has stored."""
     events: int
     size_bytes: int
-    """Of those batches, as the edges sent them."""
+    """The bytes of those batches, as the edges sent them."""
     refused_batches: int
-    """Answered with an error; those that the edge is to send again are counted too."""
+    """The batches that were answered with an error, including retriable errors."""
     batches_in_flight: int
     produce_p50_ms: float | None
-    """Of the Produce requests since the last report, to the width of a histogram's bucket; None: there were none."""
+    """The median duration of the Produce requests since the last report, or None if there were none.
+
+    Its precision is that of a histogram bucket.
+    """
     produce_p99_ms: float | None
     uplink_address: str = ""
     """The setting `advertise`, or empty if it is unset."""
@@ -163,7 +169,7 @@ class BridgeReport:
 
 
 def quantile_ms(before: Distribution, now: Distribution, share: float) -> float | None:
-    """The value below which `share` of those observed since `before` lie, taken as spread evenly within a bucket."""
+    """Estimate a quantile of the values observed since `before`, assuming an even spread within each bucket."""
     counts = [new - old for old, new in zip(before.counts, now.counts, strict=True)]
     wanted = share * sum(counts)
     if not wanted:

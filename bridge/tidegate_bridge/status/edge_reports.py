@@ -56,11 +56,11 @@ class EdgeReports:
         self._call = call
         self._is_behind_broker = is_behind_broker
         self._retained: dict[str, tuple[StatusReport, bytes]] = {}
-        """They wait until it is known what the core has."""
+        """The retained reports from the broker, which wait until the bridge has read what the core has."""
         self._has_read_watches = False
 
     def put(self, presence: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
-        """Take what an edge said, or what a broker had kept of it; False if too many wait."""
+        """Queue a status report from an edge, or a retained one from a broker. Return False if too many are waiting."""
         self._retained.pop(presence.edge, None)
         if not is_retained:
             return self._take(presence, payload, is_retained=False)
@@ -109,7 +109,10 @@ class EdgeReports:
             self._call_if_watched([presence.edge])
 
     def _check_will(self, presence: StatusReport) -> None:
-        """An edge that is said to be dead, and is not, has to say so now and not in six hours."""
+        """Ask for a report from an edge that is connected although its last will was written.
+
+        Otherwise it could appear offline for six hours.
+        """
         if self.roster.is_late_will(presence):
             self._call(presence.edge, Call(watched_for_ms=0))
 
@@ -126,7 +129,7 @@ class EdgeReports:
                 self._call(edge, Call(watched_for_ms=for_ms))
 
     def _watch_unmetered(self) -> None:
-        """Nobody knows whether somebody looks."""
+        """Ask edges that are not metered for frequent reports, because it is unknown whether a monitor is watching."""
         for edge, state in self.roster.edges.items():
             if state.can_be_called and not state.last.metered:
                 self._call(edge, Call(watched_for_ms=WATCH_MS))
@@ -135,7 +138,7 @@ class EdgeReports:
         watches: list[Watch] = []
         async for records in self._watches.read_on():
             for record in records:
-                # What was there at the start is as old as its writer's clock says.
+                # The age of a record that existed at start-up is taken from its writer's clock.
                 age_s = 0.0 if self._has_read_watches else max(0.0, time.time() - record.timestamp_ms / 1000)
                 try:
                     watches.append(Watch.decode(record.value or b""))
@@ -150,7 +153,7 @@ class EdgeReports:
 
     async def _read_edges(self) -> None:
         async for records in self._edges.read_on():
-            # The last two of an edge are enough, and a stream that was not compacted yet has thousands.
+            # The last two reports of each edge are enough, and a stream that was not compacted yet has thousands.
             last: defaultdict[bytes | None, deque[Record]] = defaultdict(lambda: deque(maxlen=2))
             for record in records:
                 last[record.key].append(record)

@@ -29,9 +29,9 @@ class EdgeState:
     """One edge. Times are this host's Unix time."""
 
     last: StatusReport
-    """Without streams and devices, as is `figures`."""
+    """The last report. Like `figures`, it is kept without streams and devices."""
     figures: StatusReport
-    """The last one that it wrote itself: a last will has no numbers."""
+    """The last report that the edge wrote itself. A last will has no figures."""
     heard_s: float | None = None
     """When it was last known to be online."""
 
@@ -41,7 +41,10 @@ class EdgeState:
         return self.last.online and self.last.watched is not None
 
     def last_online_s(self, now_s: float) -> float | None:
-        """A quiet edge is online until its will comes, or its next report does not."""
+        """When the edge was last online.
+
+        A quiet edge counts as online until its will arrives or its next report is overdue.
+        """
         if self.heard_s is None or self.last.watched is not False or not self.last.online:
             return self.heard_s
         return min(now_s, self.heard_s + (self.last.interval_ms or 0) / 1000)
@@ -50,19 +53,19 @@ class EdgeState:
 @dataclass(slots=True)
 class _Instances:
     addresses: dict[str, str] = field(default_factory=dict)
-    """By instance, the one that said hello last at the end."""
+    """The addresses by instance. The instance with the latest handshake comes last."""
     twins_until_s: float = 0.0
 
 
 @dataclass(slots=True)
 class _Reporters:
     addresses: dict[str, str] = field(default_factory=dict)
-    """By the time at which a process started, the one that reported last at the end."""
+    """The addresses by process start time. The process that reported last comes last."""
     returns: int = 0
-    """How often in a row one reported again after another had."""
+    """How many times in a row a process reported again after another one had."""
     changed_s: float = -math.inf
     is_asked: bool = True
-    """Since the last change."""
+    """Whether the edge was asked for a report since the last change."""
     told_s: float = -math.inf
 
 
@@ -89,7 +92,7 @@ class EdgeRoster:
 
     @property
     def edges(self) -> dict[str, EdgeState]:
-        """Those that were not removed, by id, in the order in which they joined."""
+        """The edges that were not removed, by id, in the order in which they joined."""
         return {name: state for name, state in self._edges.items() if name not in self._removed}
 
     @property
@@ -187,7 +190,7 @@ class EdgeRoster:
             _put(self._watched_until_s, edge, max(self._watched_until_s.get(edge, 0.0), until_s))
 
     def watched_for_ms(self, edge: str, now_s: float) -> int:
-        """How much longer somebody looks at the edge."""
+        """Return how much longer a monitor is watching the edge."""
         return max(0, round(1000 * (max(self._all_watched_until_s, self._watched_until_s.get(edge, 0.0)) - now_s)))
 
     def hello(self, edge: str, instance: str, address: str, now_s: float) -> str:

@@ -14,7 +14,7 @@ from tidegate_wire.uplink.event import EDGES_STREAM
 
 
 class UplinkGate:
-    """What an edge has to pass after the TLS handshake. The parts of a bridge add their checks when they start."""
+    """The checks that an edge must pass after the TLS handshake. The bridge's subsystems add theirs when they start."""
 
     def __init__(self) -> None:
         self.checks: list[Callable[[Certificate], Awaitable[None]]] = []

@@ -74,7 +74,7 @@ class Admission:
             task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """Stop asking; what waits is not settled."""
+        """Stop asking the core. Waiting batches get no answer."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

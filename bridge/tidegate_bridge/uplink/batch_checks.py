@@ -25,8 +25,11 @@ _FROM_EDGES: Final = frozenset({LOSS_STREAM})
 """The streams named `tidegate.` that edges write themselves; the others are the bridge's own."""
 
 _ANY_TIME: Final = {"message.timestamp.after.max.ms": str(2**63 - 1)}
-"""Apache Kafka 4 refuses a whole batch for one event that is an hour ahead, and devices' clocks are often wrong.
-Until 3.5 it had no such setting, and no such limit."""
+"""A topic setting that allows any timestamp.
+
+Apache Kafka 4 refuses a whole batch for one event that is an hour ahead, and device clocks are often wrong. Until 3.5
+it had neither this setting nor the limit.
+"""
 
 
 class StreamPolicy:
@@ -51,7 +54,10 @@ class StreamPolicy:
         return None
 
     def spec(self, stream: str) -> TopicSpec:
-        """How the stream is created where it is missing; losses are few, and one partition keeps them in order."""
+        """Return the settings with which a missing stream is created.
+
+        The loss stream has one partition, which keeps its few records in order.
+        """
         partitions = 1 if stream == LOSS_STREAM else self._partitions
         return TopicSpec(partitions=partitions, configs={}, configs_if_known=_ANY_TIME)
 
@@ -74,7 +80,7 @@ class CheckedBatch:
     header: BatchHeader
     record_batch: bytes | memoryview
     sent_ms: int
-    """By the edge's clock."""
+    """When the batch was sent, by the edge's clock."""
     records_bytes: int
     """The size of the records after decompression."""
     last_sequence: int = 0
@@ -95,7 +101,7 @@ def make_ack(
     offset: int | None = None,
     error: AckError | None = None,
 ) -> Ack:
-    """An answer, named by what stands in the batch's header; by -1 where there is none to be read."""
+    """Build an ack, identified by fields of the batch's header. They are -1 if the header can't be read."""
     return Ack(
         stream=stream,
         partition=partition,
@@ -109,7 +115,7 @@ def make_ack(
 
 
 def refuse(code: str, reason: str) -> AckError:
-    """This batch will never be taken."""
+    """Build the error for a batch that will never be accepted."""
     return AckError(code=code, reason=reason, retriable=False)
 
 
@@ -122,7 +128,7 @@ def try_parse_header(batch: Batch) -> BatchHeader | None:
 
 
 def check_form(edge: str, batch: Batch, batch_bytes_max: int, records_bytes_max: int) -> CheckedBatch | AckError:
-    """Size, and whether it is exactly one batch of events that an idempotent producer wrote."""
+    """Check the batch's size, and that it is exactly one batch of events from an idempotent producer."""
     size_bytes = len(batch.record_batch)
     if size_bytes > batch_bytes_max:
         return refuse(TOO_LARGE, f"the batch has {size_bytes} bytes; the limit is {batch_bytes_max}")

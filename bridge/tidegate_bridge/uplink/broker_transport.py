@@ -41,18 +41,23 @@ from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, ROLL_CALL, UplinkKind
 
 SHARE_GROUP: Final = "tidegate-bridge"
 RECEIVE_MAXIMUM: Final = 64
-"""Messages that the broker may send before the first is acknowledged; at a 10 ms commit that is 6,400 batches/s. An
-MQTT 3.1.1 broker has its own number (mosquitto: 20)."""
+"""How many unacknowledged messages the broker may send.
+
+At 10 ms a commit, that allows 6,400 batches/s. An MQTT 3.1.1 broker has its own limit (20 in mosquitto).
+"""
 
 HANDED_OVER_MAX: Final = 1_024
-"""Messages from paho's thread that wait for the event loop; only a flood of QoS 0 gets there, and is dropped."""
+"""The most messages from paho's thread that wait for the event loop.
+
+Only a flood of QoS 0 reaches it, and is dropped.
+"""
 
 PACKET_SPARE_BYTES: Final = 64 * 1024
 KEEP_ALIVE_S: Final = 30
 HANDSHAKE_TIMEOUT_S: Final = 5.0
-"""For each of TCP, CONNACK and SUBACK; a broker on a slow link answers in a fraction of it."""
+"""The timeout for each of TCP, CONNACK and SUBACK. A broker on a slow link answers in a fraction of it."""
 PROBE_TIMEOUT_S: Final = 2.0
-"""How long a message of our own may take through the broker and back before shared subscriptions are given up."""
+"""How long the test message may take through the broker before the bridge stops using shared subscriptions."""
 
 RECONNECT: Final = Backoff(first_ms=200, longest_ms=30_000)
 
@@ -99,17 +104,20 @@ class BrokerTransport:
         return self._connection is not None
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send a message if there is a connection; what is lost, the uplink asks for again."""
+        """Send a message if there is a connection. If it is lost, the edge asks again."""
         if self._connection is not None and (self._hears_polls or not topic.endswith(f"/{UplinkKind.COMMAND}")):
             self._connection.publish(topic, payload)
 
     def forget(self, edge: str) -> None:
-        """Clear what the broker retains of an edge; if this is lost, the next subscription shows it again."""
+        """Clear an edge's retained report at the broker.
+
+        If this message is lost, the next subscription shows the report again.
+        """
         if self._connection is not None:
             self._connection.publish(topic(edge, UplinkKind.PRESENCE), b"", retain=True)
 
     async def run(self, service: UplinkService, on_ready: Callable[[], None]) -> None:
-        """Take uplinks until cancelled; `on_ready` is called when the first subscriptions stand."""
+        """Receive uplinks until cancelled. `on_ready` is called once the first subscriptions are granted."""
         failures = 0
         ready = False
         calls_roll = True
@@ -157,7 +165,7 @@ class BrokerTransport:
                 hint="every bridge will receive every batch; shared_subscription = false silences this warning",
             )
         prefix = f"$share/{SHARE_GROUP}/" if is_shared else ""
-        if is_shared:  # a shared subscription brings no retained messages, such as wills that no bridge has heard
+        if is_shared:  # a shared subscription delivers no retained messages, such as wills that no bridge has received
             connection.ask_for_retained(filter_for(UplinkKind.PRESENCE))
         for kind in FROM_EDGE:
             if kind is not UplinkKind.POLL and not await connection.subscribe(prefix + filter_for(kind)):
@@ -178,7 +186,7 @@ class BrokerTransport:
             _log.warning("commands_not_carried", reason=reason, hint="events are still forwarded")
 
     async def _can_share(self, connection: _Connection) -> bool:
-        """Send a message to ourselves through a shared subscription that nobody else has."""
+        """Test shared subscriptions, by sending a message through one that no other client has."""
         own_topic = f"{PREFIX}/{self._client_id}/{UplinkKind.COMMAND}"
         try:
             granted = await connection.subscribe(f"$share/{self._client_id}/{own_topic}")
@@ -238,11 +246,13 @@ class _Connection:
 
     @property
     def is_misunderstood(self) -> bool:
-        """Whether the broker took the connection and then said nothing: perhaps it knows only the other protocol."""
+        """Whether the broker accepted the connection and then stayed silent, perhaps because it supports only the other
+        MQTT version.
+        """
         return self._is_open and not self._has_connack
 
     def set_will(self, topic: str) -> None:
-        """Have the broker publish there when the connection breaks; before `open`."""
+        """Set the last will on this topic. Call it before `open`."""
         self._will_topic = topic
         self._client.will_set(topic, b"{}")
 
@@ -257,7 +267,7 @@ class _Connection:
         self._client.unsubscribe(topic_filter)
 
     async def open(self, broker: Address, tls: ClientTls | None) -> None:
-        """Connect, in TLS with an identity.
+        """Connect, with TLS if there is an identity.
 
         Raises:
             ProtocolRefused: the broker does not speak this version of MQTT.
@@ -297,7 +307,7 @@ class _Connection:
         return await _answered(granted)
 
     async def comes_back(self, topic: str) -> bool:
-        """Publish on a topic that was subscribed to; whether it is delivered.
+        """Publish on a subscribed topic, and return whether the message is delivered back.
 
         Raises:
             BrokerUnreachable: the connection was lost.
@@ -332,7 +342,7 @@ class _Connection:
                     try:
                         await service.room()
                     except BridgeStopping:
-                        await asyncio.Event().wait()  # answers go out for as long as the caller leaves us here
+                        await asyncio.Event().wait()  # answers keep going out until the caller cancels this
                 service.receive(
                     *parsed, message.payload, partial(self._acknowledge, message), is_retained=message.is_retained
                 )
@@ -342,7 +352,7 @@ class _Connection:
         """Disconnect, and wait for paho's thread to end."""
         self._client.disconnect()
         await asyncio.to_thread(self._client.loop_stop)
-        # paho closes its sockets when the client is collected: no circle may keep it for the garbage collector.
+        # paho closes its sockets when the client is freed, so no reference cycle may delay that.
         self._client.on_connect = self._client.on_disconnect = None
         self._client.on_subscribe = self._client.on_message = None
         for future in self._handshakes():
@@ -367,7 +377,7 @@ class _Connection:
         if self._loss is not None:
             raise BrokerUnreachable(self._loss)
 
-    # In paho's thread: hand over, nothing else
+    # These run in paho's thread, and only pass work to the event loop.
 
     def _on_connect(
         self, _client: Client, _data: Any, _flags: ConnectFlags, reason: ReasonCode, _properties: Properties | None

@@ -33,7 +33,9 @@ _SITE_CONNECTIONS_MAX: Final = 8
 _SITE_SHARE: Final = 0.05
 """The part of all subscriptions and retained messages that one certificate name may hold."""
 _PACKET_SPARE_BYTES: Final = 64 * 1024
-"""What a PUBLISH has around a batch: topic, MQTT 5 properties, the batch's prefix with the stream's name."""
+"""The bytes of a PUBLISH around a batch: the topic, MQTT 5 properties, and the batch's prefix with the
+stream's name.
+"""
 
 
 class EndpointTransport:
@@ -66,7 +68,7 @@ class EndpointTransport:
         self._is_listening = False
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Send a message to whoever subscribed; what it loses, the uplink asks for again."""
+        """Send a message to its subscribers. If it is lost, the edge asks again."""
         self._endpoint.publish(topic, payload)
 
     def forget(self, edge: str) -> None:

@@ -27,7 +27,7 @@ EDGES_AT_ONCE_MAX: Final = 2_000
 """The most handshakes in progress. Further ones are dropped, and their edges retry."""
 
 STREAMS_MAX: Final = 1_000
-"""Streams of one edge: what a welcome of less than 100 kB can name."""
+"""The most streams of one edge, which is what a `Welcome` of less than 100 kB can name."""
 
 ANSWER_MS: Final = 15_000
 """How long a handshake waits for the core. By then the edge has started a new one."""
@@ -69,7 +69,7 @@ class Handshakes:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def put(self, hello: Hello) -> bool:
-        """Take a hello; False if too many edges are being answered."""
+        """Queue a `Hello`. Return False if too many handshakes are in progress."""
         if hello.edge not in self._tasks:
             if len(self._tasks) >= EDGES_AT_ONCE_MAX:
                 return False
@@ -114,7 +114,7 @@ class Handshakes:
         )
 
     async def _try_until_answered(self, hello: Hello) -> Welcome | None:
-        """The welcome; None if the edge said hello again meanwhile."""
+        """Return the `Welcome`, or None if the edge has sent another `Hello` meanwhile."""
         failures = 0
         while hello.edge not in self._newest:
             try:
@@ -164,7 +164,10 @@ class Handshakes:
         )
 
     async def _partition_batches_max(self) -> int:
-        """After a restart, Apache Kafka recognises only the last batch of a producer. The core recognises all."""
+        """Return how many batches of a partition may be in flight.
+
+        After a restart, Apache Kafka recognises only a producer's last batch. The built-in core recognises all.
+        """
         if self._settings.partition_batches_max is not None:
             return self._settings.partition_batches_max
         return PARTITION_BATCHES_MAX if await self._client.is_built_in_core() else 1

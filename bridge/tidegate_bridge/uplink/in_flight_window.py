@@ -74,7 +74,7 @@ class InFlightWindow:
         return True
 
     def release(self, edge: str, size_bytes: int) -> None:
-        """The batch was answered."""
+        """Stop counting a batch that was answered."""
         held = self._edges[edge]
         for count in (held, self._all):
             count.batches -= 1

@@ -16,7 +16,10 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get,
 from tidegate_wire.uplink.resumption import OPEN_END, Mark, Reach, read_epochs, read_row
 
 RECORDS_OF_EDGE_MAX: Final = 400
-"""The newest producers of an edge that are remembered: two starts a day, for as long as the topic keeps them."""
+"""How many of an edge's newest producers are remembered.
+
+It allows two starts a day for as long as the topic keeps them.
+"""
 
 TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for all records, of about 250 bytes each. At the limit, a new record replaces its edge's oldest."""
@@ -53,7 +56,7 @@ class ProducerRecord:
         """Read a value.
 
         Raises:
-            UplinkMessageError: it is none of ours.
+            UplinkMessageError: it is not a producer record.
         """
         fields = from_json(value, "producer")
         self = cls(get(fields, "edge", str), get(fields, "issued_ms", int), get(fields, "cluster", str, ""))
@@ -78,7 +81,7 @@ class _Writing:
     producer_id: int
     write_after_s: float = WRITE_AFTER_S_MIN
     due_s: float | None = None
-    """None: its record is written."""
+    """When the producer's record is due to be written, or None if it is up to date."""
     marks: dict[tuple[str, int], Mark] = field(default_factory=dict)
     """By stream and partition, the progress that is not in its record yet."""
 
@@ -96,7 +99,7 @@ class Progress:
         """The edges whose record is due to be written."""
 
     def learn(self, producer_id: int, value: bytes) -> None:
-        """A record was read or written. Several bridges may each know a part of one producer's way."""
+        """Merge a record that was read or written. Several bridges may each know part of one producer's progress."""
         try:
             record = ProducerRecord.decode(value)
         except UplinkMessageError:
@@ -115,7 +118,7 @@ class Progress:
         self._keep(producer_id, record)
 
     def stored(self, batch: CheckedBatch, offset: int | None, now_s: float) -> None:
-        """The core has acknowledged a batch; without an offset, one that it has had for long."""
+        """Record that the core has acknowledged a batch. It has no offset if it duplicates an old batch."""
         if offset is None or offset < 0:
             return
         producer_id = batch.header.producer_id
@@ -134,7 +137,7 @@ class Progress:
             self._unwritten.add(batch.edge)
 
     def write_due(self, now_s: float, is_away: Callable[[str], bool]) -> None:
-        """Have the records written whose time has come, or whose edge has gone."""
+        """Write the records that are due, and those whose edge has disconnected."""
         for edge in list(self._unwritten):
             if now_s >= (self._writing[edge].due_s or 0.0) or is_away(edge):
                 self._write_down(edge)

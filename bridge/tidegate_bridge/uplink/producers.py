@@ -32,7 +32,10 @@ from tidegate_wire.uplink.json_fields import from_json, get
 from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
 
 PRODUCERS_MAX: Final = 1_000_000
-"""Producer ids in the table, some 150 MB; 5,000 edges that start daily reach it in half a year. The oldest go first."""
+"""The most producer ids in the table, which take about 150 MB. 5,000 edges that start daily reach it in half a year.
+
+The oldest are dropped first.
+"""
 
 EDGE_PRODUCERS_MAX: Final = 2_000
 """One edge's share of the table. When the table is full, edges with more than this lose their oldest ids first."""
@@ -56,7 +59,7 @@ class ProducerTable:
         self._producers_max = producers_max
         self._owners: OrderedDict[int, str] = OrderedDict()
         self._ids: dict[str, deque[int]] = {}
-        """By edge, the oldest first."""
+        """Each edge's producer ids, oldest first."""
         self._over_share: set[str] = set()
 
     def __len__(self) -> int:
@@ -67,7 +70,7 @@ class ProducerTable:
         return self._owners.get(producer_id)
 
     def learn(self, producer_id: int, edge: str) -> None:
-        """The id belongs to the edge. What was learned first stays: ids are given out once."""
+        """Record that the id belongs to the edge. The first owner stays, because an id is issued only once."""
         if producer_id in self._owners:
             return
         self._owners[producer_id] = sys.intern(edge)
@@ -114,7 +117,7 @@ class Producers:
         return self._table.owner(producer_id)
 
     async def run(self, is_away: Callable[[str], bool]) -> None:
-        """Write down how far producers have got, until cancelled."""
+        """Write the producers' progress periodically, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._writer.run())
             while True:
@@ -122,7 +125,7 @@ class Producers:
                 self.progress.write_due(time.monotonic(), is_away)
 
     async def flush(self) -> None:
-        """Write all of that now.
+        """Write all pending progress now.
 
         Raises:
             TidegateError: the core did not take it.
@@ -131,7 +134,7 @@ class Producers:
         await self._writer.flush()
 
     async def behind(self, edge: str, logs: Mapping[str, StreamLog], topic_ids: Mapping[str, str]) -> dict[str, Behind]:
-        """The streams in which the edge had got further than its log knows, through whichever bridge.
+        """Find the streams in which the edge has delivered more than its log knows of, through any bridge.
 
         Raises:
             CoreUnreachable: the core does not answer.
@@ -196,7 +199,7 @@ class Producers:
         await asyncio.gather(*self._reads, return_exceptions=True)
 
     async def give_out(self, edge: str, streams: dict[str, Reach] | None = None) -> tuple[ProducerId, int]:
-        """A fresh producer id and its epoch, written down as the edge's before this returns.
+        """Issue a new producer id and its epoch. It is recorded as the edge's before this returns.
 
         Raises:
             CoreUnreachable: the core does not answer; the id, if there was one, is used by nobody.
@@ -230,7 +233,7 @@ class Producers:
     def _read_done(self, task: asyncio.Task[None]) -> None:
         self._reads.discard(task)
         if not task.cancelled():
-            task.exception()  # whoever waited has it
+            task.exception()  # any waiter has received it
 
     async def _read(self) -> None:
         async with self._reading:

@@ -54,22 +54,22 @@ from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusR
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 HELLO_BYTES_MAX: Final = 256 * 1024
-"""A thousand streams with the longest names Kafka allows."""
+"""The largest `Hello`, which holds a thousand streams with the longest names that Kafka allows."""
 
 NAME_LENGTH_MAX: Final = 128
-"""Of what an edge calls its process and its address."""
+"""The longest instance name or address that an edge may report."""
 
 WINDOW_EXCEEDED: Final = "window_exceeded"
 """The edge has exceeded its in-flight limit, and must send this batch again later."""
 
 SHUTDOWN_MS: Final = 5_000
-"""How long a bridge that stops waits for batches that are with the core."""
+"""How long a stopping bridge waits for the batches that are in flight to the core."""
 
 GOODBYE_S: Final = 1.0
 """How long a stopping bridge tries to report that it stops. Otherwise monitors notice its silence."""
 
 LOGGED_REFUSALS_MAX: Final = 10_000
-"""Kinds of refusal (edge and code) that were logged once; beyond it the memory of them starts again."""
+"""The most kinds of refusal (edge and code) that are remembered as logged. At the limit, they are all forgotten."""
 
 _log = structlog.get_logger()
 
@@ -96,9 +96,9 @@ class UplinkStats:
     stored_events: int = 0
     stored_bytes: int = 0
     refused: Counter[str] = field(default_factory=Counter)
-    """By code; those that the edge is to send again are counted too."""
+    """The batches that were answered with an error, by code, including retriable errors."""
     unreadable: int = 0
-    """Messages that are no uplink message, or of an edge that they do not name."""
+    """The messages that were malformed, or named another edge than their topic."""
     passed_over: int = 0
     """Handshakes, status reports and polls that were dropped at a limit."""
 
@@ -112,11 +112,14 @@ class UplinkService:
 
     def __init__(self, settings: BridgeSettings, publish: Publish, *, chance: Chance) -> None:
         self.shut_out: Container[str] = ()
-        """Sites that were removed: a broker may still let them in."""
+        """The sites that were removed. A broker may still accept their connections."""
         self.forget: Callable[[str], None] = lambda _edge: None
-        """Clears what is retained of one."""
+        """Clears a site's retained status report."""
         self._cleared: set[str] = set()
-        """Not tried again at each subscription: a broker that forbids it may end the connection for it."""
+        """The sites whose report was already cleared.
+
+        This is not repeated at each subscription, because a broker that forbids it may disconnect.
+        """
         self.stats = UplinkStats()
         self._publish = publish
         self._batch_bytes_max = settings.batch_bytes_max
@@ -205,7 +208,7 @@ class UplinkService:
         return self
 
     async def drain(self) -> None:
-        """Take nothing more, and wait for what is with the core, but not for long."""
+        """Stop accepting messages, and wait a limited time for the batches in flight."""
         self._draining = True
         with contextlib.suppress(TimeoutError):
             async with closing_timeout(SHUTDOWN_MS / 1000):
@@ -256,7 +259,7 @@ class UplinkService:
         """Return when there is room for one more batch.
 
         Raises:
-            BridgeStopping: there never will be.
+            BridgeStopping: the bridge is stopping.
         """
         if not self._draining:
             await self._window.room()
@@ -275,7 +278,7 @@ class UplinkService:
     ) -> None:
         """Take one message of `edge`. `done` is called once it is dealt with, perhaps before this returns.
 
-        `peer` is the address that it came from, where that is known; `is_retained`: a broker had kept it.
+        `peer` is the sender's address, if it is known. `is_retained` means that a broker had retained the message.
         """
         if edge in self.shut_out:
             if kind is not UplinkKind.PRESENCE:
@@ -435,14 +438,14 @@ class UplinkService:
         )
 
     async def _read_producers(self) -> None:
-        """Be ready before the first batch; where that fails, the first batch asks again."""
+        """Read the producer table before the first batch. If that fails, the first batch reads it again."""
         try:
             await self._producers.read_to_end()
         except TidegateError as error:
             _log.warning("producers_not_read", reason=str(error))
 
     def _log_once(self, event: str, edge: str, kind: str, reason: str) -> None:
-        """One line for each edge and kind; the counters have the rest."""
+        """Log one line for each edge and kind of refusal. The counters have the rest."""
         if (edge, kind) in self._logged_refusals:
             return
         if len(self._logged_refusals) >= LOGGED_REFUSALS_MAX:
