@@ -37,7 +37,7 @@ _PURPOSE: Final = b"tidegate statement 1\0"
 _ECDSA: Final = ec.ECDSA(hashes.SHA256())
 _NONCE_BYTES: Final = 12
 _TIME_S_MAX: Final = 2**37
-"""In the year 6325, which `datetime` can represent."""
+"""The latest time that is accepted. It is in the year 6325, which `datetime` can still represent."""
 _DNS_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 
 

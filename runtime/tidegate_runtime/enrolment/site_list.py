@@ -41,7 +41,7 @@ class SiteRecord(NamedTuple):
         """Read a record. With `authorities` None, the signature is not verified.
 
         Raises:
-            RefusedError: it is no record, or none of the CAs has signed it.
+            RefusedError: it is not a record, or none of the CAs has signed it.
         """
         if len(value) > RECORD_BYTES_MAX:
             raise RefusedError(f"a record of the site list has at most {RECORD_BYTES_MAX:,} bytes")
@@ -119,7 +119,7 @@ class SiteList:
         return True
 
     def add_unverified(self, values: Iterable[bytes | str]) -> int:
-        """Add records without verifying their signatures, and return how many values were no records."""
+        """Add records without verifying their signatures, and return how many values were not records."""
         unreadable = 0
         for value in values:
             try:

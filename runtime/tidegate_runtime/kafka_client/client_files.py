@@ -160,7 +160,7 @@ class ClientProperties:
 
 
 def _files_in(path: Path) -> list[Path]:
-    """librdkafka also accepts a folder of CA certificates."""
+    """Return the files at a path. librdkafka also accepts a folder of CA certificates."""
     return sorted(one for one in path.iterdir() if one.is_file()) if path.is_dir() else [path]
 
 

@@ -327,7 +327,10 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
 
 async def diagnosed(error: CoreUnreachable, address: Address, login: Login) -> CoreUnreachable:
-    """An error that names the client's mistake, if a node broke off the connection because of one; else `error`."""
+    """Return an error that names the client's mistake, if a node closed the connection because of one.
+
+    Otherwise return `error`.
+    """
     if error.is_diagnosed or isinstance(error.__cause__, ConnectionRefusedError | TimeoutError | socket.gaierror):
         return error
     diagnosis = await asyncio.to_thread(diagnose, [address], login)
@@ -360,7 +363,7 @@ class Failure(NamedTuple):
     error: TidegateError
     in_a_row: int
     retry_at: float
-    """By the event loop's clock."""
+    """When the next attempt is allowed, by the event loop's clock."""
 
 
 class ConnectionPool(Generic[K, C]):

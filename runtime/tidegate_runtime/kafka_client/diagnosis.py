@@ -54,7 +54,7 @@ class _Finding(Exception):  # noqa: N818 # not an error of this module: it ends 
 
 
 def diagnose(addresses: Iterable[Address], login: Login, *, at_all_nodes: bool = False) -> Diagnosis | None:
-    """The mistake that keeps this login out. The call blocks.
+    """Find the mistake that keeps this login from connecting. The call blocks.
 
     The result is None if a node accepts the connection, or if no node responds. With `at_all_nodes` it is also None if
     any node does not respond, since that node may accept the client later.
@@ -193,7 +193,10 @@ def _server_certificate_rejected(error: ssl.SSLCertVerificationError, address: A
 
 
 def _rejected_after_handshake(login: Login) -> _Finding:
-    """The built-in core checks revocations and roles after the handshake, and then closes the connection cleanly."""
+    """Diagnose a clean close after the TLS handshake.
+
+    The built-in core closes in this way if it rejects a revoked certificate or a role.
+    """
     certificate = login.certificate()
     if certificate is not None and certificate.device_of is not None:
         return _Finding(
@@ -222,7 +225,7 @@ def _speaks_plain_kafka(address: Address) -> bool:
 
 
 def _speaks_tls(address: Address) -> bool:
-    """No CA is trusted, so the handshake is never completed."""
+    """Whether the node speaks TLS. No CA is trusted, so the handshake is never completed."""
     with _connect(address) as connection:
         try:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(connection, server_hostname=address.host).close()

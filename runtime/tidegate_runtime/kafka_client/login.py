@@ -63,9 +63,9 @@ class Login:
     mechanism: str = ""
     """One of `MECHANISMS`. The default is OAUTHBEARER with a `token_url`, and otherwise SCRAM-SHA-512."""
     username: str = ""
-    """For OAUTHBEARER the client id."""
+    """The user name. For OAUTHBEARER it is the client id."""
     password: str = field(default="", repr=False)
-    """For OAUTHBEARER the client secret."""
+    """The password. For OAUTHBEARER it is the client secret."""
     password_file: Path | None = None
     """A file with the password, which overrides `password`. Without either, TIDEGATE_SASL_PASSWORD is used."""
     token_url: str = ""

@@ -43,7 +43,7 @@ class Tokens:
 
         Raises:
             CoreUnreachable: the token server does not answer.
-            LoginRefused: it gives none.
+            LoginRefused: it refuses to issue a token.
             ConfigError: the secret can't be read.
         """
         clock_s = asyncio.get_running_loop().time

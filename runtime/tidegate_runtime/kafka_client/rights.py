@@ -12,7 +12,7 @@ class Right(NamedTuple):
     """Operations on streams and a consumer group, or on the cluster if neither is given."""
 
     operations: str
-    """As `--allow` takes them."""
+    """The operations, as `--allow` takes them."""
     streams: tuple[str, ...] = ()
     group: str | None = None
 

@@ -43,11 +43,14 @@ class HttpLimits:
     connections_max: int = 32
     """Enough for two Prometheus servers, a supervisor and a few people. Beyond it, the longest idle one is closed."""
     head_bytes_max: int = 8 * 1024
-    """Request line and headers; a scraper's are 300 bytes, a browser's with cookies some 2 KiB."""
+    """The limit for the request line and headers. A scraper sends 300 bytes, and a browser with cookies about 2 KiB."""
     request_timeout_s: float = 5.0
     """The time allowed from accept to the first byte, and from there to the end of the head. It stops slowloris."""
     idle_timeout_s: float = 120.0
-    """Between two requests: longer than usual scrape intervals (15 s to 1 min), so that scrapers keep a connection."""
+    """The time allowed between two requests.
+
+    It exceeds usual scrape intervals (15 s to 1 min), so that scrapers keep their connection.
+    """
     write_timeout_s: float = 30.0
     """Enough to send 3 MB of metrics over a 1 Mbit/s link."""
 
@@ -57,7 +60,7 @@ class Request(NamedTuple):
 
     method: str
     path: str
-    """Without the query."""
+    """The path, without the query."""
     accept: str
 
 

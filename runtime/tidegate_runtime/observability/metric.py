@@ -82,7 +82,7 @@ class Metric:
     """A metric's name, type, help text and labels."""
 
     name: str
-    """As it is scraped; a counter's with `_total`."""
+    """The name as it is scraped. A counter's name ends in `_total`."""
     kind: Kind
     help: str
     labels: tuple[str, ...] = ()
