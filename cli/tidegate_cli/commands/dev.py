@@ -80,7 +80,7 @@ DebugOption = Annotated[bool, typer.Option("--debug", help="Show the traceback o
 
 
 def make_app() -> typer.Typer:
-    """`tidegate dev` and what belongs to it."""
+    """Build the `tidegate dev` command group."""
     app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
     app.callback(invoke_without_command=True, help=HELP)(dev)
     app.command("kill-leader", help=KILL_LEADER_HELP, short_help="Kill the leading node and show the failover.")(
@@ -159,7 +159,7 @@ def dev(
         return
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("dev", "all"):
-            # Here, because `tidegate --help` must load neither a Kafka client nor what draws on terminals.
+            # Imported here, because `tidegate --help` must load neither a Kafka client nor the terminal libraries.
             from tidegate_cli.dev import environment  # noqa: PLC0415
         from tidegate_cli.dev.options import DevOptions, RequestedPorts  # noqa: PLC0415
 
@@ -229,7 +229,7 @@ def stop(*, context: typer.Context, data_dir: DataDirOption = None, debug: Debug
 
 
 def _data_dir(context: typer.Context, given: Path | None) -> Path:
-    """`tidegate dev --data-dir D status` is as good as `tidegate dev status --data-dir D`."""
+    """Return the data directory. `--data-dir` may come before or after the subcommand."""
     from tidegate_cli.dev.options import default_data_dir  # noqa: PLC0415 # as above
 
     before: Any = None if context.parent is None else context.parent.params.get("data_dir")
@@ -282,7 +282,7 @@ def demo(
     """Run the whole path with an outage, and prove it."""
     with failures_reported(debug=debug, prints_data=True):
         with extra_required("demo", "all"):
-            # Here, because `tidegate --help` must load neither every component nor a Kafka client.
+            # Imported here, because `tidegate --help` must load neither the components nor a Kafka client.
             from tidegate_cli import demo as demonstration  # noqa: PLC0415
         options = demonstration.DemoOptions(seconds=seconds, devices=devices, outage_s=outage, json_output=as_json)
         exit_code = run_until_stopped(demonstration.run(options))

@@ -158,7 +158,7 @@ def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
     send several.
 
     Returns:
-        What `job` returned; None where a signal ended it.
+        What `job` returned; None if a signal stopped it.
     """
     return asyncio.run(_run_until_stopped(job))
 

@@ -1,4 +1,4 @@
-"""`tidegate tail`: print the events of a stream as they come."""
+"""Implements `tidegate tail`, which prints the events of a stream as they arrive."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ def _json_line(event: Event) -> str:
 
 
 def _time(time_ms: int) -> str | None:
-    """ISO 8601 in UTC; None where a device's clock is beyond the years that have one."""
+    """Format a time as ISO 8601 in UTC. Return None if it is outside the years that can be represented."""
     try:
         return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     except (OverflowError, ValueError, OSError):
@@ -176,7 +176,7 @@ def _time(time_ms: int) -> str | None:
 
 @contextmanager
 def _ended_with_stdout() -> Iterator[None]:
-    """Cancel this task when whoever reads our output is gone, also while there is nothing to write.
+    """Cancel this task when the reader of stdout has gone, even while there is nothing to write.
 
     Raises:
         BrokenPipeError: in place of the cancellation.

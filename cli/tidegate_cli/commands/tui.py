@@ -88,7 +88,7 @@ def tui(
             audit_from=audit_from,
             login=login,
         )
-        app = _make_app(wanted)  # what is wrong with the options is said before anything is served
+        app = _make_app(wanted)  # report wrong options before anything is served
         if web is None and screenshot is None:
             _check_screen()
         _check_access(core, login)
@@ -125,7 +125,7 @@ class _Wanted:
 
 
 def _knows_unicode() -> bool:
-    """Whether the terminal's encoding, by the locale, has more than its own country's letters."""
+    """Whether the locale's encoding supports Unicode."""
     return (sys.stdout.encoding or "utf-8").lower().replace("-", "").startswith("utf")
 
 
@@ -157,7 +157,7 @@ def _make_app(wanted: _Wanted) -> MonitorApp:
 
 
 def _silence_logs() -> None:
-    """The screen is the monitor's; what goes wrong in the feed is a state that is shown there."""
+    """Turn logging off, because the monitor owns the screen and shows the feed's errors there."""
     import structlog  # noqa: PLC0415 # it costs a tenth of a second
 
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
@@ -191,7 +191,7 @@ def _check_access(core: str, login: LoginOptions) -> None:
 
 
 async def _run(app: MonitorApp) -> None:
-    """Run it; a signal ends it as `q` does, so that the terminal is left as it was found."""
+    """Run the monitor. A signal stops it in the same way as `q`, so that the terminal is restored."""
     running = asyncio.ensure_future(app.run_async())
     try:
         await asyncio.shield(running)
@@ -214,7 +214,7 @@ async def _picture(app: MonitorApp, file: Path, seconds: float) -> None:
 
 
 def _web_address(text: str) -> Address:
-    """`8000`, `:8000`, `127.0.0.1:8000`; loopback unless a host is named."""
+    """Parse `8000`, `:8000` or `127.0.0.1:8000`. The host is the loopback address unless one is named."""
     port = text.removeprefix(":")
     try:
         return Address.parse(f"{_LOOPBACK}:{port}" if port.isdigit() else text)

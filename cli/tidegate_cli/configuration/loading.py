@@ -238,8 +238,8 @@ def load_settings(
     Args:
         model: The component's pydantic model.
         component: The component's name, as in `tidegate core`.
-        flags: What stood on the command line, by field name; a flag that was not given is absent or None.
-        environment: The environment variables; those of other programs are passed over.
+        flags: The command-line options, by field name; a flag that was not given is absent or None.
+        environment: The environment variables; those of other programs are ignored.
         file: A TOML file whose top-level keys are the model's fields.
 
     Raises:

@@ -26,7 +26,10 @@ _WHY_ON_ITS_WAY: Final = {
     False: "waits: the edge is offline",
     None: "waits: the core has no status report of this edge",
 }
-"""By `Site.online`. An edge without a report may be connected, for example if its bridge may not write reports."""
+"""Why a configuration is still pending, by `Site.online`.
+
+An edge without a report may be connected, for example if its bridge may not write reports.
+"""
 
 T = TypeVar("T")
 

@@ -18,13 +18,13 @@ __all__ = ["DemoOptions", "run"]
 
 
 async def run(options: DemoOptions) -> int:
-    """Run the demo; nothing of it is left behind, however it ends.
+    """Run the demo. It leaves no processes or files behind, however it ends.
 
     Returns:
-        0 if the promise held, 5 if not.
+        0 if every acknowledged event was read exactly once and in order, and otherwise 5.
 
     Raises:
-        ComponentFailedError: a part did not come up, or ended; the message shows the end of its log.
+        ComponentFailedError: a component did not start, or exited; the message shows the end of its log.
     """
     display = Display(to_stderr=options.json_output)
     start_s = time.monotonic()

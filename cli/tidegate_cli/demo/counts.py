@@ -37,7 +37,7 @@ class Counts:
 
     @property
     def buffered(self) -> int:
-        """Acknowledged, and on nothing but an edge's disk."""
+        """The events that are acknowledged, and are only on an edge's disk."""
         return max(0, self.acknowledged - self.committed)
 
 
@@ -45,7 +45,7 @@ class FleetStatus(NamedTuple):
     """Holds the simulator's counts, and when it wrote them."""
 
     written_s: float = 0.0
-    """Unix time."""
+    """When the counts were written (Unix time)."""
     published: int = 0
     acknowledged: int = 0
     done: bool = False
@@ -140,7 +140,7 @@ class Proof:
         return not (self.lost or self.duplicated or self.out_of_order or self.missed_by_group) and self.read > 0
 
     def rows(self) -> Iterator[tuple[str, int, str, bool]]:
-        """Name, count, meaning, and whether it must be zero."""
+        """Return each row's name, count and meaning, and whether the count must be zero."""
         yield "published", self.published, "sent by the devices", False
         yield "acknowledged", self.acknowledged, "PUBACK: on an edge's disk", False
         yield "read", self.read, "by a consumer that started afterwards", False
@@ -151,7 +151,7 @@ class Proof:
             yield "missed", self.missed_by_group, "acknowledged, and not seen by the consumer group", True
 
     def sentence(self) -> str:
-        """What it means."""
+        """Return the conclusion as one sentence."""
         if self.holds:
             return "Every acknowledged event was read exactly once, in order."
         return "The check failed. See the counts above."
@@ -197,7 +197,7 @@ async def prove(core: str, stream: str, ledger: Path, *, missed_by_group: int) -
 
 
 PICTURE_WIDTH: Final = 80
-"""At most; the width of a terminal that nobody made wider."""
+"""The widest picture, which fits a terminal of the default size."""
 
 
 class Display:
@@ -209,15 +209,15 @@ class Display:
         self._uplink_is_cut = False
 
     def running(self) -> AbstractContextManager[None]:
-        """While the demo runs."""
+        """Show the animated picture while the block runs."""
         return self._narrator.running()
 
     def headline(self, text: str) -> None:
-        """The first line."""
+        """Print the title line."""
         self._narrator.headline(text)
 
     def phase(self, text: str, *, uplink_is_cut: bool = False) -> None:
-        """Say what happens now; it stays on the screen with its time."""
+        """Print what happens now. The line stays on the screen, with its time."""
         self._uplink_is_cut = uplink_is_cut
         self._narrator.say(text, trouble=uplink_is_cut)
 
@@ -230,7 +230,7 @@ class Display:
         )
 
     def result(self, proof: Proof, seconds: float) -> None:
-        """The table of the proof, and one line that says what it means."""
+        """Print the table of counts, and the conclusion."""
         table = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
         table.add_column(justify="left")
         table.add_column(justify="right")
@@ -245,7 +245,7 @@ class Display:
         self._narrator.verdict(proof.sentence(), holds=proof.holds, remark=f"{seconds:.0f} s in all.")
 
     def data(self, line: str) -> None:
-        """A line of data, on stdout."""
+        """Print a line of data on stdout."""
         sys.stdout.write(line + "\n")
         sys.stdout.flush()
 

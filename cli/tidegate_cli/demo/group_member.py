@@ -19,7 +19,7 @@ _RETRY_INTERVAL_S: Final = 0.2
 
 
 async def run(core: str, group: str, stream: str, output: Path) -> None:
-    """Read until cancelled, from when the stream is there: it comes with its first event."""
+    """Read until cancelled. The stream is created by its first event, so wait for it."""
     while True:
         try:
             await _consume(core, group, stream, output)

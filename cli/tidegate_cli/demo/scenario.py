@@ -35,33 +35,36 @@ class DemoOptions:
     """How long the devices publish."""
     devices: int = 50
     outage_s: int = 6
-    """For how long the uplink is cut; 0 leaves it."""
+    """The length of the uplink outage. With 0 there is none."""
     json_output: bool = False
-    """Print the six counts as one JSON object on stdout, and the story on stderr."""
+    """Print the six counts as one JSON object on stdout, and the progress on stderr."""
 
 
 RATE_HZ: Final = 20.0
-"""Of each device: with 50 devices a thousand events a second, which two small cores carry with all parts beside."""
+"""The events per second of each device.
+
+With 50 devices that is a thousand a second, which two small CPU cores can handle beside all components.
+"""
 
 GROUP: Final = "demo"
 EDGES: Final = ("plant-north", "plant-south")
 MEMBERS: Final = 2
 LEADER_PART: Final = 0.15
-"""Of the fleet's time passes before the node that leads most of the stream is killed."""
+"""The fraction of the run after which the node that leads most of the stream is killed."""
 
 LEADER_GONE_S: Final = 2.0
-"""For how long it stays dead: long enough to see that nothing waits for it."""
+"""How long the killed node stays down. It is long enough to show that nothing waits for it."""
 
 QUIET_PART: Final = 0.3
-"""Of the fleet's time passes before the uplink is cut."""
+"""The fraction of the run after which the uplink outage begins."""
 
 KILL_PART: Final = 0.4
-"""Of the outage passes before an edge is killed."""
+"""The fraction of the outage after which an edge is killed."""
 
 FIRST_EVENT_TIMEOUT_S: Final = 60.0
 
 DRAIN_TIMEOUT_S: Final = 30.0
-"""For everything to arrive after the devices ended; what is missing then is counted as lost."""
+"""How long all events may take to arrive after the devices have stopped. Those still missing count as lost."""
 
 _TICK_S: Final = 0.25
 _EDGE_CONFIG: Final = "edge.toml"
@@ -87,7 +90,7 @@ class Scenario:
         self._relay = relay
         self._display = display
         self._core = ""
-        """Where the nodes of the core are, as clients are told."""
+        """The addresses of the core nodes."""
         self._nodes: list[ComponentProcess] = []
         self._node_addresses: list[Address] = []
         self._edges: list[ComponentProcess] = []
@@ -107,7 +110,7 @@ class Scenario:
         """Run it from beginning to end.
 
         Raises:
-            ComponentFailedError: a part did not come up, or ended.
+            ComponentFailedError: a component did not start, or exited.
         """
         try:
             return await self._run()
@@ -162,7 +165,7 @@ class Scenario:
         return time.monotonic()
 
     async def _end_the_outage(self) -> None:
-        """The link comes back slow, so that there is time to see what overtakes the backlog."""
+        """Restore the uplink at a low speed, so that there is time to see what overtakes the backlog."""
         await overtaking.raise_alarm(self._edge_addresses[0])
         self._relay.up_bytes_per_s = overtaking.SLOW_BYTES_PER_S
         self._relay.mend()
@@ -209,7 +212,7 @@ class Scenario:
         return ComponentProcess(arguments, self._directory, name=name)
 
     async def _kill_a_leader(self) -> None:
-        """kill -9 of the node that leads most of the stream, and a start on the same disk some time later."""
+        """Kill the node that leads most of the stream with SIGKILL, and later restart it with the same data."""
         assert self._core_view is not None
         partitions = await asyncio.to_thread(self._core_view.partitions, STREAM, timeout_s=PATIENT_TIMEOUT_S)
         leader = busiest_leader(partitions)
@@ -243,7 +246,7 @@ class Scenario:
         return fleet
 
     async def _kill_an_edge(self) -> None:
-        """kill -9, and a start on the same port and the same disk."""
+        """Kill an edge with SIGKILL, and restart it with the same port and data."""
         name, address = EDGES[-1], self._edge_addresses[-1]
         self._display.phase(
             f"{name} is killed with kill -9, and started again on the same disk",
@@ -255,7 +258,10 @@ class Scenario:
         await self._edges[-1].ready()
 
     def _committed(self, view: CoreView) -> int:
-        """The last answer of the core; it is asked in the background, since a dead node answers late."""
+        """Return the core's last known count.
+
+        It is fetched in the background, because a request to a dead node takes long.
+        """
         if self._asking is None or self._asking.done():
             if self._asking is not None:
                 self._last_committed = max(self._last_committed, self._asking.result())
@@ -263,7 +269,7 @@ class Scenario:
         return self._last_committed
 
     async def _watch_until(self, time_s: float, *, without: Process | None = None) -> None:
-        """Show the counts until `time_s`, in seconds of `time.monotonic`; all parts have to run, `without` excepted."""
+        """Show the counts until the monotonic time `time_s`. All components except `without` must keep running."""
         while time.monotonic() < time_s:
             await self._tick(without)
             await asyncio.sleep(min(_TICK_S, max(0.0, time_s - time.monotonic())))
@@ -283,7 +289,7 @@ class Scenario:
         """Show the counts as they are now.
 
         Raises:
-            ComponentFailedError: a part that has to run ended.
+            ComponentFailedError: a component that must be running has exited.
         """
         for part in (*self._nodes, *self._edges, *self._others):
             if part is not without and not part.running():

@@ -20,10 +20,10 @@ from typing import Any, Final
 from tidegate_cli.dev.errors import CommandRefusedError
 
 LINE_BYTES_MAX: Final = 65_536
-"""A status with all its parts has about two thousand."""
+"""The longest line. A status with all its processes has about two thousand bytes."""
 
 DOWN_S_MAX: Final = 300.0
-"""A node that stays away longer is better stopped by hand."""
+"""The longest time that a killed process may stay down. For longer, stop it by hand."""
 
 CUT_S_MAX: Final = 3_600.0
 
@@ -81,7 +81,7 @@ def decode_command(line: bytes) -> Command:
     """Read a command.
 
     Raises:
-        CommandRefusedError: it is none, or asks for too much.
+        CommandRefusedError: it is not a valid command, or exceeds a limit.
     """
     fields = _object(line)
     match fields.get("command"):
@@ -115,10 +115,10 @@ def encode_refusal(error: CommandRefusedError) -> bytes:
 
 
 def decode_answer(line: bytes) -> dict[str, Any]:
-    """What the answer says.
+    """Decode a response, and return its fields.
 
     Raises:
-        CommandRefusedError: the command was not done, and why.
+        CommandRefusedError: the command was refused. The message says why.
     """
     fields = _object(line)
     if fields.pop("ok", False) is not True:

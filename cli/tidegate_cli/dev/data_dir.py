@@ -18,12 +18,15 @@ from tidegate_cli.dev.state import STATE_FILE, DevState, load_state, save_state
 from tidegate_cli.local.topology import STREAM
 
 EDGE: Final = "dev-edge"
-"""The id of the first site's edge, and the name of its directory. `cut-uplink` cuts this edge off."""
+"""The id of the first site's edge, and the name of its directory. `cut-uplink` interrupts this edge's uplink."""
 SECOND_EDGE: Final = "dev-edge-2"
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 RETENTION_BYTES: Final = 64 * 1024 * 1024
-"""Of each partition on each node: hours of 20 devices, and a bound for an environment that runs for months."""
+"""The retention of each partition on each node.
+
+It holds hours of 20 devices, and bounds an environment that runs for months.
+"""
 
 _CORE_CONFIG: Final = f"""\
 # Written by `tidegate dev` at each start. It limits the disk space of a long-running environment.
@@ -44,7 +47,7 @@ class DataDir:
 
     @property
     def state_file(self) -> Path:
-        """Ports, and who runs."""
+        """The file that records the ports and the running processes."""
         return self.path / STATE_FILE
 
     @property
@@ -54,12 +57,12 @@ class DataDir:
 
     @property
     def logs(self) -> Path:
-        """What the parts write to stderr."""
+        """The folder with the stderr logs of the components."""
         return self.path / "logs"
 
     @property
     def core_config(self) -> Path:
-        """Settings of all nodes of the core."""
+        """The settings file of all core nodes."""
         return self.path / "core.toml"
 
     @property
@@ -73,19 +76,19 @@ class DataDir:
         return self.edge_log, self.path / SECOND_EDGE / self.edge_log.name
 
     def flash(self, devices: int) -> Path:
-        """The flash of so many simulated devices: a fleet of another size has another one."""
+        """Return the flash directory for this many simulated devices. Each fleet size has its own."""
         return self.path / "devices" / f"plant-{devices}"
 
     @property
     def fleet_status(self) -> Path:
-        """What the simulated devices count."""
+        """The file with the counts of the simulated devices."""
         return self.path / "devices" / "status.json"
 
     def state(self) -> DevState | None:
-        """What the state file says; None where there is none.
+        """Read the state file, or return None if there is none.
 
         Raises:
-            NotADevDirectoryError: it says nothing that can be understood.
+            NotADevDirectoryError: the file can't be understood.
         """
         return load_state(self.state_file)
 
@@ -95,11 +98,11 @@ class DataDir:
 
     @property
     def is_new(self) -> bool:
-        """Whether nothing is there yet but, perhaps, the lock."""
+        """Whether the directory is missing or empty, apart from the lock."""
         return not self.path.exists() or {entry.name for entry in self.path.iterdir()} <= {"lock"}
 
     def lock(self) -> None:
-        """Take the directory, for as long as this process lives; it is made where it is missing.
+        """Lock the directory for the life of this process, and create it if it is missing.
 
         Raises:
             AlreadyRunningError: another `tidegate dev` has it.
@@ -119,11 +122,11 @@ class DataDir:
         self._lock_fd = fd
 
     def release(self) -> None:
-        """Give the directory free."""
+        """Release the lock."""
         os.close(self._lock_fd)
 
     def clear(self) -> None:
-        """Delete everything in it but the lock, which has to be ours."""
+        """Delete everything except the lock, which this process must hold."""
         assert self._lock_fd >= 0, "only what is ours is deleted"
         for entry in self.path.iterdir():
             if entry.is_dir() and not entry.is_symlink():
@@ -132,7 +135,7 @@ class DataDir:
                 entry.unlink()
 
     def prepare(self) -> None:
-        """Make what parts expect to be there."""
+        """Create the files and folders that the components expect."""
         self.logs.mkdir(exist_ok=True)
         self.fleet_status.parent.mkdir(exist_ok=True)
         self.core_config.write_text(_CORE_CONFIG, encoding="utf-8")
@@ -159,13 +162,13 @@ class Stored:
     """Holds an edge's counters for the default stream."""
 
     last_sequence: int = 0
-    """Of the newest that was stored, and so acknowledged; they are numbered from 1."""
+    """The sequence number of the newest stored, and therefore acknowledged, event. Events are numbered from 1."""
     buffered: int = 0
-    """Stored, and not yet known to be with the core."""
+    """The events that are stored, and that the core has not acknowledged yet."""
 
     @property
     def committed(self) -> int:
-        """With the core."""
+        """The events that the core has acknowledged."""
         return self.last_sequence - self.buffered
 
 

@@ -29,7 +29,7 @@ from tidegate_runtime.tasks import closing_timeout, first_of
 from tidegate_wire.errors import ConfigError
 
 RATE_WINDOW_S: Final = 5.0
-"""Over which rates are taken."""
+"""The period over which rates are averaged."""
 
 
 class StatusLine:
@@ -41,7 +41,7 @@ class StatusLine:
         self._cut = False
 
     def take(self, stored: Stored, now_s: float, *, down: Sequence[str], cut: bool) -> None:
-        """The counts at `now_s`; which parts are down; whether the uplink is cut."""
+        """Record the counts at `now_s`, which components are down, and whether the uplink is down."""
         self._samples.append((now_s, stored))
         while len(self._samples) > 2 and self._samples[1][0] <= now_s - RATE_WINDOW_S:
             self._samples.popleft()
@@ -59,7 +59,7 @@ class StatusLine:
         )
 
     def text(self) -> Text:
-        """The line."""
+        """Return the status line."""
         if not self._samples:
             return Text()
         stored = self._samples[-1][1]
@@ -84,7 +84,7 @@ class StatusLine:
 STOP_TIMEOUT_S: Final = 3.0
 
 _RESET: Final = "\x1b[?1000l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1049l\x1b[?25h\x1b[0m"
-"""No mouse reports, no bracketed paste, the usual screen, a cursor, no colour: for a monitor that could not tidy up."""
+"""Resets the terminal's mouse reports, bracketed paste, screen, cursor and colour, in case the monitor could not."""
 
 
 def require_terminal() -> None:
@@ -94,7 +94,7 @@ def require_terminal() -> None:
 
 
 async def run_monitor(core: str) -> None:
-    """Show the monitor until it is left, or until cancelled.
+    """Show the monitor until the user quits it, or until cancelled.
 
     Raises:
         ConfigError: it did not start, or ended with an error.
@@ -135,14 +135,14 @@ _TICK_S: Final = 0.5
 
 
 async def run(options: DevOptions) -> None:
-    """Run until cancelled, until another terminal asks for the end, or until the monitor is left.
+    """Run until cancelled, until another terminal stops it, or until the user quits the monitor.
 
     Raises:
         AlreadyRunningError: it runs already on this data.
         NotADevDirectoryError: the directory holds something else.
         ConfigError: the monitor is wanted, and there is no terminal.
         PortTakenError: a port that was asked for is taken.
-        ComponentFailedError: a part did not come up.
+        ComponentFailedError: a component did not start.
     """
     if options.monitor:
         require_terminal()
@@ -187,7 +187,9 @@ class _Environment:
             narrator.say(f"everything is stopped{took}; the data stays in {data_dir.path}")
 
     def _take_over(self) -> DevState | None:
-        """What an earlier run left: its ports, its data unless that is to go, and its processes, which are ended."""
+        """Take over from an earlier run: reuse its ports, keep its data unless it is to be reset, and stop its leftover
+        processes.
+        """
         before = self._data_dir.state()
         if before is not None and (left := end_all(before.parts.values())):
             pids = ", ".join(str(process.pid) for process in left)
@@ -228,7 +230,7 @@ class _Environment:
             await supervisor.until_stopped()
 
     async def _draw(self, supervisor: Supervisor) -> None:
-        """Bring the line at the bottom up to date, over and over."""
+        """Keep redrawing the status line at the bottom."""
         while True:
             stored = await supervisor.stored()
             self._line.take(stored, time.monotonic(), down=supervisor.parts_down(), cut=supervisor.uplink_is_cut)

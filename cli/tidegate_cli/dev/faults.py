@@ -28,7 +28,7 @@ PICTURE_WIDTH: Final = 80
 BAR_WIDTH: Final = 40
 
 ARRIVAL_TIMEOUT_S: Final = 60.0
-"""For everything that was acknowledged to be read; what is missing then is counted as lost."""
+"""How long all acknowledged events may take to be read. Those still missing count as lost."""
 
 _TICK_S: Final = 0.2
 _POLL_S: Final = 0.02
@@ -36,7 +36,7 @@ _POLL_S: Final = 0.02
 
 @asynccontextmanager
 async def counting(verifier: VerifyingConsumer, narrator: Narrator) -> AsyncIterator[None]:
-    """Inside, the picture (or a line a second) shows the counts as they are."""
+    """While the block runs, show the current counts in the picture, or in one line a second."""
 
     async def count() -> None:
         while True:
@@ -54,7 +54,7 @@ async def counting(verifier: VerifyingConsumer, narrator: Narrator) -> AsyncIter
 
 
 async def until(condition: Callable[[], bool], timeout_s: float) -> float | None:
-    """Wait for something; returns when it was seen to hold (time.monotonic()), None if it was not in time."""
+    """Wait for a condition. Return the monotonic time at which it held, or None after the timeout."""
     deadline_s = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline_s:
@@ -64,8 +64,9 @@ async def until(condition: Callable[[], bool], timeout_s: float) -> float | None
 
 
 async def until_all_is_read(verifier: VerifyingConsumer) -> int:
-    """Wait until everything acknowledged by now is read, or for as long as it may take; returns the last sequence
-    for which that can be said.
+    """Wait until all events acknowledged so far are read, or until the timeout.
+
+    Return the last sequence that can be judged.
     """
     await verifier.look()
     end = verifier.stored.last_sequence
@@ -104,7 +105,7 @@ def panel(title: Text, verifier: VerifyingConsumer, narrator: Narrator, *, troub
 
 
 def proof(verifier: VerifyingConsumer, end: int) -> tuple[bool, str]:
-    """Whether every event acknowledged up to `end` was read once and in order, and that in words."""
+    """Return whether every event acknowledged up to `end` was read once and in order, and a sentence that says so."""
     count = end - verifier.check.begin + 1
     if not count:
         return True, "Nothing was published meanwhile, so there were no events to check."
@@ -115,19 +116,19 @@ def proof(verifier: VerifyingConsumer, end: int) -> tuple[bool, str]:
 
 
 DOWN_S: Final = 4.0
-"""For how long the node stays dead: an election takes one or two seconds, and then there is something to see."""
+"""How long the killed node stays down. An election takes one or two seconds, and the rest leaves time to watch."""
 
 ELECTION_TIMEOUT_S: Final = 20.0
 RETURN_TIMEOUT_S: Final = 60.0
-"""For the node to be back, and then for it to have everything again."""
+"""How long the node may take to restart, and then again to catch up."""
 
 _METADATA_TIMEOUT_S: Final = 1.0
 _LEADER_POLL_S: Final = 0.02
-"""Between two looks at who leads: so exact is the time of an election."""
+"""The interval between checks of the leaders, which is the precision of the election's measured time."""
 
 
 async def kill_leader(data_dir: Path, stream: str) -> int:
-    """Kill, watch, and say what happened.
+    """Kill the leader, watch the failover, and report the result.
 
     Returns:
         0 if another node took over and nothing was lost, 5 if not.
@@ -189,7 +190,7 @@ class _KillLeader:
         return EXIT_OK if good else EXIT_BROKEN
 
     async def _choose(self) -> int:
-        """The node that leads most of the stream."""
+        """Choose the node that leads most of the stream's partitions."""
         stream = self._stream
         self._partitions = await asyncio.to_thread(self._view.partitions, stream, timeout_s=PATIENT_TIMEOUT_S)
         victim = busiest_leader(self._partitions)
@@ -201,12 +202,12 @@ class _KillLeader:
         raise UnknownStreamError(f"the core has no stream {stream}", hint=f"it has: {', '.join(streams) or 'none yet'}")
 
     async def _kill(self, name: str) -> float:
-        """When it was killed, by time.monotonic()."""
+        """Kill the node, and return the monotonic time of the kill."""
         answer = await remote.ask(DataDir(self._data_dir).socket, control.Kill(part=name, down_s=DOWN_S))
         return float(answer["at_s"])
 
     async def _until_back(self, name: str, victim: int) -> float | None:
-        """Wait until the node runs and is in step; returns when, None if it is not in time."""
+        """Wait until the node is running and in sync. Return the time, or None after the timeout."""
         deadline_s = time.monotonic() + RETURN_TIMEOUT_S
         while not await self._is_up(name):
             if time.monotonic() > deadline_s:
@@ -227,7 +228,7 @@ class _KillLeader:
 
     @asynccontextmanager
     async def _watching_leaders(self) -> AsyncIterator[None]:
-        """Inside, `_partitions` is what the core said last."""
+        """While the block runs, keep `_partitions` up to date from the core."""
 
         async def watch() -> None:
             while True:
@@ -279,20 +280,20 @@ def _partitions(numbers: Sequence[int]) -> str:
 
 
 MEND_TIMEOUT_S: Final = 5.0
-"""After its time, for the cable to be mended; it is a timer in another process."""
+"""Extra time for the uplink to be restored after the outage, because another process has the timer."""
 
 _MEND_POLL_S: Final = 0.05
 
 
 async def cut_uplink(data_dir: Path, seconds: float) -> int:
-    """Cut, watch, and say what happened.
+    """Interrupt the uplink, watch the recovery, and report the result.
 
     Returns:
         0 if nothing was lost, 5 if not.
 
     Raises:
         NotRunningError: no dev environment runs on this data, or it ended meanwhile.
-        CommandRefusedError: the uplink is cut already.
+        CommandRefusedError: the uplink is already down.
     """
     status = await remote.status(data_dir)
     async with watching(status["kafka"], Path(status["edge_log"])) as verifier:
@@ -363,7 +364,10 @@ class _CutUplink:
         return panel(title, self._verifier, self._narrator, trouble=self._cut, full=self._full())
 
     def _full(self) -> float:
-        """How many events will wait at the end of the outage, by how many came so far; later, how many did."""
+        """Estimate the backlog at the end of the outage from the events so far.
+
+        After the outage, return the actual number.
+        """
         most = self._verifier.most_buffered
         if not self._cut:
             return most

@@ -19,7 +19,7 @@ class RequestedPorts:
     """Holds the ports that the user requested. For the others, the default or a free port is chosen."""
 
     kafka: tuple[int, ...] = ()
-    """One for each node of the core."""
+    """One port for each core node."""
     mqtt: int | None = None
     uplink: int | None = None
     second_mqtt: int | None = None
@@ -33,7 +33,7 @@ class DevOptions:
     devices: int = 20
     """Simulated devices; 0 for none."""
     rate_hz: float = 2.0
-    """Of each device."""
+    """The events per second of each device."""
     ports: RequestedPorts = RequestedPorts()
     reset: bool = False
     """Begin with no data; what was there is deleted."""
@@ -51,10 +51,13 @@ def default_data_dir(environment: Mapping[str, str] = os.environ) -> Path:
 
 
 USUAL: Final = Ports(kafka=(19_092, 19_093, 19_094), mqtt=11_883, uplink=11_884)
-"""The protocols' own ports and 10,000: they are free where a broker runs, and below those the kernel gives out."""
+"""The default ports, which are the protocols' standard ports plus 10,000.
+
+They are free even if a broker is running, and are below the kernel's ephemeral ports.
+"""
 
 STEP: Final = 100
-"""From a port that is taken to the next one that is tried."""
+"""The distance from a port that is in use to the next one that is tried."""
 
 _TRIES: Final = 50
 
@@ -62,10 +65,10 @@ _TRIES: Final = 50
 def choose_ports(
     wishes: RequestedPorts, saved: Ports | None, is_free: Callable[[int], bool]
 ) -> tuple[Ports, list[tuple[str, int, int]]]:
-    """The ports to use, and what is elsewhere than it would usually be: (what, the taken port, its port now).
+    """Return the ports to use, and a list of those that differ from the usual: (purpose, usual port, chosen port).
 
     Raises:
-        PortTakenError: a port that was asked for is taken, or there for two, or nothing nearby is free.
+        PortTakenError: a requested port is in use or was given twice, or no port nearby is free.
     """
     chooser = _Chooser(is_free)
     before = saved or USUAL

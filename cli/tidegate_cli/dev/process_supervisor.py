@@ -17,7 +17,7 @@ from tidegate_runtime.address import Address
 FIRST_S: Final = 0.5
 LONGEST_S: Final = 30.0
 STEADY_S: Final = 60.0
-"""A part that ran this long has recovered: what ended it then is something new."""
+"""A process that has run this long has recovered, so its next exit starts the backoff again."""
 
 
 class Restarts:
@@ -29,7 +29,7 @@ class Restarts:
         self._pause_s = FIRST_S
 
     def after(self, ran_s: float) -> float:
-        """The pause after it ended, having run for `ran_s`."""
+        """Return the pause before a restart, for a process that ran for `ran_s`."""
         self.count += 1
         if ran_s >= STEADY_S:
             self._pause_s = FIRST_S
@@ -39,11 +39,11 @@ class Restarts:
 
 
 LOG_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Weeks of a healthy part; with the one before, two such files a part."""
+"""The largest log, which holds weeks of a healthy component. Each component keeps this log and the previous one."""
 
 
 def bound_log(path: Path) -> None:
-    """Begin a log anew that has grown too long; what it held is kept as PATH.1 until the next time."""
+    """Rotate a log that has grown too large. The old content is kept as PATH.1 until the next rotation."""
     if not path.exists() or path.stat().st_size <= LOG_BYTES_MAX:
         return
     shutil.copyfile(path, path.with_name(f"{path.name}.1"))
@@ -59,9 +59,9 @@ class ProcessState(StrEnum):
     STARTING = "starting"
     UP = "up"
     KILLED = "killed"
-    """By kill -9, on request; it is started again."""
+    """The process was killed on request, and will be restarted."""
     ENDED = "ended"
-    """By itself; it is started again after a pause."""
+    """The process exited by itself, and will be restarted after a pause."""
     STOPPED = "stopped"
 
 
@@ -134,7 +134,7 @@ class ProcessSupervisor:
             await asyncio.sleep(self._pause_s(code, time.monotonic() - started_s))
 
     async def kill(self, down_s: float) -> float:
-        """kill -9, and start it again `down_s` later; returns when it was killed, by time.monotonic()."""
+        """Kill the process with SIGKILL, and restart it after `down_s`. Return the monotonic time of the kill."""
         self._down_s = down_s
         killed_s = time.monotonic()
         self.part.kill()
@@ -143,7 +143,7 @@ class ProcessSupervisor:
         return killed_s
 
     async def stop(self) -> None:
-        """SIGTERM; `run` has to be cancelled before."""
+        """Stop the process with SIGTERM. Cancel `run` first."""
         await self.part.stop()
         self._enter(ProcessState.STOPPED)
 

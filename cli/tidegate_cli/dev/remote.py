@@ -21,11 +21,11 @@ from tidegate_cli.dev.errors import CommandRefusedError, NotRunningError
 from tidegate_cli.local.processes import end_all, wait_for_end
 
 CONNECTIONS_MAX: Final = 16
-"""At once; a terminal has one for the moment of a command."""
+"""The most connections at once. A terminal needs one only while it sends a command."""
 
 ANSWER_TIMEOUT_S: Final = 10.0
 LINE_TIMEOUT_S: Final = 5.0
-"""For a caller to say what it wants."""
+"""How long a client may take to send its command."""
 
 Handler = Callable[[control.Command], Awaitable[dict[str, Any]]]
 
@@ -47,7 +47,7 @@ async def serve(path: Path, handle: Handler) -> AsyncIterator[None]:
             if len(connections) <= CONNECTIONS_MAX:
                 await _answer(reader, writer, handle)
         except (TimeoutError, OSError, ValueError):
-            pass  # whoever asked has nothing to say, too much, or is gone
+            pass  # the client sent nothing, sent too much, or has disconnected
         finally:
             connections.discard(task)
             writer.close()
@@ -75,11 +75,11 @@ async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ha
 
 
 async def ask(path: Path, command: control.Command) -> dict[str, Any]:
-    """Have the `tidegate dev` behind `path` do something; returns its answer.
+    """Send a command to the `tidegate dev` that listens at `path`, and return its response.
 
     Raises:
         NotRunningError: there is none, or it does not answer.
-        CommandRefusedError: it said no.
+        CommandRefusedError: it refused the command.
     """
     try:
         with _short(path) as short:
@@ -100,7 +100,7 @@ async def ask(path: Path, command: control.Command) -> dict[str, Any]:
 
 
 def not_running(data_dir: Path) -> NotRunningError:
-    """The error that nothing runs on a data directory."""
+    """Build the error which says that no `tidegate dev` is running on a data directory."""
     return NotRunningError(
         f"tidegate dev is not running on {data_dir}", hint="start it with `tidegate dev`, or pass its --data-dir"
     )
@@ -134,11 +134,14 @@ def _short(path: Path) -> Iterator[str]:
 
 
 STOP_TIMEOUT_S: Final = 30.0
-"""Each part may take five seconds, and there are four steps; what hangs longer is killed."""
+"""How long stopping may take before processes are killed.
+
+There are four steps, and each component may take five seconds.
+"""
 
 
 async def status(data_dir: Path) -> dict[str, Any]:
-    """What a running `tidegate dev` says of itself.
+    """Return the status of a running `tidegate dev`.
 
     Raises:
         NotRunningError: none runs.
@@ -147,7 +150,10 @@ async def status(data_dir: Path) -> dict[str, Any]:
 
 
 async def stop(data_dir: Path) -> bool:
-    """End the one that runs, and whatever an earlier one left; False if there was nothing to end."""
+    """Stop the running `tidegate dev`, and any leftover processes of an earlier one.
+
+    Return False if there were none.
+    """
     directory = DataDir(data_dir)
     state = directory.state()
     if state is None:
@@ -163,12 +169,12 @@ async def stop(data_dir: Path) -> bool:
 
 
 def status_json(fields: dict[str, Any]) -> str:
-    """As one JSON object."""
+    """Format the status as one JSON object."""
     return json.dumps(fields)
 
 
 def status_text(fields: dict[str, Any]) -> str:
-    """For people."""
+    """Format the status as readable text."""
     cut = "   (down now)" if fields["uplink_cut"] else ""
     lines = [
         f"running for {_duration(fields['running_s'])}, process {fields['pid']}",

@@ -23,17 +23,17 @@ class Ports:
     """Holds the ports of the environment, all on 127.0.0.1."""
 
     kafka: tuple[int, ...]
-    """Of the nodes of the core, by node id from 1."""
+    """The ports of the core nodes, in the order of their ids from 1."""
     mqtt: int
-    """Of the edge."""
+    """The MQTT port of the first site's edge."""
     uplink: int
-    """Of the cable to the bridge, on which edges connect."""
+    """The port of the relay to the bridge, to which edges connect."""
     second_mqtt: int = SECOND_MQTT_PORT
     """The MQTT port of the second site's edge. State files from before there was one don't name it."""
 
     @property
     def core(self) -> str:
-        """Where the core is, as Kafka clients are told."""
+        """The addresses of the core nodes, for Kafka clients."""
         return ",".join(f"127.0.0.1:{port}" for port in self.kafka)
 
 
@@ -43,9 +43,9 @@ class DevState:
 
     ports: Ports
     supervisor: ProcessIdentity | None = None
-    """The `tidegate dev` that runs, or ran last and could not say goodbye."""
+    """The `tidegate dev` process that is running, or that ran last and did not stop cleanly."""
     parts: Mapping[str, ProcessIdentity] = field(default_factory=dict)
-    """Its children."""
+    """Its child processes."""
 
     def to_json(self) -> str:
         """The state as the file has it."""
@@ -109,7 +109,7 @@ def load_state(path: Path) -> DevState | None:
 
 
 def save_state(path: Path, state: DevState) -> None:
-    """Write the state so that a reader sees all of it, or the one before.
+    """Write the state atomically.
 
     Raises:
         OSError: the file can't be written.

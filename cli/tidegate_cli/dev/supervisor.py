@@ -27,7 +27,7 @@ _ALL_PARTITIONS: Final = ("--default-partition-by", "device")
 """With only two edges, partitioning by edge would leave most partitions empty."""
 
 DEVICES: Final = "devices"
-"""The name of the process that simulates them."""
+"""The name of the process that simulates the devices."""
 
 
 class Uplink(NamedTuple):
@@ -87,13 +87,13 @@ class Parts:
         self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
 
     def __iter__(self) -> Iterator[ProcessSupervisor]:
-        """In the order of an event's way, backwards."""
+        """Iterate from the core to the devices, which is the reverse of an event's path."""
         yield from (*self.nodes, self.bridge, *self.edges)
         if self.devices is not None:
             yield self.devices
 
     def named(self, name: str) -> ProcessSupervisor | None:
-        """The supervisor of a part; None if there is no such part."""
+        """Return the supervisor of the process with this name, or None if there is none."""
         return next((supervisor for supervisor in self if supervisor.part.name == name), None)
 
     def identities(self) -> dict[str, ProcessIdentity]:
@@ -101,14 +101,14 @@ class Parts:
         return {supervisor.part.name: supervisor.identity for supervisor in self if supervisor.identity is not None}
 
     async def stop(self) -> None:
-        """End all of them in the order in which events flow, so that nothing is refused on the way."""
+        """Stop all processes in the order in which events flow, so that no event is refused on the way."""
         groups = [[self.devices] if self.devices else [], self.edges, [self.bridge], self.nodes]
         for group in groups:
             await asyncio.gather(*(supervisor.stop() for supervisor in group))
 
 
 def _fleet(options: DevOptions, ports: Ports, data_dir: DataDir) -> Process:
-    """Devices that publish until they are stopped, remember where they were, and keep no ledger."""
+    """Build the command for devices that publish until stopped, resume after a restart, and keep no ledger."""
     edges = [f"127.0.0.1:{port}" for port in (ports.mqtt, ports.second_mqtt)]
     command = topology.fleet(edges, "--plant", devices=options.devices, rate_hz=options.rate_hz, seconds=0)
     command += ["--flash-dir", str(data_dir.flash(options.devices)), "--status-file", str(data_dir.fleet_status)]
@@ -116,7 +116,10 @@ def _fleet(options: DevOptions, ports: Ports, data_dir: DataDir) -> Process:
 
 
 STREAM_TIMEOUT_S: Final = 60.0
-"""From the last part's readiness until the stream can be read; an election takes one or two seconds."""
+"""The timeout from the last component's readiness until the stream can be read.
+
+An election takes one or two seconds.
+"""
 
 LOG_CHECK_INTERVAL_S: Final = 60.0
 
@@ -152,11 +155,11 @@ class Supervisor:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Everything runs inside, and is gone afterwards.
+        """Run all processes while the block runs, and stop them afterwards.
 
         Raises:
-            ComponentFailedError: a part did not come up.
-            OSError: the port of the uplink, or the disk.
+            ComponentFailedError: a component did not start.
+            OSError: the uplink's port or the disk can't be used.
         """
         self._save()
         try:
@@ -172,30 +175,31 @@ class Supervisor:
             self._data_dir.save(DevState(ports=self.ports))
 
     async def until_stopped(self) -> None:
-        """Return when another terminal asked for the end.
+        """Wait until another terminal asks to stop.
 
         Raises:
-            OSError: a part can't be started any more, for want of memory or disk.
+            OSError: a component can't be restarted, for lack of memory or disk space.
         """
         await self._first(self._stopped.wait())
 
     async def stored(self) -> Stored:
-        """What the edge has stored, and what of it is not with the core."""
+        """Return how many events the edge has stored, and how many of them the core lacks."""
         return await asyncio.to_thread(total, self._edge_logs)
 
     @property
     def uplink_is_cut(self) -> bool:
-        """Whether the cable is cut now."""
+        """Whether a simulated outage is in progress."""
         return self._relay.is_cut
 
     def parts_down(self) -> list[str]:
-        """The parts that are not up."""
+        """The components that are not running."""
         return [supervisor.part.name for supervisor in self.parts if not supervisor.up.is_set()]
 
     async def _start(self) -> None:
         """Start everything, and return when all of it can be used.
 
-        First the nodes alone: a start is mostly imports, which take processors, and an election, which takes none.
+        The nodes start first. Starting is mostly imports, which use the CPU, so the others can start during the nodes'
+        election.
         """
         self._keep(*self.parts.nodes)
         await self._first(asyncio.gather(*(_until_listening(port) for port in self.ports.kafka)))
@@ -317,7 +321,7 @@ def _part_fields(supervisor: ProcessSupervisor) -> dict[str, Any]:
 
 
 def _wait_for_stream(core: str) -> None:
-    """Return when every partition of the stream has a leader: then all that people are told to type works.
+    """Wait until every partition of the stream has a leader, so that all suggested commands work.
 
     Raises:
         ComponentFailedError: it takes too long.

@@ -49,7 +49,10 @@ class SequenceCheck:
             self.through += 1
 
     def faults(self, end: int) -> list[str]:
-        """What is wrong with the numbers from `begin` to `end`, all of them acknowledged; nothing if all is well."""
+        """Describe what is wrong with the acknowledged numbers from `begin` to `end`.
+
+        The result is empty if nothing is.
+        """
         lost = sum(number not in self._seen for number in range(self.through + 1, end + 1))
         found = [(lost, "lost"), (self.doubled, "duplicated"), (self.out_of_order, "read out of order")]
         return [f"{count:,} {what}" for count, what in found if count > 0]
@@ -75,7 +78,7 @@ class VerifyingConsumer:
         self.most_buffered = stored.buffered
         """The largest `stored.buffered` that was seen."""
         self.longest_pause_s = 0.0
-        """Between two reads since `start_clock`."""
+        """The longest time between two reads since `start_clock`."""
         self.flowing = asyncio.Event()
         """Set once something was read."""
         self._edge_log = edge_log
@@ -113,7 +116,7 @@ class VerifyingConsumer:
 
 @asynccontextmanager
 async def watching(core: str, path: Path) -> AsyncIterator[VerifyingConsumer]:
-    """A verifier that has seen events flow, if any do. `path`: the edge's event log.
+    """Yield a verifier once it has seen events arrive, if any are published. `path` is the edge's event log.
 
     Raises:
         UnreachableError: the core does not answer.

@@ -20,17 +20,17 @@ from tidegate_cli.local.topology import STREAM
 
 
 def kcat_line(ports: Ports) -> str:
-    """Reads the newest event and those that come, with any Kafka client's means."""
+    """Return a kcat command that prints the newest event and those that follow."""
     return f"kcat -b 127.0.0.1:{ports.kafka[0]} -t {STREAM} -C -u -q -o -1 -f '%k  %s\\n'"
 
 
 def mosquitto_line(ports: Ports) -> str:
-    """Publishes an event as a device would."""
+    """Return a mosquitto_pub command that publishes an event as a device would."""
     return f"mosquitto_pub -p {ports.mqtt} -q 1 -i boiler -t sensors/boiler -m '{{\"celsius\": 71.3}}'"
 
 
 def python_program(ports: Ports) -> str:
-    """Five lines; the empty one is for the prompt of an interactive Python."""
+    """Return a consumer of five lines. Its empty line ends the function in an interactive Python."""
     return f"""\
 import asyncio; from tidegate import Consumer
 async def main():
@@ -59,7 +59,7 @@ def python_name() -> str:
 
 
 WIDTH: Final = 80
-"""Columns of a terminal that nobody made wider."""
+"""The width of a terminal of the default size."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,16 +71,16 @@ class Welcome:
     devices: int
     rate_hz: float
     seconds: float
-    """From start to ready."""
+    """The time from start to readiness."""
     resumed_events: int
-    """Stored by the edge before; 0: it is new."""
+    """The events that the edge had stored before this run. It is 0 for a new environment."""
 
     def to_json(self) -> str:
         """The endpoints as one JSON object."""
         return json.dumps(endpoints(self.ports, self.data_dir) | {"ready_after_s": round(self.seconds, 2)})
 
     def rows(self) -> list[tuple[str, str, str]]:
-        """What, where, and who is there."""
+        """Return each endpoint's name, address and description."""
         first, *others = self.ports.kafka
         rest = ", ".join(f"core-{number} at :{port}" for number, port in enumerate(others, start=2))
         rate = f"{self.devices * self.rate_hz:,g} events/s"
@@ -95,7 +95,7 @@ class Welcome:
         ]
 
     def tries(self) -> list[tuple[str, str]]:
-        """What to do, and the lines to paste for it."""
+        """Return the things to try, each with the lines to paste."""
         return [
             ("read", kcat_line(self.ports)),
             ("publish", mosquitto_line(self.ports)),
@@ -103,7 +103,7 @@ class Welcome:
         ]
 
     def faults(self) -> list[tuple[str, str]]:
-        """Commands that break something, and what is seen then."""
+        """Return the commands that inject a failure, each with what it shows."""
         return [
             (dev_command("kill-leader", self.data_dir), "kill a leader; another takes over"),
             (dev_command("cut-uplink 10", self.data_dir), "simulate an outage of one site"),
@@ -111,7 +111,7 @@ class Welcome:
         ]
 
     def text(self) -> Text:
-        """The block. Commands start at the line's edge, to be copied as they stand."""
+        """Return the whole welcome. Commands are not indented, so that they can be copied unchanged."""
         text = Text.assemble(("\nTidegate", f"bold {WATER}"), (" runs here", "bold"))
         text.append(f"   up in {self.seconds:.1f} s\n\n", "dim")
         for what, where, who in self.rows():
@@ -131,7 +131,7 @@ class Welcome:
 
 
 def endpoints(ports: Ports, data_dir: Path) -> dict[str, object]:
-    """Where things are, for programs."""
+    """Return the addresses as values for programs."""
     return {
         "kafka": ports.core,
         "mqtt": f"mqtt://127.0.0.1:{ports.mqtt}",

@@ -20,11 +20,11 @@ TROUBLE: Final = "red"
 
 
 class Narrator:
-    """Writes to stdout, or (where stdout belongs to data) to stderr. Colours are rich's business: it knows NO_COLOR.
+    """Writes progress to stdout, or to stderr if stdout is used for data. rich handles colours and NO_COLOR.
 
     Args:
-        to_stderr: leave stdout alone.
-        picture: draws what moves; asked several times a second while `running`, on terminals only.
+        to_stderr: Write to stderr instead of stdout.
+        picture: Draws the animation. On a terminal, it is called several times a second during `running`.
     """
 
     def __init__(

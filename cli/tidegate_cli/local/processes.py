@@ -93,7 +93,7 @@ class Process:
         return self._popen.pid
 
     def running(self) -> bool:
-        """Whether the process is there."""
+        """Whether the process is running."""
         return self._started is not None and self._started.poll() is None
 
     def start(self, *, own_session: bool = True) -> None:
@@ -114,7 +114,7 @@ class Process:
         self._popen.send_signal(number)
 
     def kill(self) -> None:
-        """kill -9, and wait for the kernel to have cleaned up."""
+        """Kill the process with SIGKILL, and wait until the kernel has cleaned up."""
         self._popen.kill()
         self._popen.wait()
 
@@ -218,7 +218,7 @@ class ComponentProcess(Process):
         return facts
 
     async def ready(self) -> Address:
-        """The address it listens on; raises as `wait_ready`."""
+        """Wait until the process is ready, and return the address that it listens on. It raises like `wait_ready`."""
         return Address.parse((await asyncio.to_thread(self.wait_ready))["listen"])
 
 

@@ -29,7 +29,7 @@ class Relay:
 
     @property
     def target(self) -> Address | None:
-        """Where connections go; until it is set they wait."""
+        """The address to which connections are forwarded. They wait until it is set."""
         return self._target
 
     @target.setter
