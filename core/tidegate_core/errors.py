@@ -153,7 +153,7 @@ class DuplicateSequence(AppendRefused):
 
 
 class UnknownProducer(AppendRefused):
-    """A producer this partition does not know begins in the middle of its sequence."""
+    """A producer that this partition does not know sent a batch from the middle of its sequence."""
 
     kafka_error = "UNKNOWN_PRODUCER_ID"
 

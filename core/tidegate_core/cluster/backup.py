@@ -1,7 +1,7 @@
 """Backs up a running node's data directory, restores it, and reports what a set of backups is missing.
 
     BACKUP/node-N/               as the data directory, each partition as a crash would have left it
-    BACKUP/node-N/backup.json    whose it is, of when, how far each log goes, and the CRC-32C of each file
+    BACKUP/node-N/backup.json    its node and time, the end of each log, and the CRC-32C of each file
 
 The nodes need not be backed up at the same moment. A restored node detects the rollback and votes only in unanimous
 elections (docs/adr/0023), so the replica with the longest log leads each partition.

@@ -254,7 +254,7 @@ class Connection(asyncio.BufferedProtocol):
         self._context.requests.take(size_bytes)
 
     def _release(self, size_bytes: int) -> None:
-        if self._held_bytes:  # else the connection is lost, and everything was given back
+        if self._held_bytes:  # otherwise the connection is lost, and its memory was already released
             self._held_bytes -= size_bytes
             self._context.requests.give_back(size_bytes)
 
@@ -308,7 +308,7 @@ class Connection(asyncio.BufferedProtocol):
             if isinstance(request, ProduceInFlight):
                 if not request.is_committed:
                     if out:
-                        break  # first send what is there
+                        break  # send the finished responses first
                     await request.committed()
                 out.append(request.encode())
                 produced.append(request)

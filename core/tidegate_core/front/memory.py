@@ -39,7 +39,7 @@ class Budget:
         self.bytes_max = bytes_max
         self.used_bytes = 0
         self._waiting: list[tuple[int, int, Callable[[], object]]] = []
-        """A heap: by rank, then first come first served."""
+        """A heap of waiters, ordered by rank and then by arrival."""
         self._numbers = itertools.count()
 
     @property

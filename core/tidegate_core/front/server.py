@@ -134,7 +134,7 @@ class KafkaServer:
         workers = [connection.worker for connection in connections if connection.worker is not None]
         for connection in connections:
             connection.close()
-        await asyncio.sleep(0)  # lets the loop tell the connections
+        await asyncio.sleep(0)  # let the event loop call connection_lost
         await asyncio.gather(*workers, return_exceptions=True)
 
     async def _sweep(self) -> None:

@@ -51,7 +51,7 @@ class Checkpoint:
     compacted_to: Offset = OFFSET_ZERO
     segment_times: tuple[tuple[int, int], ...] | None = ()
     controls: tuple[tuple[int, int], ...] | None = ()
-    """Both are None in the file of a version that did not keep them."""
+    """The control records. Both fields are None in a file from a version that did not store them."""
 
     def encode(self) -> bytes:
         """Encode the checkpoint as readable JSON after a checksummed header."""
@@ -130,7 +130,7 @@ class CheckpointWriter:
         return self._content.recovery_point == end and self._content.segment_times is not None
 
     def advance(self, generation: int, content: Checkpoint, prepare: Callable[[], None]) -> None:
-        """Move the recovery point, after `prepare` wrote what has to be on disk before it.
+        """Advance the recovery point, after `prepare` has written what must be on disk first.
 
         Nothing is done if the log was truncated or closed since `generation`, or the point is further already.
 

@@ -35,7 +35,7 @@ class ClientOffsets:
         self._controls: list[int] = []
         self._hidden: list[int] = []
         self._next: list[int] = []
-        """The clients' offset of the record after each."""
+        """For each control record, the client offset of the record after it."""
         for offset, hidden in entries:
             self.note(offset, hidden)
 

@@ -59,7 +59,10 @@ class CompactionPlan:
 
     directory: Path
     segments: tuple[Segment, ...]
-    """Only their path, base, end, size, and whether their epochs are known, may be read."""
+    """The segments to compact.
+
+    The other thread may read only their path, base, end, size, and whether their epochs are known.
+    """
     epochs: LeaderEpochs
     state: CompactionState
     tombstones_end: Offset
@@ -121,7 +124,7 @@ class Rewriter(ABC):
         self._stop.set()
 
     def run(self) -> list[CleanedSegment]:
-        """Write the new segments; they count once they are swapped in.
+        """Write the new segments. They take effect once they are swapped in.
 
         Raises:
             CompactionStopped: `stop` was called.
@@ -293,7 +296,7 @@ class StoredRecord(NamedTuple):
     key: bytes | None
     is_tombstone: bool
     encoded: bytes
-    """All of it, its length included."""
+    """The whole encoded record, including its length."""
 
 
 def stored_records(batch: memoryview, header: BatchHeader) -> Iterator[StoredRecord]:

@@ -73,8 +73,11 @@ class LogConfig:
     """Whether records keep their own time or get the time of the append."""
 
     message_timestamp_after_max_ms: int = _setting("message.timestamp.after.max.ms", _INT64_MAX)
-    """Refuse batches with a timestamp further ahead of the clock. Without limit, as in Kafka 3: an edge that was
-    refused for its clock could never send what it holds."""
+    """Batches with a timestamp further ahead of the clock are refused.
+
+    By default there is no limit, as in Kafka 3, because an edge that was refused for its clock could never send its
+    backlog.
+    """
 
     erased: frozenset[Erasure] = _setting(ERASED, frozenset())
     """The removed sites whose events must be erased. Kafka has no such setting, so it is reported only if set."""
@@ -111,7 +114,7 @@ class LogConfig:
 
     @classmethod
     def from_names(cls, settings: Mapping[str, str | None]) -> LogConfig:
-        """Read Kafka's names and texts, as CreateTopics carries them; None is the default.
+        """Parse settings given as Kafka's names and text values, as in CreateTopics. None means the default.
 
         Raises:
             InvalidLogConfig: a name is unknown, a value not allowed, or two of them exclude each other.

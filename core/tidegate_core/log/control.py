@@ -111,7 +111,7 @@ class VoterSets:
 
     @property
     def latest(self) -> tuple[int, tuple[NodeId, ...]]:
-        """The newest set and where it stands."""
+        """The newest voter set, and its offset."""
         return self._entries[-1]
 
     @property

@@ -87,7 +87,7 @@ class SuspectFile:
             os.close(self._descriptor)
 
     def read(self, start: int, end: int) -> bytes:
-        """The bytes between two positions, as far as there are any."""
+        """Read the bytes between two positions, or fewer at the end of the file."""
         return b"" if self._descriptor is None else os.pread(self._descriptor, end - start, start)
 
     def header_at(self, position: int) -> BatchHeader | None:

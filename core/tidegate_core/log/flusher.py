@@ -88,7 +88,7 @@ class Syncable(Protocol):
 
 
 _Done = tuple[Syncable, SyncJob, Exception | None, float]
-"""A job that was run, what went wrong, and how many seconds it took."""
+"""A finished job, its error if any, and its duration in seconds."""
 
 
 class Threads:

@@ -91,7 +91,7 @@ class Log:
         self._directory_dirty = False
         self._appended_since_checkpoint = 0
         self.checkpoint_interval_bytes = CHECKPOINT_INTERVAL_BYTES
-        """Appended between two checkpoints."""
+        """The bytes that are appended between two checkpoints."""
 
     @property
     def generation(self) -> int:
@@ -386,7 +386,7 @@ class Log:
     # --- removing
 
     def delete_before(self, offset: Offset) -> None:
-        """Raise the log's start to `offset`, on disk when this returns; only for what is synced.
+        """Durably raise the log start offset to `offset`, which must be synced.
 
         Raises:
             OffsetOutOfRange: above the log's end.
@@ -415,7 +415,7 @@ class Log:
     def remove_deleted(self, limit: Offset) -> None:
         """Remove the segments that lie wholly below the log's start, and below `limit`.
 
-        Only up to the recovery point: the producers that wrote what goes are then in a snapshot.
+        It stops at the recovery point, so that the producers of the removed records are in a snapshot.
 
         Raises:
             DiskFull, StorageFailed, StorageError: a file can't be renamed.

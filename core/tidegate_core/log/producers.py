@@ -44,7 +44,10 @@ new id at each start, so this covers 250 edges that restart daily for 180 days.
 """
 
 EXPIRATION_MS_DEFAULT: Final = 180 * 24 * 60 * 60 * 1000
-"""Kafka's `producer.id.expiration.ms` is one day; an edge may be offline for months, and then re-sends what it had."""
+"""How long an idle producer is remembered.
+
+Kafka's `producer.id.expiration.ms` is one day, but an edge may be offline for months, and then resends its batches.
+"""
 
 GAP_PATIENCE_MS: Final = 2_000
 """How long a sequence gap is treated as temporary.
@@ -83,7 +86,7 @@ class Producer(NamedTuple):
 
     epoch: ProducerEpoch
     batches: tuple[WrittenBatch, ...]
-    """The last ones of this epoch, oldest first, at most `BATCHES_KEPT`."""
+    """The producer's last batches in this epoch, oldest first. There are at most `BATCHES_KEPT`."""
     last_append_ms: int
 
 
@@ -276,10 +279,10 @@ class ProducerStates:
 
     @classmethod
     def decode(cls, data: bytes, producers_max: int = PRODUCERS_MAX) -> tuple[Offset, ProducerStates]:
-        """Read what `encode` made: the offset, and the table as of it.
+        """Decode the output of `encode`, and return the offset and the table as of that offset.
 
         Raises:
-            ValueError: it is something else.
+            ValueError: the data is malformed.
         """
         states = cls(producers_max)
         try:

@@ -94,7 +94,7 @@ class _Scan:
         self.damage = self.damage or error
 
     def mark_failed(self, path: Path, what: str) -> None:
-        """The log's end is not known."""
+        """Record damage that leaves the end of the log unknown."""
         self.mark_damaged(path, what)
         self.failure = self.failure or self.damage
 
@@ -178,7 +178,7 @@ def open_log(
         scan.segments.append(Segment.create(path, base, files, now_ms, is_dense=scan.is_dense))
         sync_directory(directory)
     elif scan.scanned_bytes:
-        sync_directory(directory)  # their names, too
+        sync_directory(directory)  # sync their directory entries too
     active = scan.segments[-1]
     for segment in scan.segments[:-1]:
         segment.is_sealed = True
@@ -211,7 +211,10 @@ def open_log(
 
 
 def _find_controls(log: Log) -> Iterator[tuple[int, int]]:
-    """The control records of a log whose checkpoint does not list them: they stand where epochs and voters begin."""
+    """Find the control records of a log whose checkpoint does not list them.
+
+    They are where epochs and voter sets begin.
+    """
     epoch_starts = {start for _, start in log.epochs.entries if start > 0}
     for offset in sorted(epoch_starts | {start for start, _ in log.voter_sets.entries if start >= 0}):
         if offset < log.log_start_offset:
@@ -410,7 +413,7 @@ def _last_append_ms(scan: _Scan, path: Path, end_offset: int) -> int:
 
 
 def _drop_cached_pages(path: Path, start: int) -> None:
-    """Write out what is dirty, then let the kernel forget the rest, so that the next read comes from the disk."""
+    """Flush the dirty pages and drop all pages from the cache, so that the next read comes from the disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fdatasync(descriptor)

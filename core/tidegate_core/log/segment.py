@@ -33,7 +33,7 @@ from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
 from tidegate_wire.records.header import CRC_START, LENGTH_PREFIX_BYTES, MAGIC
 
 INDEX_INTERVAL_BYTES: Final = 32 * 1024
-"""Bytes between two entries: a look-up walks at most this, and 1 GiB of log has an index of 768 KiB."""
+"""The bytes between two index entries. A lookup scans at most this much, and 1 GiB of log has an index of 768 KiB."""
 
 NO_TIMESTAMP: Final = -1
 """The largest timestamp of an empty range."""
@@ -170,7 +170,7 @@ def _swapped(column: array[int]) -> array[int]:
 
 
 def segment_path(directory: Path, base_offset: int) -> Path:
-    """Where the segment that begins at `base_offset` stands."""
+    """Return the path of the segment that begins at `base_offset`."""
     return directory / f"{base_offset:020d}{SEGMENT_SUFFIX}"
 
 
@@ -186,9 +186,9 @@ class LogPosition(NamedTuple):
 
 
 def read_forward(descriptor: int, start: int, end: int) -> Iterator[tuple[int, BatchHeader, memoryview]]:
-    """The batches from byte `start` on, whole and in large reads: position, header, bytes. No CRC is checked.
+    """Yield the position, header and bytes of each batch from byte `start` on, using large reads. No CRC is checked.
 
-    Stops before the first that is not whole, or no batch.
+    It stops before the first batch that is incomplete or invalid.
 
     Raises:
         OSError: the file can't be read.
@@ -316,7 +316,7 @@ class Segment:
         return LogPosition(self.end_offset, self.base_offset, self.size_bytes)
 
     def append(self, batches: memoryview, headers: Sequence[BatchHeader], now_ms: int) -> None:
-        """Write `batches`, which are `headers` and their records, at the end; all of them or none.
+        """Atomically append `batches`, whose parsed headers are `headers`.
 
         Raises:
             OSError: nothing was appended. If even removing the part that was written failed, `errno` is that of the
@@ -439,10 +439,12 @@ class Segment:
         return found
 
     def walk(self, place: IndexPlace | None, end_byte: int) -> Iterator[tuple[int, BatchHeader]]:
-        """The headers of the batches from `place` (None: the start) on, and where each begins; no CRC is checked.
+        """Yield the header and position of each batch from `place` on, or from the start if it is None.
+
+        No CRC is checked.
 
         Raises:
-            PartitionDamaged: what stands there can't be a batch of this segment.
+            PartitionDamaged: the bytes there can't be a batch of this segment.
             OSError: the file can't be read.
         """
         position, next_offset = place or (0, self.base_offset)
@@ -477,7 +479,7 @@ class Segment:
         return end
 
     def read_batch(self, position: int, header: BatchHeader) -> bytes:
-        """The whole batch whose header stands at `position`, its CRC checked.
+        """Read the whole batch at `position`, and check its CRC.
 
         Raises:
             PartitionDamaged: the CRC does not fit.
@@ -520,7 +522,7 @@ class Segment:
                     index.add(header, position)
             assert index is not None
             self._index = index
-            self._files.get(self)  # so that the index is let go when the file is closed
+            self._files.get(self)  # so that the index is dropped when the file is closed
         return index
 
     def released(self) -> None:

@@ -102,7 +102,7 @@ def write_app_state(directory: Path, offset: Offset, data: bytes) -> None:
 
 
 def app_state_at(directory: Path, offset: Offset) -> bytes | None:
-    """The state as of `offset`; None if there is none, as for a log of which nobody writes any.
+    """Return the state as of `offset`, or None if there is none, as in most logs.
 
     Raises:
         OSError: the file can't be read.
@@ -170,7 +170,7 @@ class PartitionSnapshot:
         """Read what `encode` made.
 
         Raises:
-            ValueError: it is something else.
+            ValueError: the data is malformed.
         """
         try:
             (size,) = _HEAD_BYTES.unpack_from(data)

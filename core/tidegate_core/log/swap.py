@@ -58,7 +58,7 @@ _logger = structlog.get_logger()
 
 @dataclass(slots=True)
 class CleanedSegment:
-    """A new segment, synced, and the ones whose place it takes."""
+    """A new, synced segment, and the segments that it replaces."""
 
     bases: list[Offset]
     end_offset: Offset
@@ -133,7 +133,9 @@ class CompactionState:
 
     cleaned_to: Offset = OFFSET_ZERO
     rounds: tuple[tuple[Offset, int], ...] = ()
-    """Up to which offset rounds compacted, and when they ended (by the node's `RunningClock`), oldest first."""
+    """For each round, the offset up to which it compacted and when it ended (by the node's `RunningClock`), oldest
+    first.
+    """
     tombstones_removed_to: Offset = Offset(-1)  # noqa: RUF009  # a NewType is an int
     """The highest offset of a tombstone that a round removed, or was about to; -1 for none."""
 
@@ -153,7 +155,7 @@ class CompactionState:
 
 
 def load_state(directory: Path) -> CompactionState:
-    """The state in `directory`; that of a log never compacted if there is none, or it is damaged.
+    """Load the state in `directory`. If it is missing or damaged, return that of a log that was never compacted.
 
     Raises:
         OSError: it can't be read.

@@ -62,7 +62,7 @@ _PARTITION_DIRECTORY = re.compile(r"(?P<topic>[a-zA-Z0-9._-]{1,249})-(?P<index>0
 
 
 Founders = tuple[tuple[NodeId, UUID], ...]
-"""The nodes that voted on metadata when the cluster began, and the ids of their directories."""
+"""The metadata voters that the cluster was created with, and the ids of their directories."""
 
 
 @dataclass(slots=True)

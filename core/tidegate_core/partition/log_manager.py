@@ -191,7 +191,7 @@ class LogManager:
         return partition
 
     def delete(self, topic: str, index: int) -> None:
-        """Close the partition and remove its files in the background; gone for good when this returns.
+        """Close and durably delete the partition. Its files are removed in the background.
 
         Raises:
             KeyError: there is none.
@@ -306,7 +306,7 @@ class LogManager:
         await self._flusher.close()
         for partition in self._partitions.values():
             partition.close()
-        await asyncio.sleep(0)  # what is to be discarded is handed over first
+        await asyncio.sleep(0)  # let pending discards be handed over first
         await asyncio.to_thread(self._janitor.shutdown)
         self.clock.save()
         self._data_dir.release()
@@ -366,7 +366,7 @@ class LogManager:
         return problem
 
     def _tidy_up(self) -> list[tuple[str, int, Path]]:
-        """Finish what a crash interrupted; returns the partitions there are."""
+        """Finish what a crash interrupted, and return the partitions that exist."""
         path = self._data_dir.path
         for gone in path.glob(f"*{DELETED_SUFFIX}"):
             self._discard(gone)
@@ -381,7 +381,7 @@ class LogManager:
             except (OSError, DamagedFile):
                 continue
             if not directory.exists():
-                damaged.rename(directory)  # was being set aside
+                damaged.rename(directory)  # the crash came while it was being set aside
         sync_directory(path)
         found = list(self._data_dir.partitions())
         for _, _, directory in found:

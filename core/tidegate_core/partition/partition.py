@@ -173,7 +173,7 @@ class Partition:
 
     @property
     def had_one_voter_only(self) -> bool:
-        """Whether it never had another voter than the one it was made with."""
+        """Whether the partition never had a voter other than its initial one."""
         return len(self.voters) == 1 and not self.identity.is_shared
 
     @property
@@ -269,7 +269,7 @@ class Partition:
         return self.log.log_end_offset
 
     def append_as_follower(self, batches: memoryview) -> None:
-        """Write what the leader has next: whole batches with their offsets and epochs; synced in the background.
+        """Append whole batches from the leader, with their offsets and epochs. They are synced in the background.
 
         Raises:
             CorruptBatchRefused: a CRC is wrong, or a batch does not follow the log; nothing was written.
@@ -536,7 +536,7 @@ class Partition:
         return snapshot_offset(self.log.directory, self.high_watermark)
 
     def close(self) -> None:
-        """Answer everyone who waits, and close the files; what was not synced stays unacknowledged."""
+        """Answer all waiting requests, and close the files. Records that were not synced stay unacknowledged."""
         self.is_closed = True
         self._fail(
             PartitionClosed(f"{self.topic}-{self.index} is closed", hint="refresh the metadata to find the leader")

@@ -77,7 +77,7 @@ def replay(partition: Partition) -> Iterator[Record]:
 
     Raises:
         PartitionDamaged, StorageFailed: the log can't be read, or where it ends is not known.
-        BatchError: a batch's records can't be.
+        BatchError: a batch's records can't be decoded.
     """
     if partition.failure is not None:
         raise partition.failure

@@ -259,7 +259,7 @@ class SegmentCheck:
 
 
 def read_uncached(descriptor: int, size: int, position: int) -> bytes:
-    """Read without pushing anything out of the page cache: what was not in it is let go again.
+    """Read without evicting anything from the page cache. Pages that were not cached before are dropped again.
 
     Raises:
         OSError: the file can't be read.

@@ -30,7 +30,7 @@ def keep_in_bounds(partition: Partition, now_ms: int, producer_expiration_ms: in
     """Apply `segment.ms`, `retention.ms`, `retention.bytes` and the producers' expiration.
 
     Raises:
-        StorageError: the disk refused; the next time may do.
+        StorageError: the disk failed; a later attempt may work.
     """
     log = partition.log
     log.roll_if_old(now_ms)
@@ -135,7 +135,7 @@ async def _run(compactor: Rewriter) -> list[CleanedSegment]:
         compactor.stop()
         await asyncio.wait([round_task])
         if not round_task.cancelled():
-            round_task.exception()  # CompactionStopped, or whatever: the round is given up
+            round_task.exception()  # CompactionStopped or any other error; the round is abandoned
         raise
 
 

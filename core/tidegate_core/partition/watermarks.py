@@ -30,7 +30,7 @@ class HighWatermark:
         self.offset = log.log_start_offset
         self._position: LogPosition | None = None
         self.ends: deque[LogPosition] = deque(maxlen=ENDS_KEPT)
-        """Where the batches end that are not committed, as far as this process wrote them."""
+        """The end positions of the uncommitted batches that this process wrote."""
 
     @property
     def position(self) -> LogPosition:
@@ -41,7 +41,7 @@ class HighWatermark:
         return position
 
     def wrote(self, before: LogPosition, headers: Sequence[BatchHeader]) -> None:
-        """Batches were written at `before`, or at the start of the segment after it."""
+        """Record that batches were written at `before`, or at the start of the next segment."""
         end = self._log.end
         byte = before.byte if before.segment_base == end.segment_base else 0
         for header in headers[:-1]:
@@ -170,7 +170,7 @@ class Syncing:
             self._on_synced()
 
     def end_checkpoint(self) -> None:
-        """The next checkpoint may be written."""
+        """Note that a checkpoint has finished, so that the next one may be written."""
         self._is_checkpointing = False
         if self._wants_checkpoint:
             self.flusher.request(self)

@@ -41,7 +41,7 @@ def read_nullable(frame: memoryview, offset: int) -> tuple[str | None, int]:
     """A nullable string with an int16 length, and the offset after it.
 
     Raises:
-        struct.error, UnicodeDecodeError: it is none.
+        struct.error, UnicodeDecodeError: the bytes are not such a string.
         MessageError: it runs past the frame's end.
     """
     (length,) = _INT16.unpack_from(frame, offset)
@@ -63,7 +63,7 @@ def read_compact_nullable(frame: memoryview, offset: int) -> tuple[str | None, i
     """A compact nullable string (length plus one as a varint), and the offset after it.
 
     Raises:
-        IndexError, UnicodeDecodeError: it is none.
+        IndexError, UnicodeDecodeError: the bytes are not such a string.
         MessageError: it runs past the frame's end.
     """
     length, offset = read_uvarint(frame, offset)

@@ -27,7 +27,7 @@ class VoteState:
     """A replica's persistent election state. It is synced to disk before any message reveals it."""
 
     epoch: LeaderEpoch
-    """The newest epoch in which this replica voted or stood."""
+    """The newest epoch in which this replica voted or was a candidate."""
     voted_for: NodeId | None = None
     """Its vote in `epoch`."""
     may_vote: bool = True
@@ -43,7 +43,7 @@ class VoteRequest:
 
     candidate: NodeId
     epoch: LeaderEpoch
-    """The epoch the candidate stands in; in a pre-vote the one it would stand in."""
+    """The epoch of the election. In a pre-vote, it is the epoch that the election would have."""
     last_epoch: LeaderEpoch
     """The epoch of the last batch in its log, or -1 if the log is empty."""
     end_offset: Offset
@@ -56,7 +56,7 @@ class VoteResponse:
 
     epoch: LeaderEpoch
     leader: NodeId | None
-    """Whom the voter follows in `epoch`, if it knows."""
+    """The leader that the voter follows in `epoch`, if it knows one."""
     is_granted: bool
     is_conditional: bool = False
     """Whether the vote counts only in a unanimous election. See `VoteState.may_vote`."""
@@ -141,14 +141,14 @@ class Role(Enum):
     """A replica's current Raft role."""
 
     UNATTACHED = auto()
-    """Knows no leader."""
+    """The replica knows no leader."""
     FOLLOWER = auto()
     PROSPECTIVE = auto()
-    """Asks whether it would get votes (KIP-996)."""
+    """The replica is asking for pre-votes (KIP-996)."""
     CANDIDATE = auto()
     LEADER = auto()
     HALTED = auto()
-    """Its disk failed: it neither leads nor votes until the process starts again."""
+    """The replica's disk failed, so it neither leads nor votes until the process restarts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,7 +164,7 @@ class Timing:
     stands.
     """
     retry_ms: int = 250
-    """Before asking for votes again; a random time of up to the same is added."""
+    """The pause before asking for votes again. A random time of up to the same length is added."""
 
 
 @dataclass(slots=True)
@@ -208,7 +208,7 @@ class Ready(NamedTuple):
     standing: Standing
     """The role to apply to the log and the fetchers."""
     high_watermark: Offset
-    """Everything before is committed."""
+    """The offset before which everything is committed."""
     is_settled: bool
     """Whether the replica leads and has established its high watermark."""
     vote: VoteState | None

@@ -84,7 +84,7 @@ def place_partitions(
 
 
 def check_assignment(nodes: Collection[NodeId], replicas: Sequence[NodeId]) -> None:
-    """Raise KafkaError INVALID_REPLICA_ASSIGNMENT where a partition can't be on just these nodes."""
+    """Raise KafkaError (INVALID_REPLICA_ASSIGNMENT) if these nodes are not a valid replica list."""
     if not replicas or len(set(replicas)) < len(replicas):
         raise KafkaError(
             ErrorCode.invalid_replica_assignment,

@@ -89,7 +89,7 @@ class ControllerRules:
     """The default topic settings that differ from Kafka's defaults."""
     default_replication_factor: int
     partitions_max: int
-    """Replicas on one node."""
+    """The most replicas on one node."""
 
 
 class Controller:
@@ -167,7 +167,7 @@ class Controller:
         """Delete a topic and everything in it.
 
         Raises:
-            KafkaError: there is none of this name.
+            KafkaError: there is no topic with this name.
             PartitionError: the disk failed.
         """
         async with self._turn():

@@ -174,7 +174,7 @@ class MetadataLog:
         while self.applied_offset < end:
             buffers = read(self.applied_offset)
             if not buffers:
-                self.applied_offset = end  # compaction left nothing of an old log's end
+                self.applied_offset = end  # compaction has removed the last records of an old log
             for buffer in buffers:
                 for batch in iter_batches(buffer):
                     self._apply_batch(batch)
@@ -197,7 +197,8 @@ class MetadataLog:
         partition, offset = self.partition, self.applied_offset
         try:
             if offset >= self._next_snapshot:
-                self._next_snapshot = Offset(offset + self._snapshot_interval)  # if this fails, try again by then
+                # If this snapshot fails, the next attempt is due at that offset.
+                self._next_snapshot = Offset(offset + self._snapshot_interval)
                 write_app_state(partition.log.directory, offset, encode_snapshot(self.image))
                 self._snapshot_offset = offset
                 _log.info("metadata_snapshot_written", offset=offset, topics=len(self.image.topics))

@@ -18,7 +18,7 @@ from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.kafka.messages import ErrorCode
 
 TOPIC_NAME_BYTES_MAX: Final = 249
-"""Kafka's: with "-", a partition number and a suffix a directory's name stays below 255 bytes."""
+"""Kafka's limit. With "-", a partition number and a suffix, a directory's name stays below 255 bytes."""
 
 INTERNAL_TOPICS: Final = frozenset({OFFSETS_TOPIC, METADATA_TOPIC})
 
@@ -50,7 +50,7 @@ class FixedSetting(NamedTuple):
     value: str
     """The value that describes what the core does."""
     note: str
-    """Why no other value is taken, or why the value makes no difference."""
+    """Why no other value is accepted, or why the value has no effect."""
 
 
 def _matches(pattern: str) -> Callable[[str], bool]:

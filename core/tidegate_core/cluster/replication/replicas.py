@@ -61,7 +61,7 @@ class ReplicationRules:
 
     timing: Timing
     fetch_wait_ms: int
-    """How long an idle fetch waits at the leader: the heartbeat."""
+    """How long an idle fetch waits at the leader. Its response is the heartbeat."""
     request_timeout_ms: int
     recovery_bytes_per_s: int
 
@@ -99,7 +99,7 @@ class ReplicaManager:
         self.elections_won = 0
         """The elections that this node has won since startup, in all partitions."""
         self.changes: asyncio.Queue[tuple[Change, Partition]] = asyncio.Queue()
-        """Has one consumer, which must not wait for anything else."""
+        """The queue of changes. It has one consumer, which must not wait for anything else."""
         self._logs = logs
         self._votes = votes
         self._network = network
@@ -236,7 +236,11 @@ class ReplicaManager:
         self.announcer.set_nodes(node for node in nodes if node != self.node_id)
 
     def host(self, partition: Partition, *, is_new: bool, is_lost: bool) -> HostedReplica:
-        """Start hosting a replica. `is_new`: it has never taken part. `is_lost`: it may have, but lost its records."""
+        """Start hosting a replica.
+
+        `is_new` means that it has never voted or stored records. `is_lost` means that it may have, but has lost its
+        records.
+        """
         key = partition.key
         state = self._votes.get(key) or VoteState(LeaderEpoch(0))
         replica = Replica(

@@ -15,7 +15,7 @@ class Wakeup:
         self._timer_s = self._until_s = 0.0
 
     def wait(self, timeout_s: float) -> asyncio.Future[None]:
-        """Done at the next `wake`, or after `timeout_s`."""
+        """Return a future that completes at the next `wake`, or after `timeout_s`."""
         self.wake()
         self._waiting = self._loop.create_future()
         self._until_s = self._loop.time() + timeout_s

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 LATEST: Final = -1
 EARLIEST: Final = -2
 MAX_TIMESTAMP: Final = -3
-"""KIP-734."""
+"""The timestamp that asks for the record with the largest timestamp (KIP-734)."""
 EARLIEST_LOCAL: Final = -4
 LATEST_TIERED: Final = -5
 """The offsets of tiered storage (KIP-405). Here the whole log is on the node's own disk."""

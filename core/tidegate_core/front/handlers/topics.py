@@ -140,7 +140,8 @@ async def delete_topics(node: Node, request: DeleteTopicsRequest, client: Client
             await _delete(node, name)
         except Exception as error:  # becomes this topic's answer
             refusal = refusal_of(error)
-            if refusal.code is ErrorCode.topic_authorization_failed:  # nor does the client learn its name or id
+            # The client must not learn the topic's name or id either.
+            if refusal.code is ErrorCode.topic_authorization_failed:
                 topic, name = None, wanted.name
         responses.append(
             {
@@ -161,7 +162,7 @@ async def _delete(node: Node, name: str | None) -> None:
 
 
 async def create_partitions(node: Node, request: CreatePartitionsRequest, client: Client) -> Fields:
-    """Let topics have more partitions (KIP-195)."""
+    """Add partitions to topics (KIP-195)."""
     results = []
     grown: list[Topic] = []
     for wanted in request.topics:

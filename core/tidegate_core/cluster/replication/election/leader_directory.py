@@ -25,7 +25,7 @@ A node that has restarted, or considered this one dead, refuses them and so gets
 """
 
 RETRY_S: Final = 0.1
-"""Before the next try to reach a node."""
+"""The pause before the next attempt to reach a node."""
 
 PROBE_TIMEOUT_S: Final = 0.05
 """How long a liveness probe waits. By then the local replicas have seen a dead node's connections close."""
@@ -43,7 +43,7 @@ class LeaderDirectory:
     def __init__(self) -> None:
         self._leaderships: dict[ReplicaKey, Leadership] = {}
         self._lost: dict[ReplicaKey, LeaderEpoch] = {}
-        """Partitions whose leader of this epoch, and all before, is known to be gone."""
+        """Partitions whose leaders up to the given epoch are known to be gone."""
         self._given_up: dict[ReplicaKey, LeaderEpoch] = {}
         """Partitions for which requests no longer wait for an election, with the epoch of the lost leader."""
         self.version = 0
@@ -200,7 +200,7 @@ class Announcer:
         return since_s is not None and asyncio.get_running_loop().time() - since_s >= SILENT_S
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop the announcements."""
         tasks, self._tasks = list(self._tasks.values()), {}
         for task in tasks:
             task.cancel()

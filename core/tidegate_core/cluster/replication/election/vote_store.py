@@ -116,7 +116,7 @@ class VoteStore:
         self.is_damaged = False
 
     async def close(self) -> None:
-        """Finish what was begun, and close the file."""
+        """Finish the pending saves, and close the file."""
         if self.failure is None:
             self.failure = PartitionClosed("the vote file is closed")
         if self._writer is not None:
@@ -275,7 +275,7 @@ class VoteJournal:
             ) from error
 
     def _rewrite(self, states: Mapping[ReplicaKey, VoteState]) -> None:
-        """Write a new file; until that worked, nothing is added to the old one."""
+        """Write a new file. Until that succeeds, nothing is appended to the old one."""
         self._slots = 0
         slots = max(SLOTS_MIN, SLOTS_PER_STATE_MIN * len(states))
         head = _HEAD.pack(_KIND, slots, self.is_damaged)

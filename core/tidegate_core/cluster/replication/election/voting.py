@@ -226,7 +226,7 @@ class Elections:
         return not response.is_granted or response.is_pre_vote or is_saved
 
     def on_begin_epochs(self, message: BeginEpochs) -> None:
-        """Leaders announced themselves."""
+        """Handle the announcements of new leaders."""
         now_ms = self._now_ms()
         for key, begun in message.epochs:
             hosted = self._hosted.get(key)
@@ -235,7 +235,7 @@ class Elections:
                 self._settle(hosted)
 
     def on_end_epochs(self, message: EndEpochs) -> None:
-        """Leaders step down."""
+        """Handle the resignations of leaders."""
         now_ms = self._now_ms()
         for key, ended in message.epochs:
             hosted = self._hosted.get(key)

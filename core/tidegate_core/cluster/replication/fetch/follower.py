@@ -146,7 +146,7 @@ class LeaderFetcher:
             self._all_synced.wake()
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop fetching."""
         tasks = [self._task, *self._snapshots.values()]
         for task in tasks:
             task.cancel()

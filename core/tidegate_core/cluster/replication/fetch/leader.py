@@ -71,7 +71,7 @@ class Throttle:
         self._room = float(self._burst_bytes)
         self._at_ms = 0
         self.pause_s = BURST_S / 2
-        """After how long it is worth asking again."""
+        """How long to wait before asking the throttle again."""
 
     def allowed(self, now_ms: int) -> int:
         """Bytes that may be sent now; not positive if nothing may."""

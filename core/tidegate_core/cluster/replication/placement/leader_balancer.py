@@ -71,7 +71,7 @@ class LeaderBalancer:
         self._handing_over: dict[ReplicaKey, asyncio.Task[None]] = {}
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop the periodic work."""
         tasks = [self._task, *self._handing_over.values()]
         for task in tasks:
             task.cancel()

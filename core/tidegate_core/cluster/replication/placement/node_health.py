@@ -89,7 +89,7 @@ class HealthMonitor:
         self._task = asyncio.create_task(self._run(), name="watch")
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop the periodic checks."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)

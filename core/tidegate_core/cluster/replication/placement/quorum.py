@@ -29,7 +29,7 @@ POLL_S: Final = 0.05
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaProgress:
-    """How far a replica is. Times are Unix times in milliseconds, -1 for never."""
+    """A replica's progress. Times are Unix times in milliseconds, and -1 means never."""
 
     node: NodeId
     end_offset: Offset

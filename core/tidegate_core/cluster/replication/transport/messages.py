@@ -33,7 +33,7 @@ class Channel(IntEnum):
     """A kind of request. Each kind has its own connections, so that it never queues after another kind."""
 
     CONTROL = 0
-    """Votes and announcements: answered at once."""
+    """Votes and announcements, which are answered at once."""
     FETCH = 1
     """Replication: an answer may wait for records."""
     FORWARD = 2
@@ -54,7 +54,7 @@ class Hello:
     directory_id: UUID
     """Created with the data directory, so a wiped disk has a new one."""
     incarnation: UUID
-    """Made at each start of the process."""
+    """A random id that is created at each start of the process."""
     voters: Sequence[NodeId]
     """The node's configured voters, where it looks for its cluster."""
 
@@ -68,7 +68,10 @@ class Welcome:
     directory_id: UUID
     incarnation: UUID
     founders: Sequence[tuple[NodeId, UUID]]
-    """The metadata voters that the cluster began with, and their directory ids; empty while it has not begun."""
+    """The metadata voters that the cluster was created with, and their directory ids.
+
+    It is empty until the cluster exists.
+    """
     voters: Sequence[NodeId] = ()
     """The current voters. Empty until this node has caught up with the metadata."""
 
@@ -143,7 +146,7 @@ class Done:
 
 @dataclass(slots=True)
 class FollowerPosition:
-    """Where a follower stands in one partition: everything before `offset` is on its disk."""
+    """A follower's position in one partition. Everything before `offset` is on its disk."""
 
     key: ReplicaKey
     epoch: LeaderEpoch
