@@ -14,13 +14,49 @@ from confluent_kafka import Consumer as KafkaConsumer
 
 from tidegate import kafka_errors, time_search
 from tidegate.event import StreamPartition
-from tidegate.kafka_settings import LibrdkafkaLog, ReaderOptions, configuration
+from tidegate.kafka_settings import ConsumerLimits, LibrdkafkaLog, ReaderOptions, configuration
+from tidegate_runtime.kafka_client.login import Login
 
 _ONE_LEADER_S: Final = 2.0
 """How long to wait for one leader's offsets.
 
 librdkafka keeps asking the leader that it started with, even if it died.
 """
+
+_SEARCH_TIMEOUT_S: Final = 10.0
+
+
+def offsets_at_time(
+    partitions: Sequence[StreamPartition], start: datetime, *, core: str, login: Login, stop: threading.Event
+) -> dict[StreamPartition, int]:
+    """Return the offsets at which a consumer with this `start` would begin. It blocks until done, or `stop` is set.
+
+    Raises:
+        TidegateError: the core does not answer, or refuses.
+    """
+    streams = tuple(sorted({partition.stream for partition in partitions}))
+    options = ReaderOptions(
+        streams=streams,
+        core=core,
+        group=None,
+        start=start,
+        until_end=True,
+        timeout_s=_SEARCH_TIMEOUT_S,
+        limits=ConsumerLimits(),
+        tls=None,
+        login=login,
+        client_options={},
+    )
+    with kafka_errors.translated(kafka_errors.Client(core, login, streams)):
+        return _search(options, partitions, start, stop)
+
+
+def _search(
+    options: ReaderOptions, partitions: Sequence[StreamPartition], start: datetime, stop: threading.Event
+) -> dict[StreamPartition, int]:
+    with closing(KafkaConsumer(configuration(options) | time_search.SEARCH_SETTINGS, logger=LibrdkafkaLog())) as client:
+        since_ms = int(start.timestamp() * 1000)
+        return time_search.offsets_since(client, partitions, since_ms, timeout_s=options.timeout_s, stop=stop)
 
 
 class OffsetLookup:
@@ -49,12 +85,7 @@ class OffsetLookup:
         elif not isinstance(start, datetime):
             starts |= {p: ask(p)[1] for p in wanted}
         elif wanted:
-            settings = configuration(self._options) | time_search.SEARCH_SETTINGS
-            with closing(KafkaConsumer(settings, logger=LibrdkafkaLog())) as client:
-                since_ms = int(start.timestamp() * 1000)
-                starts |= time_search.offsets_since(
-                    client, wanted, since_ms, timeout_s=self._options.timeout_s, stop=self._stop
-                )
+            starts |= _search(self._options, wanted, start, self._stop)
         return {p: starts[p] if p in starts else ask(p)[0] for p in partitions}
 
     def watermarks(self, partition: StreamPartition) -> tuple[int, int]:

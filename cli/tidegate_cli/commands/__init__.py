@@ -28,8 +28,9 @@ even after an outage.
 Examples:
   tidegate dev
   tidegate demo
-  tidegate tail events --core 127.0.0.1:19092
-  tidegate tui --core 127.0.0.1:19092
+  tidegate status
+  tidegate tail events
+  tidegate tui
 """
 
 _EPILOG = """Run `tidegate COMMAND --help` for a command's examples and options.
@@ -40,6 +41,9 @@ Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
 COMMANDS: Final = {
     "tail": ("tail.tail", "Print a stream's events as they arrive."),
     "command": ("command.make_app", "Send commands to devices and track their delivery."),
+    "status": ("status.status", "Show sites, backlogs, lag and what needs attention."),
+    "stream": ("stream.make_app", "List, create, change or delete streams."),
+    "group": ("group.make_app", "Show consumer groups' lag, or reset their offsets."),
     "tui": ("tui.tui", "Monitor edges, streams and the cluster in a terminal."),
     "verify": ("verify.verify", "Check that every simulated event arrived exactly once."),
     "demo": ("dev.demo", "Simulate an outage and check that no event is lost."),

@@ -94,7 +94,7 @@ after its certificate has been renewed.
 
 Name = Annotated[str, typer.Argument(help="The context's name.", show_default=False)]
 OptionalName = Annotated[str | None, typer.Argument(help="The context's name; by default, the current one.")]
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON object for each context.")]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 System = Annotated[bool, typer.Option("--system", help="Change the machine's contexts, in /etc/tidegate.")]
 Use = Annotated[bool, typer.Option("--use", help="Make it the current context.")]
 Force = Annotated[bool, typer.Option("--force", help="Replace a different context of this name.")]
@@ -120,7 +120,7 @@ def _list(*, as_json: Json = False, debug: Debug = False) -> None:
         saved = contexts.visible()
         found = [_fields(context, saved.current) for _, context in sorted(saved.contexts.items())]
         if as_json:
-            sys.stdout.writelines(f"{json.dumps(one)}\n" for one in found)
+            typer.echo(json.dumps({"contexts": found}))
         elif found:
             rows = [("*" * one["current"], one["name"], one["core"], one["file"] or "tidegate dev") for one in found]
             typer.echo(table(("", "context", "core", "from"), rows))

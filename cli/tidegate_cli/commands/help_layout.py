@@ -9,8 +9,19 @@ from typer.core import TyperGroup
 HEADINGS: Final = {
     "Try it": ("demo", "dev", "sim", "verify"),
     "Run a component": ("server", "edge", "bridge", "core", "sink", "init"),
-    "Read events and send commands": ("tail", "tui", "command"),
-    "Operate": ("doctor", "config", "site", "cluster", "node", "quorum", "monitoring", "version", "completion"),
+    "Read events and send commands": ("tail", "tui", "command", "stream", "group"),
+    "Operate": (
+        "status",
+        "doctor",
+        "config",
+        "site",
+        "cluster",
+        "node",
+        "quorum",
+        "monitoring",
+        "version",
+        "completion",
+    ),
     "Control access": ("reader", "context", "pki", "passwd", "user", "acl"),
 }
 """The commands under each heading, in the order in which they are shown."""

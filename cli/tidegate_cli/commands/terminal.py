@@ -42,6 +42,11 @@ def _escaped(char: str) -> str:
     return char.encode("unicode_escape").decode("ascii")
 
 
+def number(value: int | None) -> str:
+    """Format a number for a table, where `-` means that it is not known."""
+    return "-" if value is None else f"{value:,}"
+
+
 def table(header: Sequence[str], rows: Iterable[Sequence[object]], *, right: Container[str] = ()) -> str:
     """Lay out rows in columns, and escape their text. Columns whose header is in `right` are aligned to the right."""
     cells = [[printable(str(cell)) for cell in row] for row in (header, *rows) if row]

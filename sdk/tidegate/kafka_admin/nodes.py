@@ -316,6 +316,19 @@ async def grow(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:
             return
 
 
+async def cancel_moves(admin: KafkaAdmin, stream: str) -> int:
+    """Return a stream's moving partitions to their former nodes, and return how many there were."""
+    places = [place for place in await _moves(admin) if place.topic == stream]
+    for place in places:
+        request = requests.reassign_request(place, None, admin.request_timeout_ms)
+        try:
+            requests.read_reassign(await _ask_controller(admin, request), place)
+        except RequestRefused as error:
+            if error.code is not ErrorCode.no_reassignment_in_progress:  # it has just finished
+                raise
+    return len(places)
+
+
 async def retire(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:
     """Unregister a node that has no replicas. If it is a voter, remove it, and replace it if another node can vote."""
     nodes = (await check_health(admin)).nodes

@@ -434,11 +434,12 @@ def read_commit(response: OffsetCommitResponse) -> ErrorCode:
 
 
 def reassign_request(
-    place: Place, replicas: Iterable[int], timeout_ms: int
+    place: Place, replicas: Iterable[int] | None, timeout_ms: int
 ) -> alter_reassignments.AlterPartitionReassignmentsRequest:
-    """Gives a partition these replicas, the preferred leader first."""
+    """Give a partition these replicas, the preferred leader first. None cancels its move."""
     partition = alter_reassignments.ReassignablePartition(
-        partition_index=i32(place.partition), replicas=tuple([BrokerId(node) for node in replicas])
+        partition_index=i32(place.partition),
+        replicas=None if replicas is None else tuple([BrokerId(node) for node in replicas]),
     )
     return alter_reassignments.AlterPartitionReassignmentsRequest(
         timeout=_milliseconds(timeout_ms),

@@ -17,6 +17,7 @@ These modules talk to the cluster:
     readers.py tracing.py   follow streams, and trace one event
     auditor.py              reads all events for the integrity check, in a thread
     kafka_feed.py           runs the others
+    once.py                 reads everything once, for `tidegate status`
 """
 
 from __future__ import annotations

@@ -60,6 +60,11 @@ class Poller:
             tasks.create_task(self._every(DISKS_INTERVAL_S, self._disks, when_connected=True))
             tasks.create_task(self._every(CLUSTER_INTERVAL_S, self._ask_edges, when_connected=True))
 
+    async def poll_once(self) -> None:
+        """Ask for everything once, and ask the edges for nothing."""
+        await self._cluster()
+        await asyncio.gather(self._probe(), self.read_groups(), self._disks())
+
     async def _every(
         self, interval_s: float, ask: Callable[[], Awaitable[None]], *, when_connected: bool = False
     ) -> None:

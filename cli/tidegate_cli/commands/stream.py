@@ -1,0 +1,425 @@
+"""Implements `tidegate stream`, which lists, describes, creates, changes, moves and deletes streams."""
+
+# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from tidegate_cli import stream_changes
+from tidegate_cli.commands.components import command_group
+from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
+from tidegate_cli.commands.failures import extra_required, failures_reported, say
+from tidegate_cli.commands.terminal import number, printable, table
+from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
+from tidegate_tui.units import number_of, size
+from tidegate_wire.errors import ConfigError, RefusedError
+
+if TYPE_CHECKING:
+    from tidegate.kafka_admin import KafkaAdmin
+    from tidegate.kafka_admin.streams import StreamReport
+
+PARTITIONS: Final = 4
+"""The default number of partitions, which is also that of a bridge's `stream_partitions`."""
+
+HELP = """\b
+Examples:
+  tidegate stream list
+  tidegate stream create furnaces --partitions 8 --retention 30d
+  tidegate stream alter events --retention 90d
+
+Manage streams. A stream is a Kafka topic, and these commands work on the built-in core and on Apache Kafka.
+"""
+
+LIST_HELP = """\b
+Examples:
+  tidegate stream list
+  tidegate stream list --all --json
+
+List the streams with their number of events, size and retention. The size is that of one replica.
+"""
+
+DESCRIBE_HELP = """\b
+Examples:
+  tidegate stream describe events
+
+Show a stream's partitions, the settings that differ from the cluster's defaults, and the lag of the groups that read
+it. With --json, all settings are included.
+"""
+
+CREATE_HELP = """\b
+Examples:
+  tidegate stream create furnaces
+  tidegate stream create furnaces --partitions 8 --retention 30d --retention-size 10GiB
+
+Create a stream. A bridge creates a missing stream by itself, so you need this only to choose its settings first.
+"""
+
+ALTER_HELP = """\b
+Examples:
+  tidegate stream alter events --retention 90d
+  tidegate stream alter events --partitions 8
+  tidegate stream alter events --set segment.ms=1h --unset retention.bytes
+
+Change a stream's settings, or add partitions. The command asks first if the change may delete events or can't be
+undone.
+"""
+
+MOVE_HELP = """\b
+Examples:
+  tidegate stream move events 0=4,2,3 1=2,1,3
+  tidegate stream move events --cancel
+
+Move partitions to the nodes that you choose, and wait until they are there. The first node becomes the preferred
+leader. If you interrupt the command, the moves continue.
+"""
+
+DELETE_HELP = """\b
+Examples:
+  tidegate stream delete furnaces
+  tidegate stream delete furnaces kilns --yes
+
+Delete streams with all their events, the copies of their latest values, and the offsets that groups have committed in
+them. If an edge still sends to a deleted stream, a bridge creates it again.
+"""
+
+Name = Annotated[str, typer.Argument(help="The stream's name.", show_default=False)]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
+Force = Annotated[bool, typer.Option("--force", help="Allow this for one of Tidegate's own streams.")]
+Retention = Annotated[
+    str | None, typer.Option(metavar="DURATION", help="How long events are kept, such as 12h, 30d or forever.")
+]
+RetentionSize = Annotated[
+    str | None, typer.Option(metavar="SIZE", help="How much each partition keeps, such as 10GiB or unlimited.")
+]
+Settings = Annotated[
+    list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="A Kafka topic setting; may be repeated.")
+]
+
+
+def make_app() -> typer.Typer:
+    """Build the `tidegate stream` command group."""
+    app = command_group(HELP)
+    app.command("list", help=LIST_HELP, short_help="List the streams with their size and retention.")(_list)
+    app.command("describe", help=DESCRIBE_HELP, short_help="Show a stream's partitions and settings.")(_describe)
+    app.command("create", help=CREATE_HELP, short_help="Create a stream.")(_create)
+    app.command("alter", help=ALTER_HELP, short_help="Change a stream's retention or partitions.")(_alter)
+    app.command("move", help=MOVE_HELP, short_help="Move partitions to other nodes.")(_move)
+    app.command("delete", help=DELETE_HELP, short_help="Delete streams with their events.")(_delete)
+    return app
+
+
+@contextmanager
+def _running(*names: str, debug: bool) -> Iterator[None]:
+    with failures_reported(debug=debug, prints_data=True), extra_required("stream", "admin"):
+        for name in names:
+            stream_changes.check_name(name)
+        yield
+
+
+async def _report(admin: KafkaAdmin, name: str) -> StreamReport:
+    from tidegate.kafka_admin import streams
+
+    return (await streams.describe_streams(admin, [await streams.find_stream(admin, name)]))[0]
+
+
+@with_login
+def _list(
+    *,
+    core: Core,
+    everything: Annotated[bool, typer.Option("--all", help="Include Tidegate's own streams.")] = False,
+    as_json: Json = False,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    async def read(admin: KafkaAdmin) -> list[StreamReport]:
+        topics = sorted((await admin.describe_cluster()).topics.items())
+        shown = [topic for name, topic in topics if everything or not stream_changes.is_internal(name)]
+        return await streams.describe_streams(admin, shown)
+
+    with _running(debug=debug):
+        from tidegate.kafka_admin import streams
+
+        found = ask_core(core, login, read)
+        if as_json:
+            typer.echo(json.dumps({"streams": [_summary(one) for one in found]}))
+        elif found:
+            typer.echo(_table(found))
+        else:
+            say("there are no streams that you may see; a stream is created with its first event")
+
+
+@with_login
+def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOptions, debug: Debug = False) -> None:
+    async def read(admin: KafkaAdmin) -> tuple[StreamReport, dict[str, int | None]]:
+        report = await _report(admin, name)
+        try:
+            return report, await _lags(admin, name)
+        except RefusedError as error:
+            say(f"warning: no groups are shown: {printable(str(error))}")
+            return report, {}
+
+    with _running(name, debug=debug):
+        report, lags = ask_core(core, login, read)
+        if as_json:
+            typer.echo(json.dumps(_details(report) | {"groups": [{"name": key, "lag": lags[key]} for key in lags]}))
+            return
+        parts = [_table([report]), _partition_table(report)]
+        if own := [(key, setting.value) for key, setting in report.settings.items() if not setting.is_default]:
+            parts.append(table(("setting", "value"), own))
+        if lags:
+            parts.append(table(("group", "lag"), [(key, number(lag)) for key, lag in lags.items()], right={"lag"}))
+        typer.echo("\n\n".join(parts))
+
+
+async def _lags(admin: KafkaAdmin, stream: str) -> dict[str, int | None]:
+    """Return the lag in this stream of each group that reads it."""
+    from tidegate.kafka_admin.groups import describe_all_groups
+
+    return {
+        group.name: dataclasses.replace(group, positions=positions).lag
+        for group in await describe_all_groups(admin)
+        if (positions := tuple(one for one in group.positions if one.stream == stream))
+    }
+
+
+@with_login
+def _create(
+    name: Name,
+    *,
+    core: Core,
+    partitions: Annotated[
+        int | None, typer.Option(min=1, max=100_000, help=f"The number of partitions.  [default: {PARTITIONS}]")
+    ] = None,
+    replicas: Annotated[
+        int | None, typer.Option(min=1, max=1_000, help="The number of replicas; by default, the cluster chooses.")
+    ] = None,
+    retention: Retention = None,
+    retention_size: RetentionSize = None,
+    assignments: Settings = None,
+    if_not_exists: Annotated[bool, typer.Option("--if-not-exists", help="Leave an existing stream as it is.")] = False,
+    as_json: Json = False,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    async def create(admin: KafkaAdmin) -> StreamReport:
+        if name not in (await admin.describe_cluster()).topics:
+            count = partitions or (1 if stream_changes.is_internal(name) else PARTITIONS)
+            await streams.create_stream(admin, name, partitions=count, replicas=replicas, settings=settings)
+            say(f"stream {name} is created")
+        elif if_not_exists:
+            say(f"stream {name} already exists, and was not changed")
+        else:
+            raise RefusedError(f"stream {name} already exists", hint=f"change it with `tidegate stream alter {name}`")
+        return await _report(admin, name)
+
+    with _running(name, debug=debug):
+        from tidegate.kafka_admin import streams
+
+        wanted = stream_changes.settings_from(retention, retention_size, assignments or ())
+        settings = {key: value for key, value in wanted.items() if value is not None}
+        _show(ask_core(core, login, create), as_json=as_json)
+
+
+@with_login
+def _alter(
+    name: Name,
+    *,
+    core: Core,
+    partitions: Annotated[
+        int | None, typer.Option(min=1, max=100_000, help="Raise the number of partitions to this.")
+    ] = None,
+    retention: Retention = None,
+    retention_size: RetentionSize = None,
+    assignments: Settings = None,
+    unset: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Restore a setting's default; may be repeated.")
+    ] = None,
+    yes: Yes = False,
+    force: Force = False,
+    as_json: Json = False,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    async def alter(admin: KafkaAdmin, *, only_check: bool) -> StreamReport:
+        if adds_partitions and partitions:
+            await streams.add_partitions(admin, name, partitions, only_check=only_check)
+        if changes:
+            await streams.alter_settings(admin, name, changes, only_check=only_check)
+        return await _report(admin, name)
+
+    with _running(name, debug=debug):
+        from tidegate.kafka_admin import streams
+
+        changes = stream_changes.settings_from(retention, retention_size, assignments or (), unset or ())
+        if not changes and partitions is None:
+            raise ConfigError("nothing is to be changed", hint="give --retention, --partitions, --set or --unset")
+        _check_not_internal(name, force=force)
+        before = ask_core(core, login, partial(_report, name=name))
+        if partitions is not None and partitions < len(before.partitions):
+            raise RefusedError(
+                f"stream {name} has {len(before.partitions)} partitions, and partitions can't be removed",
+                hint="create a new stream with fewer partitions, and send the events there",
+            )
+        adds_partitions = partitions is not None and partitions > len(before.partitions)
+        ask_core(core, login, partial(alter, only_check=True))  # so that a refusal leaves no half of the change
+        risks = stream_changes.risks(_values(before), changes)
+        if adds_partitions:
+            risks.append("Partitions can't be removed again, and a device's new events may be read before older ones.")
+        if risks:
+            confirm(risks, f"Change stream {name} on {cluster_name(core, login)}?", yes=yes)
+        after = ask_core(core, login, partial(alter, only_check=False))
+        say(f"stream {name} is changed")
+        _show(after, as_json=as_json)
+
+
+@with_login
+def _move(
+    name: Name,
+    moves: Annotated[
+        list[str] | None, typer.Argument(metavar="[PARTITION=NODE,NODE...]...", help="Where each partition goes.")
+    ] = None,
+    *,
+    core: Core,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Cancel the stream's unfinished moves.")] = False,
+    yes: Yes = False,
+    as_json: Json = False,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    async def move(admin: KafkaAdmin) -> StreamReport:
+        shown = ""
+        if cancel:
+            say(f"{number_of(await nodes.cancel_moves(admin, name), 'moves')} cancelled")
+        else:
+            async for line in nodes.move(admin, {Place(name, index): ids for index, ids in wanted.items()}):
+                if line != shown:
+                    say(shown := line)
+        return await _report(admin, name)
+
+    with _running(name, debug=debug):
+        from tidegate.kafka_admin import Place, nodes
+
+        if cancel == bool(moves):
+            raise ConfigError("give either moves, such as 0=4,2,3, or --cancel")
+        wanted = dict(map(_parse_move, moves or ()))
+        before = ask_core(core, login, partial(_report, name=name)).partitions
+        if unknown := [index for index in wanted if index >= len(before)]:
+            raise ConfigError(f"stream {name} has no partition {unknown[0]}", hint=f"it has 0 to {len(before) - 1}")
+        if fewer := [index for index, ids in wanted.items() if len(ids) < len(before[index].replicas)]:
+            risk = f"{number_of(len(fewer), 'partitions')} will have fewer replicas than now."
+            confirm([risk], f"Move partitions of {name} on {cluster_name(core, login)}?", yes=yes)
+        after = ask_core(core, login, move)
+        typer.echo(json.dumps(_details(after)) if as_json else _partition_table(after))
+
+
+def _parse_move(text: str) -> tuple[int, tuple[int, ...]]:
+    if not re.fullmatch(r"[0-9]{1,9}=[0-9]{1,9}(,[0-9]{1,9})*", text):
+        raise ConfigError(f"{text!r} is not PARTITION=NODE,NODE...", hint="0=4,2,3 moves partition 0 to three nodes")
+    partition, *nodes = map(int, re.split("[=,]", text))
+    return partition, tuple(nodes)
+
+
+@with_login
+def _delete(
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="The streams' names.", show_default=False)],
+    *,
+    core: Core,
+    yes: Yes = False,
+    force: Force = False,
+    as_json: Json = False,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    async def read(admin: KafkaAdmin) -> list[StreamReport]:
+        topics = [await streams.find_stream(admin, name) for name in await with_side_streams(admin, names)]
+        return await streams.describe_streams(admin, topics)
+
+    with _running(*names, debug=debug):
+        from tidegate.kafka_admin import streams
+        from tidegate_cli.site_events import with_side_streams
+
+        for name in names:
+            _check_not_internal(name, force=force)
+        found = ask_core(core, login, read)
+        held = [
+            "an unknown number of events" if one.events is None else number_of(one.events, "events") for one in found
+        ]
+        facts = [f"Stream {one.name} holds {events}." for one, events in zip(found, held, strict=True)]
+        confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
+        for one in found:
+            ask_core(core, login, partial(streams.delete_stream, name=one.name))
+            say(f"stream {one.name} is deleted")
+        if as_json:
+            typer.echo(json.dumps({"deleted": [one.name for one in found]}))
+
+
+def _check_not_internal(name: str, *, force: bool) -> None:
+    if stream_changes.is_internal(name) and not force:
+        raise ConfigError(
+            f"the gateway keeps its own state in {name}, and may lose events or revocations without it",
+            hint="read docs/reference/streams.md, and give --force if you are sure",
+        )
+
+
+def _values(report: StreamReport) -> dict[str, str]:
+    return {name: setting.value for name, setting in report.settings.items()}
+
+
+def _summary(report: StreamReport) -> dict[str, Any]:
+    values = _values(report)
+    return {
+        "name": report.name,
+        "partition_count": len(report.partitions),
+        "replicas": report.replicas,
+        "events": report.events,
+        "size_bytes": report.size_bytes,
+        "retention_ms": stream_changes.integer(values.get(stream_changes.RETENTION_MS)),
+        "retention_bytes": stream_changes.integer(values.get(stream_changes.RETENTION_BYTES)),
+        "cleanup_policy": values.get(stream_changes.CLEANUP_POLICY),
+    }
+
+
+def _details(report: StreamReport) -> dict[str, Any]:
+    return _summary(report) | {"partitions": [*map(dataclasses.asdict, report.partitions)], "settings": _values(report)}
+
+
+def _show(report: StreamReport, *, as_json: bool) -> None:
+    typer.echo(json.dumps(_details(report)) if as_json else _table([report]))
+
+
+def _size(size_bytes: int | None) -> str:
+    return "-" if size_bytes is None else size(size_bytes)
+
+
+def _table(reports: list[StreamReport]) -> str:
+    header = ("stream", "partitions", "replicas", "events", "size", "retention")
+    rows = [
+        (
+            *(one.name, len(one.partitions), one.replicas, number(one.events)),
+            *(_size(one.size_bytes), stream_changes.retention_text(_values(one))),
+        )
+        for one in reports
+    ]
+    return table(header, rows, right=header[1:5])
+
+
+def _partition_table(report: StreamReport) -> str:
+    header = ("partition", "leader", "replicas", "in sync", "start", "end", "size")
+    rows = [
+        (
+            *(one.partition, "none" if one.leader is None else one.leader),
+            *(",".join(map(str, nodes)) for nodes in (one.replicas, one.in_sync)),
+            *("-" if offset is None else offset for offset in (one.start_offset, one.end_offset)),
+            _size(one.size_bytes),
+        )
+        for one in report.partitions
+    ]
+    return table(header, rows, right={*header[:2], *header[4:]})

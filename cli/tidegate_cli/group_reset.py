@@ -1,0 +1,132 @@
+"""Works out the offsets to which `tidegate group reset` moves a consumer group. It changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from tidegate.kafka_admin import KafkaAdmin, Place
+from tidegate.kafka_admin.groups import GroupReport
+from tidegate.kafka_admin.streams import find_stream, read_bounds
+from tidegate_cli.quantities import parse_time
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.errors import ConfigError, UnreachableError
+
+Target: TypeAlias = Literal["start", "end"] | int | datetime
+
+_ENDS: Final[dict[str, Target]] = {"start": "start", "earliest": "start", "end": "end", "latest": "end"}
+
+
+class Move(NamedTuple):
+    """The change of a group's offset in one partition."""
+
+    stream: str
+    partition: int
+    old_offset: int | None
+    new_offset: int
+    stored: range
+    """The offsets that the partition holds."""
+
+    @property
+    def lag(self) -> int:
+        """How many events the group has to read afterwards."""
+        return max(0, self.stored.stop - self.new_offset)
+
+    @property
+    def read_again(self) -> int:
+        """How many events the group has read, and will read again."""
+        return max(0, min(self.old_offset or 0, self.stored.stop) - self.new_offset)
+
+    @property
+    def skipped(self) -> int:
+        """How many stored events the group will never read."""
+        return max(0, self.new_offset - max(self.old_offset or 0, self.stored.start))
+
+
+def parse_target(text: str, now: datetime) -> Target:
+    """Parse the value of --to.
+
+    Raises:
+        ConfigError: it is not `start`, `end`, an offset or a time.
+    """
+    if re.fullmatch(r"[0-9]{1,19}", text.strip()):
+        return int(text)
+    if (target := _ENDS.get(text.strip().lower()) or parse_time(text, now)) is None:
+        raise ConfigError(
+            f"--to: {text!r} is not start, end, an offset or a time",
+            hint="a time is written as 2026-05-01T06:00, or as 2h for two hours ago",
+        )
+    return target
+
+
+async def places_of(
+    admin: KafkaAdmin, group: GroupReport, streams: Sequence[str], partitions: Sequence[int]
+) -> list[Place]:
+    """Return the chosen partitions. The defaults are the streams that the group has read, and all their partitions.
+
+    Raises:
+        ConfigError: the options choose nothing, or a partition that does not exist.
+        UnknownStreamError: a stream does not exist.
+    """
+    names = list(dict.fromkeys(streams)) or group.streams
+    if not names:
+        raise ConfigError(f"group {group.name!r} has no offsets yet", hint="name the stream with --stream")
+    if partitions and len(names) > 1:
+        raise ConfigError("--partition needs one stream", hint=f"choose one of {', '.join(names)} with --stream")
+    places: list[Place] = []
+    for name in names:
+        count = len((await find_stream(admin, name)).partitions)
+        if partitions and max(partitions) >= count:
+            raise ConfigError(f"stream {name} has no partition {max(partitions)}", hint=f"it has 0 to {count - 1}")
+        places += [Place(name, index) for index in sorted(set(partitions)) or range(count)]
+    return places
+
+
+async def plan(
+    admin: KafkaAdmin, group: GroupReport, places: Sequence[Place], target: Target, *, core: str, login: Login
+) -> list[Move]:
+    """Return the move in each partition.
+
+    Raises:
+        UnreachableError: a partition has no leader.
+        ConfigError: the target is an offset that a partition does not hold.
+    """
+    at_time = await _offsets_since(places, target, core, login) if isinstance(target, datetime) else {}
+    starts, ends = await read_bounds(admin, places)
+    old = {Place(one.stream, one.partition): one.committed_offset for one in group.positions}
+    moves = []
+    for place in places:
+        name = f"{place.topic}[{place.partition}]"
+        if place not in starts or place not in ends:
+            raise UnreachableError(f"{name} has no leader, so nothing was changed", hint="try again when it has one")
+        start, end = starts[place], ends[place]
+        if isinstance(target, datetime):
+            offset = max(start, at_time[place])
+        elif isinstance(target, str):
+            offset = start if target == "start" else end
+        elif start <= target <= end:
+            offset = target
+        else:
+            raise ConfigError(
+                f"--to: {name} has the offsets {start} to {end}, and not {target}, so nothing was changed",
+                hint="each partition has its own offsets; choose one with --partition",
+            )
+        moves.append(Move(*place, old.get(place), offset, range(start, end)))
+    return moves
+
+
+async def _offsets_since(places: Sequence[Place], time: datetime, core: str, login: Login) -> dict[Place, int]:
+    """Search as the SDK does for a consumer's `start`, which a device with a wrong clock does not mislead."""
+    from tidegate.event import StreamPartition  # noqa: PLC0415 # only a time needs the extra `sdk`
+    from tidegate.offset_lookup import offsets_at_time  # noqa: PLC0415 # as above
+
+    stop, partitions = threading.Event(), [StreamPartition(*place) for place in places]
+    try:
+        found = await asyncio.to_thread(offsets_at_time, partitions, time, core=core, login=login, stop=stop)
+    finally:
+        stop.set()
+    return {Place(*partition): offset for partition, offset in found.items()}

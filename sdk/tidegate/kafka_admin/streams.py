@@ -1,0 +1,280 @@
+"""Describes, creates, changes and deletes streams, which are Kafka topics.
+
+All functions raise `CoreUnreachable` if the cluster does not answer, and `RequestRefused` if it refuses. A function
+that changes something returns when the cluster shows the change, so that the next command sees it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+
+from kio.schema.create_partitions.v1 import request as create_partitions
+from kio.schema.create_topics.v4 import request as create_topics
+from kio.schema.delete_topics.v3 import request as delete_topics
+from kio.schema.describe_configs.v2 import request as describe_configs
+from kio.schema.incremental_alter_configs.v1 import request as alter_configs
+
+from tidegate.errors import UnknownStreamError
+from tidegate.kafka_admin.client import KafkaAdmin, try_again
+from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.requests import check
+from tidegate.kafka_admin.values import EARLIEST, LATEST, Place, TopicInfo
+from tidegate.stream_hint import streams_hint
+from tidegate_runtime.kafka_client.rights import Right
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.topic_settings import ANY_EVENT_TIME
+
+VISIBLE_S: Final = 10.0
+"""How long to wait until the cluster shows a change that its controller has accepted."""
+
+_POLL_S: Final = 0.05
+_TOPIC: Final = 2
+_SET, _DELETE = 0, 1
+_SET_ON_TOPIC: Final = 1
+_CLUSTER_DEFAULT: Final = -1
+
+
+class Setting(NamedTuple):
+    """The value of a topic setting."""
+
+    value: str
+    is_default: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionReport:
+    """A partition. None means that the cluster did not report the value."""
+
+    partition: int
+    leader: int | None
+    replicas: tuple[int, ...]
+    in_sync: tuple[int, ...]
+    start_offset: int | None
+    end_offset: int | None
+    size_bytes: int | None
+    """The size of its largest replica."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StreamReport:
+    """A stream with its partitions and settings."""
+
+    name: str
+    partitions: tuple[PartitionReport, ...]
+    settings: Mapping[str, Setting]
+    """It is empty if ACLs don't let this client read them."""
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas of the partition that has the fewest."""
+        return min((len(part.replicas) for part in self.partitions), default=0)
+
+    @property
+    def events(self) -> int | None:
+        """The number of offsets in use. After compaction or erasure, the stream holds fewer events."""
+        return total(
+            None if part.start_offset is None or part.end_offset is None else part.end_offset - part.start_offset
+            for part in self.partitions
+        )
+
+    @property
+    def size_bytes(self) -> int | None:
+        """The size of one replica of each partition."""
+        return total(part.size_bytes for part in self.partitions)
+
+
+def total(numbers: Iterable[int | None]) -> int | None:
+    """Add up the numbers. The sum is unknown if one of them is."""
+    listed = list(numbers)
+    return None if None in listed else sum(filter(None, listed))
+
+
+async def find_stream(admin: KafkaAdmin, name: str) -> TopicInfo:
+    """Fetch a stream's partitions.
+
+    Raises:
+        UnknownStreamError: there is no such stream.
+    """
+    topics = (await admin.describe_cluster()).topics
+    if name in topics:
+        return topics[name]
+    if (await admin.allowed([name])).topics.get(name) == frozenset():
+        check(ErrorCode.topic_authorization_failed, f"stream {name}", needs=Right("describe", (name,)))
+    raise UnknownStreamError(f"the cluster has no stream {name!r}", hint=streams_hint(name, topics))
+
+
+async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> list[StreamReport]:
+    """Fetch the offsets, sizes and settings of streams."""
+    places = [Place(topic.name, part.partition) for topic in topics for part in topic.partitions]
+    (starts, ends), sizes, settings = await asyncio.gather(
+        read_bounds(admin, places), _sizes(admin), _settings(admin, [topic.name for topic in topics])
+    )
+    return [
+        StreamReport(
+            name=topic.name,
+            settings=settings.get(topic.name, {}),
+            partitions=tuple(
+                PartitionReport(
+                    partition=part.partition,
+                    leader=part.leader,
+                    replicas=part.replicas,
+                    in_sync=part.in_sync,
+                    start_offset=starts.get(Place(topic.name, part.partition)),
+                    end_offset=ends.get(Place(topic.name, part.partition)),
+                    size_bytes=sizes.get(Place(topic.name, part.partition)),
+                )
+                for part in topic.partitions
+            ),
+        )
+        for topic in topics
+    ]
+
+
+async def read_bounds(admin: KafkaAdmin, places: Sequence[Place]) -> tuple[dict[Place, int], dict[Place, int]]:
+    """Fetch the start offsets and the end offsets. Partitions whose leader does not answer are left out."""
+
+    async def read(which: int) -> dict[Place, int]:
+        with suppress(CoreUnreachable):
+            found = await admin.list_offsets(places, which)
+            return {place: one.offset for place, one in found.items() if one.error_code is ErrorCode.none}
+        return {}
+
+    return await asyncio.gather(read(EARLIEST), read(LATEST))
+
+
+async def _sizes(admin: KafkaAdmin) -> dict[Place, int]:
+    sizes: dict[Place, int] = {}
+
+    async def read(node: int) -> None:
+        with suppress(ApiMissing, CoreUnreachable, RequestRefused):
+            for place, size_bytes in (await admin.describe_disk(node)).sizes.items():
+                sizes[place] = max(size_bytes, sizes.get(place, 0))
+
+    await asyncio.gather(*map(read, (await admin.known_cluster()).nodes))
+    return sizes
+
+
+async def _settings(admin: KafkaAdmin, names: Sequence[str]) -> dict[str, dict[str, Setting]]:
+    schema: Any = describe_configs  # kio has a distinct type for every number
+    resources = tuple(
+        schema.DescribeConfigsResource(resource_type=_TOPIC, resource_name=name, configuration_keys=None)
+        for name in names
+    )
+    response = await admin.call_any(schema.DescribeConfigsRequest(resources=resources))
+    return {
+        result.resource_name: {
+            one.name: Setting(one.value, one.config_source != _SET_ON_TOPIC)
+            for one in sorted(result.configs, key=lambda one: one.name)
+            if one.value is not None
+        }
+        for result in response.results
+    }
+
+
+async def create_stream(
+    admin: KafkaAdmin, name: str, *, partitions: int, replicas: int | None, settings: Mapping[str, str]
+) -> None:
+    """Create a stream. Like the streams that bridges create, it accepts events whose time is in the future."""
+    schema: Any = create_topics
+
+    async def create(values: Mapping[str, str]) -> None:
+        topic = schema.CreatableTopic(
+            name=name,
+            num_partitions=partitions,
+            replication_factor=replicas or _CLUSTER_DEFAULT,
+            assignments=(),
+            configs=tuple(schema.CreatableTopicConfig(name=key, value=value) for key, value in values.items()),
+        )
+        request = schema.CreateTopicsRequest(topics=(topic,), timeout=_timeout(admin), validate_only=False)
+        await _change(admin, request, "topics", f"stream {name} can't be created", Right("create", (name,)))
+
+    try:
+        await create({**ANY_EVENT_TIME, **settings})
+    except RequestRefused as error:
+        if error.code not in (ErrorCode.invalid_config, ErrorCode.policy_violation):
+            raise
+        await create(settings)
+    await _until(lambda: _has_leaders(admin, name, partitions))
+
+
+async def add_partitions(admin: KafkaAdmin, name: str, partitions: int, *, only_check: bool = False) -> None:
+    """Raise a stream's number of partitions to `partitions`. With `only_check`, change nothing."""
+    schema: Any = create_partitions
+    topic = schema.CreatePartitionsTopic(name=name, count=partitions, assignments=None)
+    request = schema.CreatePartitionsRequest(topics=(topic,), timeout=_timeout(admin), validate_only=only_check)
+    await _change(admin, request, "results", f"stream {name} can't get more partitions", Right("alter", (name,)))
+    if not only_check:
+        await _until(lambda: _has_leaders(admin, name, partitions))
+
+
+async def alter_settings(
+    admin: KafkaAdmin, name: str, changes: Mapping[str, str | None], *, only_check: bool = False
+) -> None:
+    """Change these settings of a stream, and keep the others. None restores a default."""
+    schema: Any = alter_configs
+    configs = tuple(
+        schema.AlterableConfig(name=key, config_operation=_DELETE if value is None else _SET, value=value)
+        for key, value in changes.items()
+    )
+    resource = schema.AlterConfigsResource(resource_type=_TOPIC, resource_name=name, configs=configs)
+    request = schema.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=only_check)
+    before = (await _settings(admin, [name])).get(name)
+    await _change(admin, request, "responses", f"stream {name} can't be changed", Right("alter-configs", (name,)))
+
+    async def is_visible() -> bool:
+        now = (await _settings(admin, [name])).get(name, {})
+        own = {key: setting.value for key, setting in now.items() if not setting.is_default}
+        return now != before or all(own.get(key) == value for key, value in changes.items())
+
+    if before and not only_check:
+        await _until(is_visible)
+
+
+async def delete_stream(admin: KafkaAdmin, name: str) -> None:
+    """Delete a stream with its events, and the offsets that groups have committed in it."""
+    schema: Any = delete_topics
+    request = schema.DeleteTopicsRequest(topic_names=(name,), timeout=_timeout(admin))
+    try:
+        await _change(admin, request, "responses", f"stream {name} can't be deleted", Right("delete", (name,)))
+    except RequestRefused as error:
+        if error.code is not ErrorCode.unknown_topic_or_partition:  # an earlier attempt may have deleted it
+            raise
+
+    async def is_gone() -> bool:  # a bridge may create the stream again at once, so this is not waited for long
+        return name not in (await admin.describe_cluster()).topics
+
+    await _until(is_gone, 1.0)
+
+
+async def _change(admin: KafkaAdmin, request: Any, results: str, what: str, needs: Right) -> None:
+    """Send a request about one topic to the controller, and check the one result in the response's field `results`."""
+
+    async def send() -> None:
+        (result,) = getattr(await admin.call_node(await admin.controller(), request), results)
+        check(result.error_code, what, getattr(result, "error_message", None), needs=needs)
+
+    await try_again(send)
+
+
+async def _has_leaders(admin: KafkaAdmin, name: str, partitions: int) -> bool:
+    topic = (await admin.describe_cluster()).topics.get(name)
+    places = [Place(name, partition) for partition in range(partitions)]
+    return topic is not None and len((await read_bounds(admin, places))[1]) == partitions
+
+
+async def _until(is_done: Callable[[], Awaitable[bool]], timeout_s: float = VISIBLE_S) -> None:
+    """Wait for a change that the controller has already accepted, so a timeout is not an error."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not await is_done():  # noqa: ASYNC110 # the cluster sends no notification
+                await asyncio.sleep(_POLL_S)
+
+
+def _timeout(admin: KafkaAdmin) -> timedelta:
+    """The controller must give up before the client does, so that its reason arrives."""
+    return timedelta(milliseconds=admin.request_timeout_ms * 4 // 5)
