@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate context list
-  tidegate context add prod --client-properties admin.properties
-  tidegate context use prod
+  tidegate context add lab --core 10.0.0.1:9092
+  tidegate context use lab
 
 A context is a name for a cluster's addresses, your credentials and the CA's folder. Commands use the current context,
 so they need no --core and no TLS options. A running `tidegate dev` is the context `dev`.
@@ -37,11 +37,12 @@ the context's credentials are not sent.
 ADD_HELP = """\b
 Examples:
   tidegate context add lab --core 10.0.0.1:9092
-  tidegate context add prod --client-properties admin.properties --use
+  tidegate context add kafka --core kafka.example:9093 --sasl-username anna --sasl-password-file anna.password --use
   tidegate context add prod --core 10.0.0.1:9092 --dir pki --tls-certificate pki/admin.crt --tls-key pki/admin.key
 
-Save a context. It holds the paths of your files, and no secret. The context becomes the current one if no saved context
-is current yet, or if you give --use.
+Save a context. It holds the paths of your files, and no secret. With --client-properties, the addresses and the login
+come from a Kafka client's file. The context becomes the current one if no saved context is current yet, or if you give
+--use.
 """
 
 LIST_HELP = """\b
