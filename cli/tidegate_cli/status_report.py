@@ -59,7 +59,8 @@ def to_text(snapshot: Snapshot, cluster: str, *, everything: bool) -> str:
 
 def _summary(snapshot: Snapshot, cluster: str) -> list[tuple[str, str]]:
     def known(source: Source, text: str) -> tuple[str, str]:
-        return "sites" if source is Source.EDGES else source.value, "not known" if snapshot.freshness[source].error else text
+        label = "sites" if source is Source.EDGES else source.value
+        return label, "not known" if snapshot.freshness[source].error else text
 
     edges, streams, groups = snapshot.edges, _own_streams(snapshot), snapshot.groups
     sizes = [stream.size_bytes for stream in streams]
