@@ -27,11 +27,11 @@ from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.themes import DEFAULT_THEME, THEMES, AsciiFilter
 from tidegate_wire.errors import UnreachableError
 
-# What Ctrl+P offers: the screens, what can be done here, the themes.
+# The command palette (Ctrl+P): screens, actions and themes.
 
 
 def palette_commands(app: MonitorApp) -> Iterator[SystemCommand]:
-    """All of them, in the order in which they are listed before anything is typed."""
+    """Yield all palette commands, in the order in which they are listed before anything is typed."""
     for place in SCREENS:
         yield SystemCommand(f"Go to {place.title}", f"{place.about} (key {place.key})", partial(app.go_to, place.name))
     screen = app.monitor_screen
@@ -53,7 +53,7 @@ def palette_commands(app: MonitorApp) -> Iterator[SystemCommand]:
 # The monitor.
 
 AGE_TICK_S = 1.0
-"""How often ages are drawn anew when no snapshot comes: they are shown in seconds."""
+"""How often ages are redrawn when no snapshot arrives. They are shown in seconds."""
 
 
 def _make_screen(entry: ScreenEntry, context: MonitorContext) -> MonitorScreen:
@@ -120,7 +120,10 @@ class MonitorApp(App[None]):
             self.add_mode(place.name, partial(_make_screen, place, self.context))
 
     def switch_mode(self, mode: str) -> AwaitMount:
-        """Show another screen. Textual would style all anew, which only a screen left in another theme needs."""
+        """Show another screen.
+
+        Textual would restyle everything, which is only needed if the theme has changed since.
+        """
         self._left_in_theme[self.current_mode] = self.theme
         self._is_styled = self._left_in_theme.get(mode, self.theme) == self.theme
         try:
@@ -129,12 +132,12 @@ class MonitorApp(App[None]):
             self._is_styled = False
 
     def refresh_css(self, animate: bool = True) -> None:
-        """Style all anew, unless `switch_mode` knows better."""
+        """Restyle everything, unless `switch_mode` has found that unnecessary."""
         if not self._is_styled:
             super().refresh_css(animate)
 
     def get_line_filters(self) -> Sequence[LineFilter]:
-        """Textual's own, and ASCII where that was asked for."""
+        """Return Textual's line filters, and the ASCII filter if that was requested."""
         return [*super().get_line_filters(), *([self._ascii_filter] if self._ascii_filter.enabled else [])]
 
     async def on_mount(self) -> None:
@@ -147,21 +150,21 @@ class MonitorApp(App[None]):
         self.set_interval(gc_schedule.TICK_S, self._collector.tick)
 
     def on_unmount(self) -> None:
-        """No snapshot is drawn any more."""
+        """Stop drawing snapshots."""
         self._end_of_snapshots()
         self._collector.stop()
 
     async def on_event(self, event: Event) -> None:
-        """Textual's way of an event, seen here first."""
+        """Intercept each event before Textual dispatches it."""
         if isinstance(event, InputEvent):
-            if not self.screen_stack:  # the monitor is ending, and Textual would fail for want of a screen
+            if not self.screen_stack:  # the monitor is exiting, and Textual would fail without a screen
                 return
             self._collector.key_pressed()
             self.call_after_refresh(self._collector.key_answered)
         await super().on_event(event)
 
     def delay_update(self, delay: float = 0.0) -> None:
-        """Nothing is held back: Textual would show another screen only 50 ms after its key."""
+        """Do not delay updates. Textual would show another screen only 50 ms after its key."""
 
     @property
     def monitor_screen(self) -> MonitorScreen | None:
@@ -180,7 +183,7 @@ class MonitorApp(App[None]):
             screen.draw_frame(self.feed.snapshot)
 
     async def action_open(self, name: str) -> None:
-        """Switch to a screen; its own key again leads back from a closer look."""
+        """Switch to a screen. Pressing the current screen's key returns from its detail view."""
         if self.current_mode == name:
             await open_screen(self, name)
         elif not isinstance(self.screen, ModalScreen):
@@ -196,7 +199,7 @@ class MonitorApp(App[None]):
 
 
 SIZE: Final = (120, 34)
-"""Columns and lines."""
+"""The size of a screenshot, in columns and lines."""
 _FONT_FACES = re.compile(r"\s*@font-face\s*\{[^}]*\}", re.DOTALL)
 
 
@@ -204,7 +207,7 @@ async def write_screenshot(app: MonitorApp, file: Path, *, seconds: float, size:
     """Run the monitor without a terminal for some seconds and write what it shows then as SVG.
 
     Raises:
-        UnreachableError: the core was not heard by then.
+        UnreachableError: the core had not answered by then.
         OSError: the file can't be written.
     """
     snapshots: list[str] = []
@@ -212,7 +215,7 @@ async def write_screenshot(app: MonitorApp, file: Path, *, seconds: float, size:
     async def watch(pilot: Pilot[object]) -> None:
         await asyncio.sleep(seconds)
         await pilot.pause()
-        # Fonts from elsewhere would be fetched by whoever looks at the snapshot; each has a monospaced one.
+        # Remote fonts would be fetched by everyone who opens the screenshot, and every machine has a monospaced font.
         snapshots.append(_FONT_FACES.sub("", app.export_screenshot()))
         app.exit()
 

@@ -15,7 +15,7 @@ class MonitorContext:
 
     feed: Feed
     core: str
-    """The addresses of the core as a person typed them, for commands to copy."""
+    """The core's addresses as the user typed them, for the commands that can be copied."""
     write: bool
     """Whether it may change anything in the cluster."""
     symbols: Symbols

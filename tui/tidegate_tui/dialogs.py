@@ -77,7 +77,7 @@ class ChoiceDialog(ModalScreen[int | None]):
             yield Static(Content(self._hint), classes="choice--hint")
 
     def on_option_list_option_selected(self, event: OptionList.OptionSelected) -> None:
-        """It is chosen."""
+        """Return the chosen option."""
         event.stop()
         self.dismiss(event.option_index)
 
@@ -91,7 +91,7 @@ class ChoiceDialog(ModalScreen[int | None]):
         self.dismiss(None)
 
 
-# What is laid over a screen: help, the question before a change, and where an export goes.
+# Dialogs for help, for confirming a change, and for the name of an export.
 
 
 class HelpDialog(ModalScreen[None]):
@@ -108,7 +108,7 @@ class HelpDialog(ModalScreen[None]):
         self._keys = list(keys)
 
     def compose(self) -> ComposeResult:
-        """Words, then keys."""
+        """Yield the help text, and then the keys."""
         width = max((len(key) for key, _ in self._keys), default=0)
         lines = [Content.assemble((key.rjust(width), "bold $accent"), "  ", meaning) for key, meaning in self._keys]
         with VerticalScroll(classes="dialog", id="help") as box:
@@ -134,7 +134,7 @@ class ConfirmDialog(ModalScreen[bool]):
         self._typed_name = safe_text(name)
 
     def compose(self) -> ComposeResult:
-        """What will happen, and what is to be typed."""
+        """Yield the description of the change, and the input for the name."""
         with Vertical(classes="dialog", id="confirm") as box:
             box.border_title = Content(self._confirm_title)
             box.border_subtitle = Content("Esc cancels")
@@ -144,7 +144,7 @@ class ConfirmDialog(ModalScreen[bool]):
             yield Static(id="confirm-answer")
 
     def on_input_submitted(self, message: Input.Submitted) -> None:
-        """Only the very name is a yes."""
+        """Confirm only if the exact name was typed."""
         message.stop()
         if message.value.strip() == self._typed_name:
             self.dismiss(True)
@@ -154,7 +154,7 @@ class ConfirmDialog(ModalScreen[bool]):
             )
 
     def action_leave(self) -> None:
-        """A no."""
+        """Cancel the change."""
         self.dismiss(False)
 
 
@@ -169,7 +169,7 @@ class ExportDialog(ModalScreen[str | None]):
         self._proposed = proposed
 
     def compose(self) -> ComposeResult:
-        """The path, and what its ending means."""
+        """Yield the input for the path, and a note on the file types."""
         with Vertical(classes="dialog", id="export") as box:
             box.border_title = Content(f"Export {safe_text(self._export.name, 40)}")
             box.border_subtitle = Content("Enter writes, Esc cancels")
@@ -178,7 +178,7 @@ class ExportDialog(ModalScreen[str | None]):
             yield Static(id="export-answer")
 
     async def on_input_submitted(self, message: Input.Submitted) -> None:
-        """Write; what goes wrong is said here, so that another path can be tried."""
+        """Write the file. An error is shown in the dialog, so that another path can be tried."""
         message.stop()
         try:
             done = await self._write(message.value.strip())
@@ -190,13 +190,13 @@ class ExportDialog(ModalScreen[str | None]):
     async def _write(self, name: str) -> str:
         if not self.app.is_web:
             return await asyncio.to_thread(write_export, self._export, name)
-        # Whoever looks through a browser gets a download; the server's disk is not theirs to write on.
+        # A browser user gets a download, and may not write to the server's disk.
         text, count = export_text(self._export, name)
         self.app.deliver_text(io.StringIO(text), save_filename=PurePath(name).name)
         return f"{rows_in_words(count)} downloaded"
 
     def action_leave(self) -> None:
-        """Nothing is written."""
+        """Close without writing."""
         self.dismiss(None)
 
 
@@ -225,11 +225,11 @@ class CommandDialog(ModalScreen[Command | None]):
             yield Static("Device: its client id, or * for all. Command: JSON, or any text.", id="command-answer")
 
     def on_mount(self) -> None:
-        """Begin where something is to be typed."""
+        """Focus the first field that needs input."""
         self._focus_empty()
 
     def on_input_submitted(self, message: Input.Submitted) -> None:
-        """On to the next empty field, or to the question."""
+        """Move to the next empty field, or on to the confirmation."""
         message.stop()
         if self._focus_empty():
             return

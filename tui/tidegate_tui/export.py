@@ -20,7 +20,7 @@ from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 # Tables as files: JSONL or CSV, by the name's ending.
 
 _FORMULA_SIGNS = ("=", "+", "-", "@", "\t", "\r")
-"""What spreadsheet programs run as a formula; a name that a device chose must not."""
+"""The characters that start a formula in a spreadsheet. A name that a device chose must never run as one."""
 
 
 Scalar: TypeAlias = str | int | float | bool | None
@@ -37,7 +37,7 @@ class Export:
 
 
 def export_text(export: Export, name: str) -> tuple[str, int]:
-    """The table as the name's ending says, and how many rows it has.
+    """Format the table according to the file name's suffix, and return the text and its number of rows.
 
     Raises:
         ConfigError: the ending is neither .jsonl nor .csv.
@@ -85,11 +85,11 @@ def _csv_value(value: Scalar) -> Scalar:
     return "" if value is None else value
 
 
-# Commands that show what is selected, for whoever wants it outside of the monitor.
+# Shell commands that show the selection outside the monitor.
 
 
 def quoted(word: str) -> str:
-    """A word for a POSIX shell; what is not printable is spelled out (`$'...'`), so that pasting it is harmless."""
+    """Quote a word for a POSIX shell. Unprintable characters are escaped (`$'...'`), so that pasting it is harmless."""
     if word.isprintable():
         return shlex.quote(word)
     spelled = "".join(
@@ -104,55 +104,55 @@ def _line(*words: str) -> str:
 
 
 def edge_command(core: str, edge: str) -> str:
-    """The edge's last report."""
+    """Return a command that prints the edge's last report."""
     read = _line("kcat", "-b", core, "-C", "-t", EDGES_STREAM, "-o", "beginning", "-e", "-q", "-f", r"%k\t%s\n")
     return f"{read} | grep -F -- {quoted(edge)} | tail -n 1"
 
 
 def edge_list_command(core: str) -> str:
-    """The reports of all edges."""
+    """Return a command that prints the reports of all edges."""
     return _line("kcat", "-b", core, "-C", "-t", EDGES_STREAM, "-o", "beginning", "-e", "-q", "-f", r"%k\t%s\n")
 
 
 def device_command(core: str, stream: str, edge: str, device: str) -> str:
-    """A device's events as they come."""
+    """Return a command that follows a device's events."""
     read = _line("tidegate", "tail", stream, "--core", core, "--json")
     wanted = ("--arg", "edge", edge, "--arg", "device", device, "select(.edge == $edge and .device == $device)")
     return f"{read} | {_line('jq', '-c', *wanted)}"
 
 
 def stream_command(core: str, stream: str) -> str:
-    """A stream's events as they come."""
+    """Return a command that follows a stream."""
     return _line("tidegate", "tail", stream, "--core", core)
 
 
 def tail_command(core: str, stream: str, start: TailFrom) -> str:
-    """A stream's events, from where the tail began."""
+    """Return a command that prints a stream from where the tail began."""
     return _line("tidegate", "tail", stream, "--core", core, "--from", start.value)
 
 
 def event_command(core: str, event: Event) -> str:
-    """This very event: key, headers and payload."""
+    """Return a command that prints this event's key, headers and payload."""
     where = ("-t", event.stream, "-p", str(event.partition), "-o", str(event.offset), "-c", "1")
     return _line("kcat", "-b", core, "-C", *where, "-f", r"%T %k %h\n%s\n")
 
 
 def losses_command(core: str) -> str:
-    """What edges wrote down as lost."""
+    """Return a command that prints the loss records."""
     return _line("kcat", "-b", core, "-C", "-t", LOSS_STREAM, "-o", "beginning", "-e", "-q", "-f", r"%k\t%s\n")
 
 
 def partition_command(core: str, stream: str, partition: int) -> str:
-    """The last ten records of a partition."""
+    """Return a command that prints the last ten records of a partition."""
     where = ("-t", stream, "-p", str(partition), "-o", "-10", "-e")
     return _line("kcat", "-b", core, "-C", *where, "-f", r"%o %T %k %s\n")
 
 
 def group_command(core: str, group: str) -> str:
-    """A group's members, offsets and lag, by Kafka's own tool."""
+    """Return a command of Kafka's own tool that prints a group's members, offsets and lag."""
     return _line("kafka-consumer-groups.sh", "--bootstrap-server", core, "--describe", "--group", group)
 
 
 def cluster_command(address: str) -> str:
-    """Nodes, streams and leaders, as this node tells them."""
+    """Return a command that prints the nodes, streams and leaders as this node reports them."""
     return _line("kcat", "-b", address, "-L")

@@ -16,15 +16,15 @@ from rich.segment import Segment
 
 TICK_S: Final = 1.0
 YOUNG_OBJECTS: Final = 5_000
-"""More made than freed since the last search among the young: one that takes about a millisecond."""
+"""The allocations that trigger a collection of young objects, which then takes about a millisecond."""
 YOUNG_SEARCHES: Final = 5
-"""Then those that outlived a search are searched once more."""
+"""After this many young collections, their survivors are collected once more."""
 _NEVER: Final = 1_000_000_000
 QUIET_MS: Final = 2_000
-"""Without a key for so long, a person reads, and does not see a tenth of a second pass."""
+"""After this long without a key, the user is reading and won't notice a pause of a tenth of a second."""
 SEARCH_MS_MIN: Final = 15_000
 SEARCH_MS_MAX: Final = 30_000
-"""However much is typed: what Textual leaves behind in cycles is then a few MB."""
+"""The longest time between full collections, however much is typed. Textual's garbage cycles are then a few MB."""
 
 
 class IdleGarbageCollector:
@@ -36,27 +36,27 @@ class IdleGarbageCollector:
         self._pressed_ms = self._searched_ms = now_ms()
 
     def start(self) -> None:
-        """The monitor has started: what is there stays."""
+        """Exclude the objects that exist at start-up from collections."""
         gc.collect(1)
         gc.freeze()
         gc.set_threshold(YOUNG_OBJECTS, YOUNG_SEARCHES, _NEVER)
         self._searched_ms = self._now_ms()
 
     def stop(self) -> None:
-        """Leave everything as it was found."""
+        """Restore the garbage collector's settings."""
         gc.set_threshold(*self._thresholds)
         gc.unfreeze()
 
     def key_pressed(self) -> None:
-        """A person is at work."""
+        """Note that the user has pressed a key."""
         self._pressed_ms = self._now_ms()
 
     def tick(self) -> bool:
-        """Search the whole heap if it is time and nobody types; whether it did."""
+        """Run a full collection if one is due and the keyboard is idle. Return whether it ran."""
         return self._now_ms() - self._pressed_ms >= QUIET_MS and self._search_after(SEARCH_MS_MIN)
 
     def key_answered(self) -> bool:
-        """Search the whole heap if that was put off for too long, now that a key has been drawn; whether it did."""
+        """Run a full collection if one is overdue, now that a key press has been drawn. Return whether it ran."""
         return self._search_after(SEARCH_MS_MAX)
 
     def _search_after(self, passed_ms: int) -> bool:
@@ -69,8 +69,10 @@ class IdleGarbageCollector:
 
 
 def _forget_cut_text() -> None:
-    """Rich remembers 16,384 texts that it had to cut in two, with the halves: in a tail none of them comes again, and
-    in a quarter of an hour they were 15 MB. Its cache has no public name, so it may be gone in a later release.
+    """Clear Rich's cache of 16,384 split texts.
+
+    In a tail none of them recurs, and they took 15 MB in a quarter of an hour. The cache has no public name, so a later
+    release of Rich may lack it.
     """
     clear = getattr(getattr(Segment, "_split_cells", None), "cache_clear", None)
     if clear is not None:

@@ -136,11 +136,11 @@ class EdgeView:
     online: bool
     reported_at_ms: int
     silent: bool = False
-    """Its report is overdue, and it is not known to be offline: so a cut uplink shows first."""
+    """Whether its report is overdue although it is not known to be offline. An uplink outage first shows like this."""
     quiet: bool = False
-    """It does not know that somebody looks, and reports only what is news."""
+    """Whether it reports only changes, because it does not know that a monitor is watching."""
     troubles: tuple[EdgeProblem, ...] = ()
-    """The worst first."""
+    """Its problems, the worst first."""
     offline_since_ms: int | None = None
     started_at_ms: int | None = None
     software: str = ""
@@ -154,13 +154,13 @@ class EdgeView:
     history_in: tuple[float, ...] = ()
     """`rate_in_per_s` of the last reports, oldest first."""
     drain_estimate_s: float | None = None
-    """Until the backlog is gone at the present rates; None: it does not shrink."""
+    """The time until the backlog has drained at the current rates, or None if it does not shrink."""
     stored_events: int = 0
     acknowledged_events: int = 0
     committed_events: int = 0
-    """With the core, since the event log was made."""
+    """The events that the core has acknowledged since the event log was created."""
     repeats: int = 0
-    """PUBLISHes recognised as sent again, since the edge started."""
+    """The retransmitted PUBLISH packets that were recognised since the edge started."""
     lost_events: int = 0
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
@@ -174,16 +174,18 @@ class EdgeView:
     devices_connected: int = 0
     devices_known: int = 0
     devices: tuple[DeviceView, ...] = ()
-    """At most those that the edge reports (the most recently heard)."""
+    """The devices that the edge reports, which are the most recently seen ones."""
     streams: tuple[EdgeStreamView, ...] = ()
     bridge: str = ""
     health: Health = Health.UNKNOWN
     estimated_backlog_events: int | None = None
-    """About how many it holds by now, while nobody hears it: its last backlog, and its last rate since. None: as
-    reported."""
+    """The estimated backlog of an unreachable edge, from its last backlog and its last rate.
+
+    None means that the reported backlog applies.
+    """
     estimated_oldest_event_time_ms: int | None = None
     estimated_full_ms: int | None = None
-    """About when its disk or its backlog's limit is full, while nobody hears it."""
+    """When an unreachable edge's disk or backlog limit is estimated to be full."""
 
     @property
     def state(self) -> str:
@@ -212,7 +214,7 @@ class EdgeView:
 
     @property
     def held_since_ms(self) -> int | None:
-        """The time of the oldest of these, by the edge's clock."""
+        """The time of the backlog's oldest event, by the edge's clock."""
         return (
             self.oldest_event_time_ms if self.estimated_backlog_events is None else self.estimated_oldest_event_time_ms
         )
@@ -264,7 +266,7 @@ class StreamView:
     partitions: tuple[PartitionView, ...]
     internal: bool = False
     events: int = 0
-    """Records that are there: high watermarks less log starts."""
+    """The number of stored records, which is the high watermarks minus the log starts."""
     size_bytes: int | None = None
     rate_per_s: float = 0.0
     history: tuple[float, ...] = ()
@@ -303,7 +305,7 @@ class GroupView:
 
     name: str
     state: str
-    """Kafka's word: Stable, Empty, PreparingRebalance, CompletingRebalance, Dead."""
+    """Kafka's name of the state: Stable, Empty, PreparingRebalance, CompletingRebalance or Dead."""
     coordinator: int | None
     members: tuple[MemberView, ...] = ()
     partitions: tuple[GroupPartitionView, ...] = ()
@@ -327,7 +329,7 @@ class NodeView:
     """Partitions that it leads."""
     replicas: int = 0
     behind: int = 0
-    """Replicas that are not in step."""
+    """The number of its replicas that are not in sync."""
     disk_used_bytes: int | None = None
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
@@ -362,7 +364,7 @@ class Hop:
     history: tuple[float, ...] = ()
     """The rate over the last two minutes, oldest first, one value a second."""
     buffered_events: int = 0
-    """What waits here to go on."""
+    """The events that wait at this hop."""
     note: str = ""
 
 
@@ -407,9 +409,9 @@ class IntegrityRow:
     read_after_report: int = 0
     """Newer events that were read back too. They are kept apart so that the other counts describe one moment."""
     restored: bool = False
-    """The edge numbered new events from an earlier sequence: an older copy of its log was put back."""
+    """Whether the edge numbered new events from an earlier sequence, because its log was restored from a backup."""
     resent: int = 0
-    """Events of that copy's backlog, which the core had already."""
+    """The events of that backup's backlog that the core already had."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -432,21 +434,21 @@ class CommandView:
     edge: str
     id: str
     device: str
-    """Empty: the edge itself."""
+    """The device, or an empty string for the edge itself."""
     sender: str
     since_ms: int
     """When it was sent, or ended."""
     expires_ms: int | None = None
     payload: str = ""
     status: Status | None = None
-    """None: it waits in the core."""
+    """The status, or None while the command waits in the core."""
     ended: bool = False
     result: str = ""
     """The answer, or why there is none."""
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """What it is known by."""
+        """The key that identifies the command."""
         return self.edge, self.id, self.device
 
 
@@ -484,7 +486,7 @@ class TraceStep:
     """`device`, `edge`, `uplink`, `bridge`, `core`, `group <name>`."""
     what: str
     at_ms: int | None
-    """None: it is known to have happened or to be outstanding, not when."""
+    """When the step happened. None means that only whether it happened is known."""
     clock: str
     """Whose clock it is: `device`, `edge`, `bridge`, `core`, `monitor`."""
     done: bool
@@ -514,13 +516,16 @@ class Feed(Protocol):
         """The newest snapshot; there is one from the start on (`LinkState.CONNECTING`)."""
 
     def subscribe(self, changed: Callable[[Snapshot], None]) -> Callable[[], None]:
-        """Have each new snapshot given to `changed`, on the event loop; the result ends that. A few a second."""
+        """Call `changed` on the event loop with each new snapshot, a few times a second.
+
+        Return a function that unsubscribes.
+        """
 
     async def run(self) -> None:
         """Read the cluster until cancelled; errors are states of the snapshot, never raised."""
 
     def tail(self, stream: str, start: TailFrom) -> AsyncIterator[Sequence[Event]]:
-        """Events of a stream as they come, in lists; reconnects by itself. Bounded: it waits for whoever reads it."""
+        """Yield a stream's events in lists as they arrive. It reconnects by itself, and waits for a slow reader."""
 
     def history(self, stream: str, since_ms: int | None) -> AsyncIterator[Sequence[Event]]:
         """Yield a stream's events from a time on, and then follow the stream.
@@ -532,10 +537,10 @@ class Feed(Protocol):
         """Ask for frequent status reports from these edges only. Until the first call, the worst ten are asked."""
 
     async def trace(self, event: Event) -> Trace:
-        """What is known of an event's way, read anew."""
+        """Read when an event passed each hop."""
 
     def follow_commands(self) -> None:
-        """Have commands in the snapshots from now on; that reads all that the core has of them."""
+        """Include commands in the snapshots from now on. That reads all the commands that the core has."""
 
     async def send_command(self, edge: str, device: str, payload: str, expires_s: float) -> str:
         """Give a command to the core; returns what was done, in words.

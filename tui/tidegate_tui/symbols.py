@@ -74,11 +74,11 @@ class Symbols:
     pointer: str
 
     def health(self, health: Health) -> str:
-        """Sign and word."""
+        """Return the symbol and the word for a health."""
         return f"{self.healths[health]} {health.value}"
 
     def bar(self, part: float, width: int) -> str:
-        """A horizontal bar that fills `part` (0 to 1) of `width` cells; what is more than nothing is seen."""
+        """Draw a horizontal bar that fills `part` (0 to 1) of `width` cells. Any value above zero is visible."""
         if width <= 0:
             return ""
         eighths = max(0 if part <= 0 else 1, round(min(1.0, part) * width * len(self.bar_parts)))

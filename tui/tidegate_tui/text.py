@@ -23,7 +23,8 @@ _BLANK_LETTERS: Final = frozenset("\u115f\u1160\u2800\u3164\uffa0")
 
 
 def safe_text(text: str, chars_max: int = SHOWN_CHARS_MAX) -> str:
-    """The text on one line with everything escaped that a terminal might obey or that changes how the rest reads.
+    """Return the text on one line, with everything escaped that a terminal might interpret or that changes how the rest
+    reads.
 
     That is whatever Unicode does not call printable (control characters, line separators, direction overrides),
     combining marks piled on each other, and letters that show as nothing.
@@ -71,7 +72,7 @@ def _end_of(text: str, width: int) -> str:
     return text[start:]
 
 
-# Lines of text in inks: what the sans-IO parts hand to the screens, which know the colours.
+# Lines of styled text, which the sans-IO code passes to the screens. Only the screens know the colours.
 
 
 class TextRole(StrEnum):
@@ -84,9 +85,9 @@ class TextRole(StrEnum):
     STRING = "string"
     NUMBER = "number"
     WORD = "word"
-    """`true`, `false`, `null`."""
+    """The JSON literals `true`, `false` and `null`."""
     NOTE = "note"
-    """What the monitor says of the text, never a part of it."""
+    """The monitor's own remark about the text, which is never part of the text."""
     GOOD = "good"
     WARNING = "warning"
     BAD = "bad"

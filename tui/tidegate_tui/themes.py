@@ -76,7 +76,7 @@ THEMES: Final = (
 )
 
 
-# The last step before the terminal where it knows ASCII alone: everything else becomes the nearest ASCII character.
+# A filter for terminals that support only ASCII. It replaces every other character with the nearest ASCII one.
 
 _NEAREST: Final = str.maketrans(
     {
@@ -95,7 +95,7 @@ _NEAREST: Final = str.maketrans(
 
 @lru_cache(4096)
 def to_ascii(text: str) -> str:
-    """The text in ASCII, as many cells wide as it was; what has no likeness becomes `?`."""
+    """Convert text to ASCII of the same width. A character without an equivalent becomes `?`."""
     if text.isascii():
         return text
     return "".join(char if char.isascii() else "?" * cell_len(char) for char in text.translate(_NEAREST))

@@ -83,7 +83,7 @@ def rough_span(seconds: float) -> str:
 
 
 def age(since_ms: int | None, now_ms: int) -> str:
-    """How long ago; nothing is younger than now, whatever another clock says."""
+    """Format how long ago something happened. A time in the future, from another clock, counts as now."""
     return _UNKNOWN if since_ms is None else span(max(0, now_ms - since_ms) / 1000)
 
 

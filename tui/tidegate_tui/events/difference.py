@@ -13,7 +13,7 @@ from tidegate_tui.events.fields import MISSING, number, parsed
 from tidegate_tui.text import Line, Piece, TextRole, safe_text
 
 DEVICES_MAX: Final = 10_000
-"""Devices whose last payload is remembered; the least recently heard is forgotten first."""
+"""The most devices whose last payload is remembered. The one that has been silent longest is forgotten first."""
 REMEMBERED_BYTES_MAX: Final = 16 * 1024 * 1024
 PAYLOAD_BYTES_MAX: Final = 64 * 1024
 """A larger payload is not compared."""
@@ -37,9 +37,9 @@ class LastPayloads:
         return len(self._payloads)
 
     def exchange(self, event: Event) -> bytes | None:
-        """The payload that this device sent before, and remember this one; None: it is not known.
+        """Remember this payload, and return the device's previous one, or None if it is not known.
 
-        Events without a device (records with no key) have nothing before them.
+        Records without a key have no device, and so no previous payload.
         """
         if not event.device:
             return None
@@ -88,13 +88,13 @@ class Difference:
 
     changes: tuple[Change, ...]
     same: int
-    """Values that are as they were."""
+    """The number of unchanged values."""
     complete: bool
     """False: the payloads have more values than are compared."""
 
 
 def difference(before: bytes | None, after: bytes) -> Difference | str:
-    """What changed from one payload to the next, or why that can't be said."""
+    """Return what changed from one payload to the next, or why they can't be compared."""
     new = parsed(after)
     if new is MISSING:
         return "the payload is not JSON, or too large to be compared"
@@ -180,7 +180,7 @@ def _value_piece(value: Any, ink: TextRole) -> Piece:
 
 
 def _same(before: Any, after: Any) -> bool:
-    """Equal in JSON's sense: true is not 1, and a NaN is as the one before it."""
+    """Whether two values are equal as JSON. True does not equal 1, and NaN equals NaN."""
     if isinstance(before, bool) is not isinstance(after, bool):
         return False
     if isinstance(before, float) and isinstance(after, float) and math.isnan(before):
@@ -189,7 +189,7 @@ def _same(before: Any, after: Any) -> bool:
 
 
 def _values(root: Any) -> tuple[dict[str, Any], bool]:
-    """The values by their paths, empty containers too; False: there are more than are compared."""
+    """Return the values by path, including empty containers, and whether all of them were within the limit."""
     values: dict[str, Any] = {}
     waiting: list[tuple[str, Any, int]] = [("", root, 0)]
     while waiting:

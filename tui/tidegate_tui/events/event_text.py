@@ -14,7 +14,7 @@ from tidegate_tui.events.timeline import time_of_day
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
 
-# An event on one line of a list: which columns there is room for, and what stands in them.
+# An event as one row of a list: which columns fit, and what they contain.
 
 
 class Column(NamedTuple):
@@ -25,7 +25,7 @@ class Column(NamedTuple):
     ink: TextRole
     text: Callable[[Event], str]
     keep_end: bool = False
-    """Cut at the front: names of devices and topics differ at their ends."""
+    """Whether to truncate at the front, because names of devices and topics differ at their ends."""
     right: bool = False
 
 
@@ -88,7 +88,7 @@ def _cell(column: Column, event: Event, ellipsis: str) -> str:
     return fitted(text, column.width, right=column.right, keep_end=column.keep_end, ellipsis=ellipsis)
 
 
-# One event in full, in lines: where it stands, its times, its headers.
+# One event in full: its position, its times and its headers.
 
 HEADERS_MAX = 200
 """Headers that are shown; a device may send thousands of MQTT user properties."""
@@ -119,7 +119,7 @@ def event_lines(event: Event) -> list[Line]:
 
 
 def _header_lines(event: Event) -> list[Line]:
-    """The headers beside Tidegate's own; a device's header of the same name as ours comes after ours."""
+    """Format the headers other than Tidegate's own. A device's header with the name of one of those comes after it."""
     seen: set[str] = set()
     others: list[tuple[str, bytes | None]] = []
     for key, value in event.headers:
@@ -152,7 +152,7 @@ def _fact(name: str, value: str, note: str) -> Line:
 
 
 def full_time(time_ms: int | None) -> str:
-    """`2026-05-01 09:14:07.120 UTC`; the number itself where no calendar has it."""
+    """Format a time as `2026-05-01 09:14:07.120 UTC`, or as the number itself if it is out of range."""
     if time_ms is None:
         return ""
     try:

@@ -37,7 +37,7 @@ MISSING: Final = _Missing()
 
 
 def parsed(payload: bytes) -> Any:
-    """The payload as a JSON value; `MISSING` where it is none, or too large."""
+    """Parse the payload as JSON. Return `MISSING` if it is not JSON, or is too large."""
     if not payload or len(payload) > PARSED_BYTES_MAX:
         return MISSING
     try:

@@ -44,14 +44,14 @@ class FilterError(ConfigError):
 
     @property
     def pointer(self) -> str:
-        """A caret below the place in the filter line."""
+        """Return a caret that points at the error's position in the filter line."""
         return " " * self.position + "^"
 
 
-# The words of the filter line: what it may say, and where it goes wrong.
+# The filter's syntax and its parser.
 
 FILTER_CHARS_MAX: Final = 1_000
-"""Nobody types more; what is pasted by mistake is refused at once."""
+"""The longest filter. Nobody types more, so text that is pasted by mistake is refused at once."""
 TERMS_MAX: Final = 16
 """Each term costs time for each event."""
 
@@ -115,7 +115,7 @@ _VALUE: Final = re.compile(r"[^\s\"]+")
 
 
 def quoted(text: str) -> str:
-    """A string as a filter line has it."""
+    """Quote a string for use in a filter."""
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
@@ -150,7 +150,7 @@ class _Parser:
         return tuple(terms)
 
     def _skip_and(self) -> None:
-        """Past an `and` between two terms; what comes after it must be one."""
+        """Skip an `and` between two terms. A term must follow it."""
         self._skip_space()
         word = _NAME.match(self._text, self._position)
         if word is None or word[0].lower() not in ("and", "&&"):
@@ -210,7 +210,7 @@ class _Parser:
         return self._enclosed("/", "a closing / is missing", keep_backslash=True)
 
     def _enclosed(self, mark: str, complaint: str, *, keep_backslash: bool) -> str:
-        """The text between two marks; a backslash before a mark takes its meaning away."""
+        """Read the text between two delimiters. A backslash escapes a delimiter."""
         start = self._position
         parts: list[str] = []
         position = start + 1
@@ -246,12 +246,12 @@ class _Parser:
         return FilterError(message, text=self._text, position=place, hint=hint)
 
 
-# Which events a filter line lets through.
+# Matching events against a filter.
 
 SEARCHED_BYTES_MAX: Final = 64 * 1024
-"""Of one payload, by words and regular expressions."""
+"""The most bytes of a payload that words and regular expressions search."""
 _PATTERN_BYTES_MAX: Final = 1 << 20
-"""What RE2 may spend on one pattern; more is a pattern such as `(x{1000}){1000}`, which it then refuses."""
+"""The memory that RE2 may use for one pattern. It refuses a pattern that needs more, such as `(x{1000}){1000}`."""
 
 _Test = Callable[[Event], bool]
 _ORDERS: Final[dict[Operator, Callable[[Any, Any], bool]]] = {
@@ -287,7 +287,7 @@ class EventFilter:
             self._add(term, text)
 
     def __bool__(self) -> bool:
-        """Whether it keeps anything out."""
+        """Whether the filter has any terms."""
         return bool(self._tests or self._field_tests)
 
     def matches(self, event: Event) -> bool:
@@ -335,7 +335,7 @@ def topic_matches(pattern: list[str], topic: str) -> bool:
 
 
 def _contains(text: str) -> _Test:
-    """Case does not count; looked for in the site, the device, the topic and the payload."""
+    """Search the site, the device, the topic and the payload, ignoring case."""
     wanted = text.lower()
     wanted_bytes = wanted.encode()
     is_ascii = wanted.isascii()

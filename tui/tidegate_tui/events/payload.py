@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from tidegate_tui.text import Line, Piece, TextRole, safe_text
 
-# Bytes that are no text: a hex dump, and a guess at what they are.
+# Binary payloads: a hex dump, and a guess at their format.
 
 _SIGNATURES: Final[tuple[tuple[bytes, str], ...]] = (
     (b"\x1f\x8b", "gzip"),
@@ -42,7 +42,7 @@ _WIDE_DUMP_COLUMNS: Final = 78
 
 
 def guess(data: bytes) -> str:
-    """What the bytes may be, in words; empty where nothing speaks for anything."""
+    """Return a guess at the bytes' format, or an empty string if nothing fits."""
     for signature, name in _SIGNATURES:
         if data.startswith(signature):
             return name
@@ -61,7 +61,7 @@ def _as_zlib(data: bytes) -> str:
 
 
 def _as_numbers(data: bytes) -> str:
-    """A sensor's value as it stands in its memory: the readings that are plausible."""
+    """Interpret the bytes as raw binary numbers, and return the plausible readings."""
     formats = {2: ("<h", ">h"), 4: ("<f", ">f", "<i", ">i"), 8: ("<d", ">d", "<q", ">q")}.get(len(data))
     if formats is None:
         return ""
@@ -116,15 +116,15 @@ def _dump_line(chunk: bytes, start: int, per_line: int) -> Line:
     )
 
 
-# JSON laid out and coloured from its own characters, so that it shows what was sent: numbers as they were written,
-# keys twice where they are there twice.
+# JSON is indented and coloured from its original text, so that it shows what was sent. Numbers stay as they were
+# written, and duplicate keys stay too.
 
 LINES_MAX: Final = 2_000
 """Lines that are laid out; nobody reads more, and each costs time when the screen is drawn."""
 STRING_CHARS_MAX: Final = 2_000
-"""Of one string; the rest is counted."""
+"""The most characters of one string that are shown. The rest are only counted."""
 INDENT_LEVELS_MAX: Final = 20
-"""Deeper levels are not moved further to the right, where nobody would find them."""
+"""The deepest indentation. Deeper levels would be pushed out of view."""
 _ROW_CHARS_MAX: Final = 60
 """An array of plain values stays on one line up to this length."""
 
@@ -161,7 +161,7 @@ def examine(text: str) -> JsonFacts:
     def note_word(word: str) -> None:
         beyond[word] = None
 
-    try:  # numbers are not needed, and Python refuses to make very long ones: their length does
+    try:  # the numbers' values are not needed, and Python refuses to convert very long ones
         json.loads(text, object_pairs_hook=look_at_keys, parse_constant=note_word, parse_int=len, parse_float=len)
     except RecursionError as error:
         raise NotJsonError("it is nested too deeply") from error
@@ -178,7 +178,7 @@ class FormattedJson(NamedTuple):
 
 
 def lay_out(text: str) -> FormattedJson:
-    """A text that `examine` found to be JSON, a value a line."""
+    """Indent a text that `examine` has accepted as JSON, with one value per line."""
     layout = _Layout(_TOKEN.findall(text))
     return FormattedJson(layout.lines, layout.complete)
 
@@ -237,7 +237,7 @@ class _Layout:
         return position + 1
 
     def _end_of_row(self, start: int) -> int | None:
-        """Where a short array of plain values ends; None: it is none."""
+        """Return where a short array of plain values ends, or None if this is not one."""
         chars = 0
         for position in range(start + 1, len(self._tokens)):
             token = self._tokens[position]
@@ -265,7 +265,8 @@ def _value(token: str, string_ink: TextRole = TextRole.STRING) -> tuple[Piece, .
         ink = TextRole.WORD if token in _WORDS else TextRole.NUMBER
         return _cut(token, ink)
     if "\\" in token:
-        token = json.dumps(json.loads(token), ensure_ascii=False)  # \u00b0 as the sign it means, quotes still escaped
+        # Show \u00b0 as its character, and keep quotes escaped.
+        token = json.dumps(json.loads(token), ensure_ascii=False)
     return _cut(token, string_ink)
 
 
@@ -287,7 +288,7 @@ TEXT_BYTES_MAX: Final = 64 * 1024
 DUMP_BYTES_MAX: Final = 4 * 1024
 TEXT_LINE_CHARS_MAX: Final = 2_000
 ONE_LINE_BYTES_MAX: Final = 512
-"""Looked at for the row of a list."""
+"""The most bytes of a payload that are examined for a row of a list."""
 
 
 class PayloadKind(StrEnum):
@@ -339,7 +340,10 @@ _JSON_STARTS: Final = frozenset('{["-0123456789tfnNI')
 
 
 def _text_of(payload: bytes) -> str | None:
-    """The payload's beginning, as far as anything is shown of it; None where it is not UTF-8 or is full of controls."""
+    """Decode the part of the payload that is shown.
+
+    Return None if it is not UTF-8, or is full of control characters.
+    """
     head = payload[:JSON_BYTES_MAX]
     text = _decoded(head, cut=len(payload) > len(head))
     if text is None or _looks_binary(text):
@@ -351,7 +355,7 @@ def _decoded(head: bytes, *, cut: bool) -> str | None:
     try:
         return head.decode()
     except UnicodeDecodeError as error:
-        if cut and len(head) - error.start < 4:  # the cut fell into a character
+        if cut and len(head) - error.start < 4:  # the truncation split a character
             try:
                 return head[: error.start].decode()
             except UnicodeDecodeError:
@@ -360,7 +364,7 @@ def _decoded(head: bytes, *, cut: bool) -> str | None:
 
 
 def _looks_binary(text: str) -> bool:
-    """NUL, or more than one in eight of the first characters controls: a program wrote it, not for people.
+    """Whether the text has a NUL, or more than one in eight of its first characters are control characters.
 
     Escape sequences alone do not make a text binary; they are shown escaped.
     """

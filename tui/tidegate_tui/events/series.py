@@ -14,7 +14,10 @@ from tidegate_tui.events.sensors import SensorKey, reading_time_ms
 SLOTS_MAX: Final = 600
 """Slots of time that are kept; a wide terminal draws about 400."""
 SLOT_WIDTHS_MS: Final = (100, 200, 1_000)
-"""Slots get wider as time goes on; at the last width the oldest go: ten minutes are seen."""
+"""The widths that slots take as the series grows.
+
+At the last width the oldest slots are dropped, which keeps ten minutes.
+"""
 
 
 @dataclass(slots=True)
@@ -103,7 +106,7 @@ class SensorSeries:
         return [(place, slot) for place, slot in self._slots.items() if place > beyond]
 
     def _fit(self) -> None:
-        """Widen the slots while that helps; then forget the oldest, many at a time."""
+        """Widen the slots while that helps, and then drop the oldest, many at a time."""
         assert self._newest is not None
         assert self._oldest is not None
         while len(self._widths_ms) > 1 and self._oldest <= self._newest - SLOTS_MAX:

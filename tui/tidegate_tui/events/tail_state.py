@@ -14,20 +14,20 @@ from tidegate_tui.events.series import SensorSeries
 # The last events of a tail, within bounds of number and bytes.
 
 EVENTS_MAX: Final = 10_000
-"""Two seconds at 5,000 events a second; at a quiet stream hours. A person scrolls through no more."""
+"""The most events that are kept. That is two seconds at 5,000 events a second, and hours of a quiet stream."""
 BYTES_MAX: Final = 64 * 1024 * 1024
-"""Of payloads, headers and what Python needs to hold them, however large the payloads are."""
+"""The memory limit for payloads, headers and Python's overhead, however large the payloads are."""
 ROW_BYTES: Final = 1_000
 """What an event costs beside its payloads: the object, its headers, its strings (measured: 600 to 900)."""
 _HEADERS_COUNTED: Final = 5
-"""Tidegate's own and one more are within `ROW_BYTES`; further ones are counted."""
+"""The number of headers that `ROW_BYTES` covers: Tidegate's own and one more. Further ones are counted separately."""
 
 
 class Row(NamedTuple):
     """Holds an event in the buffer, with the previous payload of its device."""
 
     number: int
-    """Counted from 1 as they came; never used again while the tail runs."""
+    """The row's number, counted from 1 in the order of arrival. It is never reused while the tail runs."""
     event: Event
     before: bytes | None
     """The payload that the same device sent before this one."""
@@ -52,10 +52,10 @@ class EventBuffer:
         self._bytes_max = bytes_max
         self._rows: list[Row] = []
         self._first = 0
-        """Where the oldest row stands in `_rows`; what is before it is removed many at a time."""
+        """The index of the oldest row in `_rows`. The entries before it are removed many at a time."""
         self.held_bytes = 0
         self.let_go = 0
-        """Rows that a full buffer let go."""
+        """The number of rows that were dropped because the buffer was full."""
 
     def __len__(self) -> int:
         return len(self._rows) - self._first
@@ -66,7 +66,7 @@ class EventBuffer:
         return self._rows[index if index < 0 else self._first + index]
 
     def extend(self, rows: Iterable[Row]) -> None:
-        """Take rows in, and let the oldest go as far as needed. The newest stays, however large it is."""
+        """Add rows, and drop the oldest as needed. The newest always stays, however large it is."""
         before = len(self._rows)
         self._rows.extend(rows)
         self.held_bytes += sum([row.held_bytes for row in self._rows[before:]])
@@ -83,7 +83,7 @@ class EventBuffer:
         return self._rows[self._first :]
 
     def clear(self) -> None:
-        """Forget all of them; they do not count as let go."""
+        """Remove all rows. They do not count as dropped."""
         self._rows.clear()
         self._first = 0
         self.held_bytes = 0
@@ -110,7 +110,7 @@ class TailState:
         self.seen = 0
         """Events that came since the tail began."""
         self.matching = 0
-        """Of those, the ones that passed the filter since it was set."""
+        """How many of those events have matched the filter since it was set."""
         self.came_while_frozen = 0
 
     @property
@@ -120,12 +120,12 @@ class TailState:
 
     @property
     def followed(self) -> EventBuffer:
-        """What is kept and passes the filter, oldest first; it goes on while the rows are held."""
+        """The kept rows that match the filter, oldest first. They keep being updated while the view is frozen."""
         return self._matched if self.filter else self._recent
 
     @property
     def held(self) -> list[Row]:
-        """The rows as they were when they were frozen; none while they are not."""
+        """The rows as they were when the view was frozen. It is empty while the view is not frozen."""
         return self._held or []
 
     @property
@@ -135,16 +135,16 @@ class TailState:
 
     @property
     def let_go(self) -> int:
-        """Shown rows that a full buffer let go since the filter was set."""
+        """The matching rows that were dropped from a full buffer since the filter was set."""
         return self.followed.let_go - self._let_go_before
 
     @property
     def held_bytes(self) -> int:
-        """About what all of it takes."""
+        """The approximate memory of all buffers."""
         return self._recent.held_bytes + self._matched.held_bytes + self._last.held_bytes
 
     def take(self, events: Sequence[Event]) -> None:
-        """Events that came."""
+        """Add events that have arrived."""
         number = self.seen
         exchange = self._last.exchange
         rows = [Row(number + place, event, exchange(event)) for place, event in enumerate(events, 1)]
@@ -163,7 +163,7 @@ class TailState:
                 add(row.event)
 
     def set_filter(self, wanted: EventFilter) -> None:
-        """Show what passes: first of the newest events, then of those that come."""
+        """Apply a filter, first to the newest events and then to those that arrive."""
         self.filter = wanted
         self._matched.clear()
         if wanted:
@@ -178,7 +178,7 @@ class TailState:
             self.came_while_frozen = 0
 
     def freeze(self) -> None:
-        """Hold the shown rows; what comes is still taken in and counted."""
+        """Freeze the shown rows. New events are still buffered and counted."""
         self._held = self.followed.copy()
         self.came_while_frozen = 0
 
@@ -188,7 +188,7 @@ class TailState:
         self.came_while_frozen = 0
 
     def plot(self, series: SensorSeries | None) -> None:
-        """Collect the values of a field, from what is kept on; None: no more."""
+        """Collect a field's values for a plot, starting with the buffered events. None stops the plot."""
         self.series = series
         if series is not None:
             for row in self.followed.copy():
@@ -203,7 +203,7 @@ COLUMNS: Final = (
     "stream", "partition", "offset", "edge", "device", "topic", "sequence", "event_time_ms", "receive_time_ms",
     "payload", "payload_base64",
 )  # fmt: skip
-"""As `tidegate tail --json` names them; a payload that is not UTF-8 stands in the last column."""
+"""The columns, named as in `tidegate tail --json`. A payload that is not UTF-8 goes into the last one."""
 
 
 def export_rows(rows: Sequence[Row]) -> Iterator[tuple[Cell, ...]]:

@@ -23,9 +23,9 @@ class TimelineStep:
     time: str
     """`09:14:07.120`; empty where the time is not known."""
     since_before: str
-    """`+12 ms`, or why it can't be said; empty for the first."""
+    """The time since the previous step, such as `+12 ms`, or why it is unknown. It is empty for the first step."""
     duration_ms: int | None
-    """What `since_before` says, where it can be said."""
+    """The duration of `since_before`, if it is known."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ def stations(trace: Trace) -> tuple[TimelineStep, ...]:
 
 
 def clock_spans(trace: Trace) -> tuple[ClockSpan, ...]:
-    """How long the event was under way by each clock that timed two steps or more."""
+    """Return how long the event travelled, by each clock that timed at least two steps."""
     timed: dict[str, list[TraceStep]] = {}
     for step in trace.steps:
         if step.at_ms is not None and step.done:
@@ -95,7 +95,7 @@ def _since(before: TraceStep | None, step: TraceStep) -> tuple[str, int | None]:
     return (CLOCK_WENT_BACK, None) if passed_ms < 0 else (f"+{duration(passed_ms)}", passed_ms)
 
 
-# A timeline in lines: a station a line, and between two of them how long it took.
+# A timeline as lines: one line for each step, with the duration between two steps.
 
 _TIME_WIDTH: Final = 12
 _CLOCK_WIDTH: Final = 7
@@ -106,7 +106,10 @@ _OUTSTANDING: Final = "pending"
 
 
 def timeline_lines(trace: Trace | None, refusal: str, symbols: Symbols, *, width: int, height: int) -> list[Line]:
-    """The timeline, each line cut at `width`; where `height` is too low for lines between stations it is closer."""
+    """Format the timeline, with each line truncated at `width`.
+
+    If `height` is too small, the lines between steps are left out.
+    """
     lines: list[Line] = []
     if refusal:
         warning = symbols.healths[Health.WARNING]

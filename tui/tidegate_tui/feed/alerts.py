@@ -27,7 +27,7 @@ from tidegate_tui.model import (
 from tidegate_tui.units import age, count, number_of, size, span, when
 
 ALERTS_MAX: Final = 200
-"""A person reads the first; the number of the others is said."""
+"""The most alerts that are listed. The others are only counted."""
 
 RECENT_MS: Final = 3_600_000
 """For how long a loss stays an alert."""
@@ -41,7 +41,7 @@ class _Finding(NamedTuple):
     kind: str
     text: str
     since_ms: int | None = None
-    """Where it is known better than from when it was first seen."""
+    """When the problem began, if that is known better than from when it was first seen."""
 
 
 class AlertTracker:
@@ -51,7 +51,10 @@ class AlertTracker:
         self._since: dict[tuple[str, str], int] = {}
 
     def look(self, snapshot: Snapshot) -> tuple[Alert, ...]:
-        """The alerts now: what is down first, groups last, else the longest."""
+        """Return the current alerts.
+
+        Components that are down come first and groups last. Otherwise the oldest alert comes first.
+        """
         since: dict[tuple[str, str], int] = {}
         alerts: list[Alert] = []
         listed, unlisted = _edges_to_list(snapshot)
@@ -115,7 +118,7 @@ def _findings(snapshot: Snapshot, edges: Iterable[EdgeView]) -> Iterator[_Findin
     if link.state is LinkState.LOST:
         text = link.reason or f"the core at {link.core} can't be reached"
         yield _Finding(Health.DOWN, "core", "unreachable", text, link.since_ms)
-        return  # everything else is what was known before
+        return  # all other data is stale
     if link.cannot_ask and any(edge.quiet for edge in snapshot.edges):
         yield _Finding(Health.WARNING, "monitor", "unasked", f"Edge status may be hours old, because {link.cannot_ask}")
     if _has_no_bridge(snapshot) and (unheard := sum(edge.silent for edge in snapshot.edges)):  # one cause, one line

@@ -29,10 +29,13 @@ from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
 # What the audit reads, and from where: it follows the streams as they come and go.
 
 AUDIT_BACK: Final = 100
-"""Events of each partition before its end from which the audit begins, so that there is something to see at once."""
+"""How many events before each partition's end the audit begins, so that there is a result at once."""
 
 GONE_AFTER_S: Final = 60.0
-"""A node that just started may not know a stream yet, and what the audit read until then is the proof of an outage."""
+"""How long a stream must be missing before it counts as deleted.
+
+A node that has just started may not know it yet, and forgetting the stream would discard the audit of an outage.
+"""
 
 
 class AuditScope:
@@ -46,9 +49,9 @@ class AuditScope:
         self._missing_since_s: dict[str, float] = {}
 
     def added(self) -> dict[Place, tuple[int, int]]:
-        """Partitions that are to be read from now on: where to begin, and where each ends now.
+        """Return the new partitions to read, each with its start offset and its current end.
 
-        A stream that came into being later is read whole.
+        A stream that was created after the monitor started is read from its beginning.
         """
         places = self._streams.user_places()
         if self._at_first is None and any(self._streams.bounds(place) is not None for place in places):
@@ -83,7 +86,7 @@ class AuditScope:
 # Reads every stream of devices' events in a thread of its own.
 
 BATCH_EVENTS_MAX: Final = 500
-"""Looked at in one go: some 5 ms, as long as Python lets a thread run before another's turn."""
+"""The events that are checked at once. They take about 5 ms, which is Python's thread switch interval."""
 
 HAND_OVER_S: Final = 0.5
 HAND_OVER_CPU_SHARE: Final = 0.05
@@ -91,7 +94,7 @@ HAND_OVER_CPU_SHARE: Final = 0.05
 POLL_S: Final = 0.2
 
 BUFFERED_KBYTES_MAX: Final = 8 * 1024
-"""Of librdkafka, over all partitions."""
+"""The size of librdkafka's buffer, over all partitions."""
 
 FETCH_BYTES_MAX: Final = 1024 * 1024
 PARTITION_FETCH_BYTES_MAX: Final = 256 * 1024
@@ -123,11 +126,11 @@ class Auditor:
         self._commands.put(lambda audit: audit.forget(stream))
 
     def lost(self, edge: str, stream: str, first: int, last: int) -> None:
-        """A loss record."""
+        """Pass a loss record to the audit."""
         self._commands.put(lambda audit: audit.integrity.lost(edge, stream, first, last))
 
     def reported(self, edge: str, stream: str, stored: int, backlog: int) -> None:
-        """An edge says which number it gave last in a stream, and how many it still holds."""
+        """Pass on an edge's last sequence number in a stream, and how many events it still holds."""
         self._commands.put(lambda audit: audit.integrity.reported(edge, stream, stored, backlog))
 
     async def run(self) -> None:
@@ -241,7 +244,7 @@ class _Audit:
             self.integrity.live(stream)
 
     def _look_at(self, messages: list[Message]) -> None:
-        """The hot path."""
+        """Check the events of one read. This is the hot path."""
         for message in messages:
             error = message.error()
             stream, partition = message.topic() or "", message.partition() or 0
@@ -262,7 +265,10 @@ class _Audit:
             self.integrity.read(stream, partition, edge.decode(), sequence, _number(ours.get(HEADER_RECEIVED)))
 
     def _on_error(self, place: Place, error: KafkaError) -> None:
-        """Where the next offset is not there any more librdkafka stops; all else it mends, or the next poll does."""
+        """Handle an error. librdkafka stops a partition whose next offset no longer exists.
+
+        It recovers from other errors by itself, or at the next poll.
+        """
         if error.code() == KafkaError._AUTO_OFFSET_RESET and place in self._followed:
             self._displaced.add(place)
         elif error.code() == KafkaError._PARTITION_EOF:  # its last offsets may hold no event
@@ -270,7 +276,9 @@ class _Audit:
             self._check_live(place.topic)
 
     def _resume_displaced(self) -> None:
-        """Retention overtook us, or the core was put back: go on once the leader says what the log holds."""
+        """Resume after retention has deleted unread events or the core was restored, once the leader reports the log's
+        range.
+        """
         for place in tuple(self._displaced):
             wanted = TopicPartition(*place)
             try:
@@ -292,4 +300,4 @@ def _number(text: bytes | None) -> int:
 
 
 def _pass_over(_error: KafkaError) -> None:
-    """librdkafka reconnects by itself, and the cluster's poll says that the core is gone."""
+    """Ignore an error. librdkafka reconnects by itself, and the poller reports that the core is down."""

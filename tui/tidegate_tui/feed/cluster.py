@@ -11,10 +11,10 @@ from tidegate.kafka_admin import ClusterInfo, DiskUsage, PartitionInfo, Place, T
 from tidegate_tui.feed.rates import CounterRate, RateHistory, WatermarkHistory
 from tidegate_tui.model import Election, Health, NodeView, PartitionView, StreamView
 
-# Elections, seen from outside: a partition whose leader epoch grew between two looks.
+# An election shows from outside as a leader epoch that has grown between two polls.
 
 ELECTIONS_MAX: Final = 200
-"""That are kept; a node's death is one for each partition that it led."""
+"""The most elections that are kept. A node's failure causes one for each partition that it led."""
 
 
 class ElectionDetector:
@@ -26,10 +26,12 @@ class ElectionDetector:
         """Those that were seen, oldest first."""
 
     def look(self, leaders: Iterable[tuple[str, int, int, int | None]], now_ms: int) -> None:
-        """Stream, partition, leader epoch (-1: not told) and leader (None: nobody just now) of each partition.
+        """Compare each partition's leader and epoch with the previous poll.
 
-        A partition without a leader is waited for: the election is over when there is one. A node that has not heard
-        of an election yet answers with an older epoch, and is passed over.
+        An epoch of -1 is unknown, and a leader of None means that there is none.
+
+        An election is over when the partition has a leader again. A node that has not heard of an election yet reports
+        an older epoch, which is ignored.
         """
         known = self._known
         seen: list[Election] = []
@@ -49,7 +51,7 @@ class ElectionDetector:
             self.elections = (*self.elections, *seen)[-ELECTIONS_MAX:]
 
     def forget(self, streams: Iterable[str]) -> None:
-        """These streams were deleted; ones of the same name would begin anew."""
+        """Forget deleted streams, so that new ones with the same names start afresh."""
         gone = set(streams)
         self._known = {key: known for key, known in self._known.items() if key[0] not in gone}
 
@@ -57,7 +59,10 @@ class ElectionDetector:
 # Streams and partitions, from what the cluster answers.
 
 PARTITIONS_MAX: Final = 20_000
-"""That are followed, in the order of the streams' names; beyond it a stream is shown without its numbers."""
+"""The most partitions that are tracked, in the order of the streams' names.
+
+Further streams are shown without figures.
+"""
 
 
 @dataclass(slots=True)
@@ -89,7 +94,7 @@ class StreamTracker:
         self.elections = ElectionDetector()
 
     def describe(self, cluster: ClusterInfo, now_ms: int) -> None:
-        """A Metadata answer."""
+        """Apply a Metadata response."""
         gone = self._streams.keys() - cluster.topics.keys()
         for name in gone:
             del self._streams[name]
@@ -130,7 +135,7 @@ class StreamTracker:
         return len(self._streams[name].partitions)
 
     def read(self, ends: Mapping[Place, int], starts: Mapping[Place, int] | None, now_s: float, now_ms: int) -> None:
-        """High watermarks, and log starts where they were asked for; `now_s` is monotonic."""
+        """Record the high watermarks, and the log starts if they were requested. `now_s` is monotonic."""
         for place, end in ends.items():
             partition = self._find(place)
             if partition is None:
@@ -149,7 +154,7 @@ class StreamTracker:
         self._views = None
 
     def measure(self, disks: Mapping[int, DiskUsage]) -> None:
-        """What the nodes say of their disks: a partition is as large as its leader's replica, or else its largest."""
+        """Record the nodes' disk usage. A partition's size is that of its leader's replica, or else of its largest."""
         for name, stream in self._streams.items():
             for index, partition in enumerate(stream.partitions):
                 place = Place(name, index)
@@ -177,7 +182,7 @@ class StreamTracker:
         return None if partition is None or not partition.is_read else (partition.start, partition.end)
 
     def written_ms(self, place: Place, offset: int) -> int | None:
-        """About when the event at `offset` was written, if the monitor looked then."""
+        """Estimate when the event at `offset` was written, if the monitor was running then."""
         partition = self._find(place)
         return None if partition is None else partition.watermarks.written_ms(offset)
 
@@ -205,7 +210,7 @@ class StreamTracker:
         ]
 
     def views(self) -> tuple[StreamView, ...]:
-        """By name; streams without news are the same objects as before."""
+        """Return the views, ordered by name. An unchanged stream keeps its previous object."""
         if self._views is None:
             for name, stream in self._streams.items():
                 if stream.view is None:
@@ -261,7 +266,7 @@ def _stream_health(partitions: Iterable[PartitionView]) -> Health:
 # The cluster's nodes, from Metadata, from how fast they answer, and from their disks.
 
 DISK_NEARLY_FULL: Final = 0.9
-"""Of a node's disk: what is left is days at best."""
+"""The fill level at which a node's disk counts as nearly full. The rest lasts for days at best."""
 
 NODES_MAX: Final = 1_000
 
@@ -283,7 +288,10 @@ class NodeTracker:
         self.controller: int | None = None
 
     def describe(self, cluster: ClusterInfo) -> None:
-        """A Metadata answer. A node that it does not name any more stays known while it has replicas: it died."""
+        """Apply a Metadata response.
+
+        A node that is no longer listed has died, and stays known while it has replicas.
+        """
         for node_id, address in cluster.nodes.items():
             self._node(node_id).address = str(address)
         missing = cluster.missing_nodes
@@ -302,7 +310,7 @@ class NodeTracker:
         return node
 
     def probed(self, node_id: int, answer_ms: float | None) -> None:
-        """How long a node took to answer; None: it did not."""
+        """Record how long a node took to answer. None means that it did not answer."""
         node = self._node(node_id)
         node.answer_ms, node.reachable = answer_ms, answer_ms is not None
 
@@ -312,7 +320,7 @@ class NodeTracker:
         node.disk, node.damage = disk, tuple(damage)
 
     def views(self, streams: Iterable[StreamView]) -> tuple[NodeView, ...]:
-        """By id."""
+        """Return the views, ordered by node id."""
         leads = dict.fromkeys(self._nodes, 0)
         replicas, behind = dict(leads), dict(leads)
         for stream in streams:

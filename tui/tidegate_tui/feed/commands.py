@@ -16,11 +16,11 @@ from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Comm
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 OPEN_MAX: Final = 50_000
-"""Five for each of 10,000 sites; some 30 MB."""
+"""The most pending commands that are tracked. That is five for each of 10,000 sites, and about 30 MB."""
 SHOWN_MAX: Final = 500
-"""Of those on their way the oldest, and as many of those that ended last."""
+"""The most pending commands that are shown, oldest first, and also the most finished ones."""
 REMEMBERED_MAX: Final = 500_000
-"""Commands that are known to have ended, by a hash; some 40 MB."""
+"""The most finished commands that are remembered by their hash, which take about 40 MB."""
 TEXT_LENGTH_MAX: Final = 300
 
 _RANKS: Final = {status: rank for rank, status in enumerate((None, *Status))}
@@ -29,7 +29,7 @@ _Key = tuple[str, str, str]
 
 
 def is_of_commands(stream: str) -> bool:
-    """Whether the book wants a stream's records."""
+    """Whether the command tracker needs a stream's records."""
     return stream in (COMMANDS_STREAM, OUTCOMES_STREAM) or stream.startswith(f"{COMMANDS_STREAM}.")
 
 
@@ -45,11 +45,11 @@ class CommandTracker:
 
     @property
     def on_their_way(self) -> int:
-        """How many have not ended."""
+        """The number of commands without a final outcome."""
         return len(self._open)
 
     def take(self, stream: str, offset: int, time_ms: int, key: str, value: bytes) -> None:
-        """A record; one that can't be read says nothing."""
+        """Add a record. An unreadable one is ignored."""
         with suppress(UplinkMessageError):
             if stream == OUTCOMES_STREAM:
                 self._outcome(Outcome.decode(value), time_ms)
@@ -57,7 +57,7 @@ class CommandTracker:
                 self._command(Command.from_record(stream, offset, time_ms, key.encode(), value))
 
     def views(self) -> tuple[CommandView, ...]:
-        """Those on their way, the oldest first; then those that ended, the last first."""
+        """Return the pending commands, oldest first, and then the finished ones, newest first."""
         if self._views is None:
             self._views = (*sorted(self._open.values(), key=attrgetter("since_ms"))[:SHOWN_MAX], *self._last_ended())
         return self._views
@@ -80,7 +80,7 @@ class CommandTracker:
             self._file(replace(view, status=outcome.status))
 
     def _find(self, of: Command | Outcome, time_ms: int) -> CommandView | None:
-        """None: it ended too long ago to be shown."""
+        """Find a command, or return None if it finished too long ago to be shown."""
         key = (of.edge, of.id, of.device)
         if hash(key) in self._remembered:
             return self._ended.get(key)

@@ -35,10 +35,14 @@ EDGES_MAX: Final = 20_000
 """Edges beyond this number are not shown."""
 
 SILENT_AFTER_MS: Final = 9_000
-"""Of an edge that reports every 5 seconds, so that a cut shows within 10; longer in step for one that reports less."""
+"""After this long without a report, an edge that reports every 5 seconds counts as silent, so an outage shows within 10
+s.
+
+It scales with longer report intervals.
+"""
 
 ANSWER_MS_MAX: Final = 15_000
-"""From the request for reports to the first: through core, bridge and link, and back."""
+"""The longest time from a request for reports to the first report, through core, bridge and link and back."""
 
 CLOCK_DIFFERENCE_MS: Final = 5_000
 """Event times further apart than this put events of two edges in the wrong order in any table."""
@@ -47,26 +51,29 @@ CERTIFICATE_WARNING_MS: Final = 30 * 86_400_000
 CERTIFICATE_URGENT_MS: Final = 7 * 86_400_000
 
 WEAR_TOLERANCE: Final = 1.25
-"""An edge that gathers commits to keep its budget writes just about that much."""
+"""The tolerance above the write budget.
+
+An edge that batches commits to keep its budget writes almost exactly that much.
+"""
 
 ESTIMATES_AT_ONCE: Final = 200
 """How many offline edges get a new estimate for one snapshot. After a large outage they take turns."""
 
 EVENT_BYTES_ASSUMED: Final = 200
-"""On an edge's disk, where it reported no backlog to measure it by."""
+"""The assumed size of an event on an edge's disk, if the edge has reported no backlog to measure it by."""
 
 _USUAL_INTERVAL_MS: Final = 5_000
 _VIEW_AGE_MS_MAX: Final = 600_000
-"""A certificate ends without any news."""
+"""A view is rebuilt after this long, because a certificate can expire without any new report."""
 
 HISTORY_REPORTS: Final = 60
-"""Rates of reports that are kept of each edge: five minutes."""
+"""How many reports' rates are kept for each edge, which is five minutes."""
 
 NEARLY_FULL: Final = 0.8
-"""Of a backlog's limit, or of a disk."""
+"""The fill level at which a backlog's limit or a disk counts as nearly full."""
 
 _RATE_WINDOW_S: Final = 12.0
-"""Two reports and a bit."""
+"""The period over which rates are computed, which is a little more than two report intervals."""
 
 _OWN_PREFIX: Final = "tidegate."
 
@@ -76,7 +83,7 @@ class _Edge:
     newest: EdgeReport
     heard_ms: int = 0
     own: EdgeReport | None = None
-    """The newest that the edge itself wrote."""
+    """The newest report that the edge itself wrote, as opposed to a last will."""
     offline_since_ms: int | None = None
     rate_in: CounterRate = field(default_factory=lambda: CounterRate(_RATE_WINDOW_S))
     rate_out: CounterRate = field(default_factory=lambda: CounterRate(_RATE_WINDOW_S))
@@ -94,7 +101,7 @@ class EdgeTracker:
         self.asked_since_ms: dict[str, int] = {}
         """The edges that are being asked for frequent reports, each with the time at which that began."""
         self.removed: dict[str, None] = {}
-        """Taken away for good, the oldest first."""
+        """The edges that were permanently removed, oldest first."""
         self._edges: dict[str, _Edge] = {}
         self._views: tuple[EdgeView, ...] = ()
         self._streams: dict[tuple[str, str], EdgeStreamView] | None = None
@@ -103,7 +110,10 @@ class EdgeTracker:
         self._complete_ms: Mapping[str, int | None] | None = None
 
     def add(self, report: EdgeReport, heard_ms: int | None = None) -> None:
-        """A report, in the order of writing. One that was seen to arrive has `heard_ms`: then no clocks must agree."""
+        """Add a report, in the order of writing.
+
+        A report that arrived live has `heard_ms`, so that clocks need not agree.
+        """
         name, online = report.status.edge, report.status.online
         edge = self._edges.get(name)
         if edge is None:
@@ -128,7 +138,7 @@ class EdgeTracker:
         edge.view, edge.viewed_ms = _view(edge, edge.heard_ms, silent=False), edge.heard_ms
 
     def remove(self, name: str) -> None:
-        """A tombstone: the edge is gone for good, and its last will does not bring it back."""
+        """Handle a tombstone. The edge is permanently removed, and its last will does not bring it back."""
         if len(self.removed) >= EDGES_MAX:
             del self.removed[next(iter(self.removed))]
         self.removed[name] = None
@@ -144,7 +154,7 @@ class EdgeTracker:
         return self._complete_ms
 
     def views(self, now_ms: int) -> tuple[EdgeView, ...]:
-        """By name; those of edges that are heard and have no news are the same objects as before."""
+        """Return the views, ordered by name. An unchanged edge that is online keeps its previous object."""
         unheard: list[_Edge] = []
         for edge in self._edges.values():
             before, silent = edge.view, self._is_silent(edge, now_ms)
@@ -210,7 +220,7 @@ def _view(edge: _Edge, now_ms: int, *, silent: bool) -> EdgeView:
     troubles = list(_certificate_troubles(own, now_ms))
     if newest.online and not silent:
         troubles += [*_uplink_troubles(edge.own or edge.newest), *_disk_troubles(edge, own, now_ms)]
-    elif own.twin_address:  # they throw each other out, so either is offline half of the time
+    elif own.twin_address:  # the two edges keep disconnecting each other, so each is offline half of the time
         troubles.append(_twin(own))
     troubles.sort(key=lambda trouble: -SEVERITY[trouble.health])
     health = troubles[0].health if troubles else Health.WARNING if silent else Health.OK
@@ -266,21 +276,22 @@ def _device(device: DeviceStatus, edge: _Edge, newest: StatusReport) -> DeviceVi
 
 
 def _drain_s(backlog: int, rate_in: float, rate_out: float) -> float | None:
-    """What is less than a second's events is on its way, and no backlog to drain."""
+    """Estimate the time to drain. Less than a second's events are merely in flight, and are not a backlog."""
     if backlog <= max(rate_in, rate_out):
         return 0.0
     return backlog / (rate_out - rate_in) if rate_out > rate_in else None
 
 
 def _estimated(edge: _Edge, now_ms: int) -> EdgeView:
-    """The view of an edge that nobody hears, with what it may hold by now and how long it can go on.
+    """Return the view of an unreachable edge, with its estimated backlog and how long it can keep storing.
 
-    One that lost its uplink goes on storing, at its last rate. One that was stopped said so, and stores nothing.
+    An edge that lost its uplink is assumed to store at its last rate. An edge that reported a clean stop stores
+    nothing.
     """
     if edge.own is None or (edge.newest.is_full and not edge.view.online):
         return edge.view
     own, written_ms = edge.own
-    # A quiet edge's report may be hours older than the cut, and it would have told of a backlog meanwhile.
+    # A quiet edge's report may be hours older than the outage, but the edge would have reported a backlog meanwhile.
     cut_ms = (edge.offline_since_ms or now_ms) if own.watched is False else written_ms
     running_s = (own.time_ms - (own.started_ms or own.time_ms)) / 1000
     per_s = edge.history[-1] or (own.received_events / running_s if running_s > 0 else 0.0)
@@ -296,7 +307,7 @@ def _estimated(edge: _Edge, now_ms: int) -> EdgeView:
 
 
 def _lasts_s(own: StatusReport, events_per_s: float) -> float | None:
-    """Until the disk or the backlog's limit is full. Large events show in what the link carried."""
+    """Estimate the time until the disk or the backlog's limit is full. The link's traffic reveals large events."""
     rooms = [] if own.disk_free_bytes is None else [own.disk_free_bytes]
     rooms += [own.backlog_bytes_max - own.backlog_bytes] if own.backlog_bytes_max else []
     if not rooms or events_per_s <= 0:
@@ -308,7 +319,7 @@ def _lasts_s(own: StatusReport, events_per_s: float) -> float | None:
     return max(0, min(rooms)) / bytes_per_s
 
 
-# What needs a person.
+# Problems that need an operator.
 
 
 def _certificate_troubles(own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:

@@ -13,21 +13,24 @@ from tidegate_tui.feed.rates import CounterRate, RateHistory
 from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView
 
 GROUPS_MAX: Final = 1_000
-"""That are followed, in the order of their names: each is asked for its offsets every two seconds."""
+"""The most groups that are tracked, in the order of their names. Each one's offsets are fetched every two seconds."""
 
 EVENTS_FETCHED_MAX: Final = 4
-"""In one round, to see when they were written: an answer is a whole batch, half a megabyte say."""
+"""The most events that are fetched in one round for their times.
+
+Each response is a whole batch, which may be half a megabyte.
+"""
 
 VIEWS_INTERVAL_MS: Final = 1_000
-"""Lags grow with every event and second, and are made anew no more often."""
+"""The shortest time between two rebuilds of the views, since lags change with every event."""
 
 TIMES_KEPT_MAX: Final = 2_000
 
 _LAG_SAMPLES: Final = 15
-"""Rounds over which a lag is watched: half a minute."""
+"""The number of rounds over which a lag's trend is judged, which is half a minute."""
 
 _LAG_GROWTH_MIN: Final = 100
-"""Events that a lag must have grown by in that time; consumers read in batches, and a little is no news."""
+"""How much a lag must grow in that time to count. Consumers read in batches, so small changes mean nothing."""
 
 _NO_MEMBERS: Final = "Empty"
 _DEAD: Final = "Dead"
@@ -59,7 +62,7 @@ class GroupTracker:
         """Groups whose lag grew steadily for half a minute."""
 
     def take_list(self, listings: Iterable[GroupListing]) -> dict[str, int]:
-        """What groups there are; returns those to ask about, with their coordinators."""
+        """Record the list of groups, and return those to query, with their coordinators."""
         consumers = (listing for listing in listings if listing.protocol_type in ("consumer", ""))
         chosen = {listing.name: listing for listing in sorted(consumers, key=lambda listing: listing.name)[:GROUPS_MAX]}
         for name in self._groups.keys() - chosen.keys():
@@ -73,13 +76,13 @@ class GroupTracker:
         return {name: listing.coordinator for name, listing in chosen.items()}
 
     def describe(self, infos: Mapping[str, GroupInfo]) -> None:
-        """States and members, of those groups that were answered for."""
+        """Record the states and members of the groups that were described."""
         for name, info in infos.items():
             if name in self._groups:
                 self._groups[name].info = info
 
     def commit(self, offsets: Mapping[str, Mapping[Place, int]], now_s: float) -> None:
-        """What groups have committed, of those that were answered for; `now_s` is monotonic."""
+        """Record the committed offsets of the groups that were fetched. `now_s` is monotonic."""
         for name, committed in offsets.items():
             group = self._groups.get(name)
             if group is None:
@@ -99,7 +102,9 @@ class GroupTracker:
     # --- when the event that a group reads next was written
 
     def events_wanted(self) -> list[tuple[Place, int]]:
-        """Places and offsets of events whose time only the event itself tells; a few at a time, the worst lag first."""
+        """Return the positions of events that must be fetched to learn their time, a few at a time and the worst lag
+        first.
+        """
         wanted: list[tuple[int, Place, int]] = []
         for group in self._groups.values():
             worst = self._worst(group)
@@ -121,7 +126,7 @@ class GroupTracker:
         return self._times.get((place, offset)) if known is None else known
 
     def _worst(self, group: _Group) -> tuple[int, Place, int] | None:
-        """The partition that the group has most of to read: how much, where, and the offset that it reads next."""
+        """Return the group's largest lag, its partition, and the offset that the group reads next there."""
         worst: tuple[int, Place, int] | None = None
         for place, committed in group.committed.items():
             bounds = self._streams.bounds(place)
@@ -134,7 +139,7 @@ class GroupTracker:
         return worst
 
     def _lag(self, group: _Group) -> int | None:
-        """None: it has committed nothing, or where its partitions end is not known."""
+        """Return the group's lag, or None if it has committed nothing or its partitions' ends are unknown."""
         known = [
             max(0, bounds[1] - committed)
             for place, committed in group.committed.items()
@@ -164,7 +169,7 @@ class GroupTracker:
     # --- views
 
     def views(self, now_ms: int) -> tuple[GroupView, ...]:
-        """By name; made anew after news, or else once a second."""
+        """Return the views, ordered by name. They are rebuilt after a change, or else once a second."""
         if self._views is None or not 0 <= now_ms - self._views_ms < VIEWS_INTERVAL_MS:
             self._views = tuple(self._view(name, group, now_ms) for name, group in sorted(self._groups.items()))
             self._views_ms = now_ms
@@ -214,7 +219,10 @@ class GroupTracker:
 
 
 def _state(group: _Group) -> str:
-    """A group of the new protocol (KIP-848) is dead to the old description; the listing knows better."""
+    """Return a group's state.
+
+    DescribeGroups reports a group of the new protocol (KIP-848) as dead, so the listing's state is used.
+    """
     described = "" if group.info is None else group.info.state
     return described if described not in ("", _DEAD) else group.listing.state or described or _UNKNOWN
 

@@ -20,7 +20,7 @@ class HopTracker:
         self._now_s: float | None = None
 
     def hops(self, snapshot: Snapshot, now_s: float) -> tuple[Hop, ...]:
-        """The hops of a snapshot that has all else; `now_s` is monotonic.
+        """Build the hops from an otherwise complete snapshot. `now_s` is monotonic.
 
         While the core can't be reached the histories stand still, because nothing is known of that time.
         """
@@ -53,7 +53,10 @@ class HopTracker:
         )
 
     def _devices(self, edges: Sequence[EdgeView], per_s: float) -> Hop:
-        """Of the devices of edges that are heard: whether the others are connected is not known."""
+        """Sum up the devices of the edges that are reporting.
+
+        It is unknown whether other edges' devices are connected.
+        """
         known = sum(edge.devices_known for edge in edges if edge.online)
         connected = sum(edge.devices_connected for edge in edges if edge.online)
         unheard = sum(edge.devices_known for edge in edges if not edge.online)
@@ -126,7 +129,10 @@ def _fleet_rates(snapshot: Snapshot) -> tuple[float, float]:
 
 
 def _health(healths: Iterable[Health]) -> Health:
-    """Down if all are, a warning if any is not all right, unknown if there are none."""
+    """Combine healths.
+
+    The result is down if all are down, a warning if any is not healthy, and unknown if there are none.
+    """
     seen = set(healths)
     if not seen:
         return Health.UNKNOWN

@@ -25,23 +25,31 @@ from typing import Final
 from tidegate.verification import SequenceSet
 
 GAP_SETTLES_S: Final = 15.0
-"""An edge's loss record is sent with its next batch, and is there within seconds, as are the other partitions."""
+"""How long a gap may stay open.
+
+A loss record goes with the edge's next batch and arrives within seconds, as do the other partitions.
+"""
 
 READ_BACK_S: Final = 3.0
-"""What an edge says that the core has is read within so long, if it is there."""
+"""How long it may take to read back the events that an edge reports as committed."""
 
 RANGES_MAX: Final = 10_000
-"""Ranges of numbers that are kept for one edge and stream; beyond it the lowest gap is judged for good. Partitions of
-which a megabyte each is read in turn need some thousands."""
+"""The most ranges of numbers that are kept for one edge and stream.
+
+Beyond it, the lowest gap is judged permanently. Reading a megabyte from each partition in turn needs a few thousand.
+"""
 
 RANGES_TOTAL_MAX: Final = 500_000
-"""Of all edges and streams together: some 40 MB."""
+"""The most ranges of all edges and streams together, which take about 40 MB."""
 
 PAIRS_MAX: Final = 50_000
-"""Edges and streams that are followed: 10,000 edges with 5 streams; each takes about a kilobyte."""
+"""The most pairs of edge and stream that are tracked, enough for 10,000 edges with 5 streams.
+
+Each takes about a kilobyte.
+"""
 
 LOSSES_MAX: Final = 1_000
-"""Loss records that are kept for one edge and stream; then neighbours are taken together."""
+"""The most loss records that are kept for one edge and stream. Beyond it, neighbouring ones are merged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,21 +59,21 @@ class AuditResult:
     edge: str
     stream: str
     read: int = 0
-    """Different events."""
+    """The number of distinct events that were read."""
     read_from: int | None = None
     read_to: int | None = None
     gaps: int = 0
     """Numbers that are missing, without those that loss records account for."""
     doubles: int = 0
     out_of_order: int = 0
-    """Events that came after a younger one of their partition, for the first time."""
+    """Events that were first read after a later event of their partition."""
     lost: int = 0
     """Missing numbers that loss records account for."""
     compared: bool = True
-    """Nothing is open that may yet turn out to be missing."""
+    """Whether nothing is pending that may still turn out to be missing."""
     restored: bool = False
     resent: int = 0
-    """Events that came again from the backlog of a backup."""
+    """Events that were sent again from the backlog of a restored backup."""
 
 
 @dataclass(slots=True)
@@ -78,33 +86,35 @@ class _Pair:
     live_from: int = 0
     """The highest number read when all partitions had been read to where they ended at the start."""
     jumped: set[int] = field(default_factory=set)
-    """Partitions in which reading went on elsewhere, and has come to no number yet."""
+    """The partitions in which reading has jumped to another offset, and has not reached a sequence number yet."""
     losses: SequenceSet = field(default_factory=SequenceSet)
     stored: int = 0
-    """The last number that the edge gave, as it said last."""
+    """The edge's last sequence number, according to its latest report."""
     claim_to: int = 0
     """What `stored` was when `claim_backlog` began to be watched."""
     claim_backlog: int | None = None
-    """The fewest numbers that the edge said it held since then."""
+    """The smallest backlog that the edge has reported since then."""
     claimed: tuple[int, int] = (0, 0)
-    """The two, when they had been watched for long enough."""
+    """`claim_to` and `claim_backlog`, once they have been watched for long enough."""
     proven: tuple[int, int] = (0, 0)
-    """The same a while later, so that what the core had then has been read by now: of the numbers up to the first, all
-    but the second are with the core, or lost."""
+    """`claimed` a while later, when all that the core had then has been read.
+
+    Of the numbers up to the first value, all but as many as the second are in the core or lost.
+    """
     read: int = 0
     doubles: int = 0
     out_of_order: int = 0
     judged_to: int = 0
-    """Up to here gaps were judged for good, and their ranges given up."""
+    """Gaps up to this number were judged permanently, and their ranges were dropped."""
     judged_gaps: int = 0
     judged_lost: int = 0
     settled_to: int = 0
     mark_to: int = 0
     mark_s: float = 0.0
     freed: int | None = None
-    """How many numbers the edge said last that the core has, or that are lost."""
+    """How many events are in the core or lost, according to the edge's latest report."""
     owed: int | None = None
-    """An earlier `freed`, until reading has come so far."""
+    """An earlier value of `freed`, which is kept until reading has reached it."""
     owed_s: float = -math.inf
     is_read_back: bool = False
     received_ms: int = 0
@@ -124,7 +134,7 @@ class Integrity:
         self._ranges = 0
 
     def read(self, stream: str, partition: int, edge: str, sequence: int, received_ms: int = 0) -> None:
-        """An event that was read; those of a partition come in the order of their offsets."""
+        """Record an event that was read. The events of a partition must come in offset order."""
         pair = self._pairs.get((edge, stream)) or self._new_pair(edge, stream)
         if pair is None:
             return
@@ -166,7 +176,10 @@ class Integrity:
             self._judge_lowest(pair)
 
     def _restored(self, old: _Pair, stream: str) -> _Pair:
-        """New books with the sums of the old; the run of old numbers that ends those was the backup's backlog."""
+        """Restart the check of a restored edge, keeping the totals.
+
+        The final run of old numbers was the backup's backlog.
+        """
         if not old.seen.lasts:
             return old
         highest, doubles, out_of_order = old.stepped_back
@@ -189,7 +202,10 @@ class Integrity:
         )
 
     def _begin(self, pair: _Pair, stream: str, partition: int, sequence: int) -> None:
-        """The first number of a partition: what the partition had before it was not read, or was not there."""
+        """Handle the first number read in a partition.
+
+        Earlier events of that partition were not read, or do not exist.
+        """
         if not pair.highest or partition in pair.jumped or stream not in self._live:
             pair.floor = max(pair.floor, sequence)
         else:
@@ -204,7 +220,7 @@ class Integrity:
         return pair
 
     def _judge_lowest(self, pair: _Pair) -> None:
-        """Where partitions are many, what is missing may yet come, and is not judged at all."""
+        """Give up the lowest gap. With many partitions its events may still arrive, so it is then not judged at all."""
         first, last = pair.seen.merge_lowest()
         self._ranges -= 1
         pair.judged_to = pair.seen.lasts[0]
@@ -222,26 +238,32 @@ class Integrity:
                 pair.live_from = pair.seen.lasts[-1]
 
     def skipped(self, stream: str, partition: int) -> None:
-        """Reading goes on elsewhere in this partition (retention overtook us): what was between is not known."""
+        """Note that reading has jumped in this partition, because retention deleted unread events.
+
+        What lay between is unknown.
+        """
         for (_, name), pair in self._pairs.items():
             if name == stream and pair.highest.pop(partition, None) is not None:
                 pair.jumped.add(partition)
 
     def put_back(self, stream: str, partition: int) -> None:
-        """The partition ends before what was read of it, and is read again: what was read is no proof any more."""
+        """Note that the partition ends before what was read of it, and is being read again.
+
+        Earlier reads no longer prove anything.
+        """
         for key, pair in self._pairs.items():
             if key[1] == stream and partition in pair.highest:
                 self._ranges -= len(pair.seen.firsts)
                 self._pairs[key] = _Pair(jumped=set(pair.highest), losses=pair.losses, freed=pair.freed)
 
     def forget(self, stream: str) -> None:
-        """The stream was deleted; one of the same name begins anew."""
+        """Forget a deleted stream, so that a new one with the same name starts afresh."""
         self._live.discard(stream)
         self._ranges -= sum(len(pair.seen.firsts) for key, pair in self._pairs.items() if key[1] == stream)
         self._pairs = {key: pair for key, pair in self._pairs.items() if key[1] != stream}
 
     def lost(self, edge: str, stream: str, first: int, last: int) -> None:
-        """A loss record: the edge gave these numbers up."""
+        """Record a loss record, which says that the edge dropped these numbers."""
         pair = self._pairs.get((edge, stream)) or self._new_pair(edge, stream)
         if pair is not None:
             pair.losses.add_range(first, last)
@@ -249,14 +271,14 @@ class Integrity:
                 pair.losses.merge_lowest()
 
     def reported(self, edge: str, stream: str, stored: int, backlog: int) -> None:
-        """The edge says which number it gave last, and how many of them are not with the core (or lost) yet."""
+        """Record the edge's last sequence number, and how many of its events are neither in the core nor lost yet."""
         pair = self._pairs.get((edge, stream)) or self._new_pair(edge, stream)
         if pair is not None:
             pair.stored, pair.freed = stored, stored - backlog
             pair.claim_backlog = backlog if pair.claim_backlog is None else min(pair.claim_backlog, backlog)
 
     def settle(self, now_s: float) -> None:
-        """Time passes; call it at least every few seconds."""
+        """Advance the time. Call this at least every few seconds."""
         for pair in self._pairs.values():
             _follow_reports(pair, now_s)
             if not pair.seen.lasts or now_s - pair.mark_s < GAP_SETTLES_S:
@@ -267,7 +289,7 @@ class Integrity:
                 pair.claim_to, pair.claim_backlog = pair.stored, None
 
     def findings(self) -> tuple[AuditResult, ...]:
-        """What was found so far, of pairs of which something was read; by edge and stream."""
+        """Return the results so far by edge and stream, for the pairs of which something was read."""
         return tuple(
             _finding(edge, stream, pair, live=stream in self._live)
             for (edge, stream), pair in sorted(self._pairs.items())
@@ -276,7 +298,7 @@ class Integrity:
 
 
 def _follow_reports(pair: _Pair, now_s: float) -> None:
-    """Whether reading keeps up with what the edge says that the core has; a core that was put back has less."""
+    """Check that reading keeps up with what the edge reports as committed. A restored core has less."""
     if pair.freed is None or not pair.seen.lasts:
         return
     read_to = pair.seen.lasts[-1]
@@ -287,7 +309,7 @@ def _follow_reports(pair: _Pair, now_s: float) -> None:
 
 
 def _has_open_gap(pair: _Pair, judged_to: int) -> bool:
-    """Whether numbers are missing that are not judged yet; of a stream that is spread some always are."""
+    """Whether some numbers are missing and not judged yet. That is always so in a stream with several partitions."""
     if len(pair.highest) > 1 and judged_to:
         return False
     beginning = max(pair.floor, judged_to + 1)

@@ -31,7 +31,7 @@ SNAPSHOT_INTERVAL_S: Final = 0.25
 """At most four snapshots a second: what changes faster can't be read."""
 
 SNAPSHOT_INTERVAL_MAX_S: Final = 1.0
-"""Ages and staleness go on without news."""
+"""The longest time between snapshots, because ages and staleness change even without new data."""
 
 SNAPSHOT_CPU_SHARE: Final = 0.1
 """With thousands of edges, snapshots come less often, so that making and drawing them leaves time for the keyboard."""
@@ -45,10 +45,10 @@ class KafkaFeed:
     Args:
         core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`.
         audit_from: Where the audit of integrity begins.
-        login: How the monitor gets in.
+        login: The credentials for the core.
 
     Raises:
-        ConfigError: `core` is no list of addresses.
+        ConfigError: `core` is not a list of addresses.
     """
 
     def __init__(self, core: str, *, audit_from: TailFrom = TailFrom.LATEST, login: Login | None = None) -> None:
@@ -80,7 +80,7 @@ class KafkaFeed:
         return self._snapshot
 
     def subscribe(self, changed: Callable[[Snapshot], None]) -> Callable[[], None]:
-        """Have each new snapshot given to `changed`; the result ends that."""
+        """Call `changed` with each new snapshot. Return a function that unsubscribes."""
         self._subscribers.append(changed)
 
         def end() -> None:
@@ -101,7 +101,7 @@ class KafkaFeed:
             await self._read_commands(tasks)
 
     async def _read_commands(self, tasks: asyncio.TaskGroup) -> None:
-        """Each channel is a stream, and may be made at any time."""
+        """Read the command streams. Each channel is a stream, and may be created at any time."""
         state = self._state
         readers: dict[str, InternalStreamReader] = {}
         while True:
@@ -136,7 +136,7 @@ class KafkaFeed:
     # --- what comes in
 
     def _polled(self) -> None:
-        """The cluster was asked something: what it said says what else is to be read, and how fresh that is."""
+        """Handle the result of a poll, which decides what else must be read and how fresh it is."""
         for stream in self._scope.gone(time.monotonic()):
             self._auditor.forget(stream)
         self._auditor.follow(self._scope.added())
@@ -147,7 +147,7 @@ class KafkaFeed:
         self._changed.set()
 
     def _judge_freshness(self, reader: InternalStreamReader) -> None:
-        """A stream that says nothing is as fresh as the look that saw its end where reading stands."""
+        """Update the freshness. An idle stream is as fresh as the last poll that found its reader at the end."""
         if not self._state.streams.has(reader.stream):
             is_hidden = reader.stream in self._state.hidden_streams
             reason = "the monitor needs an ACL that allows Read on topic" if is_hidden else "this cluster has no stream"
@@ -185,7 +185,7 @@ class KafkaFeed:
     # --- on demand
 
     def follow_commands(self) -> None:
-        """Have commands in the snapshots from now on."""
+        """Include commands in the snapshots from now on."""
         self._commands_wanted.set()
 
     async def send_command(self, edge: str, device: str, payload: str, expires_s: float) -> str:
@@ -225,7 +225,7 @@ class KafkaFeed:
         return [edge.name for edge in worst_edges(self._snapshot.edges)] if self._on_screen is None else self._on_screen
 
     async def trace(self, event: Event) -> Trace:
-        """What is known of an event's way, read anew."""
+        """Read when an event passed each hop."""
         place = Place(event.stream, event.partition)
         batch_trace, why_none = await batch_trace_or_reason(
             self._core, event, has_batches=self._state.streams.has(BATCHES_STREAM), login=self._login

@@ -26,10 +26,10 @@ GROUPS_INTERVAL_S: Final = 2.0
 DISKS_INTERVAL_S: Final = 5.0
 
 STARTS_EVERY: Final = 5
-"""Log starts move with retention, so every fifth look at the high watermarks is enough."""
+"""Log starts change only with retention, so they are fetched at every fifth poll of the high watermarks."""
 
 EVENT_BYTES_MAX: Final = 1024
-"""For the header of a batch; its node sends the whole batch all the same."""
+"""The Fetch size for a batch's header. The node sends the whole batch anyway."""
 
 
 def wall_ms() -> int:
@@ -98,10 +98,10 @@ class Poller:
         await asyncio.gather(self._offsets(), self._quorum())
 
     async def _missing_streams(self, unseen: tuple[str, ...]) -> tuple[str, ...]:
-        """Those that are not there, of the gateway's streams that the cluster does not show us; some it may hide."""
+        """Return which of the gateway's unlisted streams really do not exist. ACLs may hide some."""
         hidden: frozenset[str] = frozenset()
         if unseen:
-            with contextlib.suppress(TidegateError):  # as good as none, until the next round
+            with contextlib.suppress(TidegateError):  # treat it as missing until the next round
                 hidden = frozenset((await self._admin.allowed(unseen)).topics)
         self._state.hidden_streams = hidden
         return tuple(stream for stream in unseen if stream not in hidden)
@@ -125,7 +125,7 @@ class Poller:
         return {place: answer.offset for place, answer in found.items() if answer.error_code is ErrorCode.none}
 
     async def _quorum(self) -> None:
-        """Who leads the metadata; a cluster that does not say has named its controller already."""
+        """Ask who leads the metadata. A cluster that does not answer this has already named its controller."""
         if not self._has_quorum:
             return
         try:
@@ -133,7 +133,7 @@ class Poller:
         except ApiMissing:
             self._has_quorum = False
         except TidegateError:
-            return  # nobody leads just now; Metadata says so too
+            return  # there is no leader at the moment, which Metadata shows too
         else:
             state, leader = self._state, quorum.leader
             if self._admin.cluster is not None and leader in self._admin.cluster.nodes:
@@ -169,7 +169,7 @@ class Poller:
     # --- groups
 
     async def read_groups(self) -> None:
-        """What groups there are, who is in them, and how far each is."""
+        """Fetch the groups, their members and their offsets."""
         state = self._state
         try:
             coordinators = state.groups.take_list(await self._admin.list_groups())
@@ -187,7 +187,10 @@ class Poller:
             state.fresh(Source.GROUPS, wall_ms())
 
     async def _event_time(self, place: Place, offset: int) -> None:
-        """The time in the header of the batch that has the event: its first event's, which is near enough."""
+        """Fetch the time in the header of the event's batch.
+
+        It is that of the batch's first event, which is close enough.
+        """
         try:
             batch = await self._admin.fetch_batches(place, offset, EVENT_BYTES_MAX)
             header = BatchHeader.parse(batch)

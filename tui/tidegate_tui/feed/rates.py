@@ -7,16 +7,16 @@ from collections import deque
 from typing import Final
 
 HISTORY_S: Final = 120
-"""What a sparkline shows: one value a second."""
+"""The length of a sparkline's history, at one value a second."""
 
 _WINDOW_S: Final = 3.0
-"""A rate is taken over this long: a second's polls come unevenly, and a number that dances is not read."""
+"""The period over which a rate is averaged. Polls come unevenly, and a number that jumps around is hard to read."""
 
 _MISSED_MAX: Final = 3
-"""Seconds that a busy event loop may skip; a longer gap is one in which nothing was known."""
+"""The most seconds that a busy event loop may skip. A longer gap counts as a time without data."""
 
 _READINGS_MAX: Final = 16
-"""Of a counter, however often it is read."""
+"""The most readings that are kept of a counter, however often it is read."""
 
 
 class CounterRate:
@@ -30,16 +30,16 @@ class CounterRate:
         self.per_s = 0.0
 
     def read(self, value: int, now_s: float) -> float:
-        """The counter stands at `value`; returns events a second.
+        """Record the counter's value, and return its rate per second.
 
-        A counter or a clock that went back begins anew: whatever counts was restarted, and how much it missed is not
-        known.
+        If the counter or the clock went back, the history is reset, because the source has restarted and missed an
+        unknown amount.
         """
         readings = self._readings
         if readings and (value < readings[-1][1] or now_s < readings[-1][0]):
             readings.clear()
         readings.append((now_s, value))
-        # One from long ago, before an edge knew that it is watched, serves only until there are two newer ones.
+        # An old reading, from before the edge was watched, is only used until there are two newer ones.
         window_s = self._window_s
         while len(readings) > 2 and (readings[1][0] <= now_s - window_s or readings[0][0] < now_s - 2 * window_s):
             readings.popleft()
@@ -48,7 +48,7 @@ class CounterRate:
         return self.per_s
 
     def still(self) -> None:
-        """Nothing is known of the counter any more: it is taken to stand still until it is read again."""
+        """Note that the counter can't be read any more. It counts as unchanged until it is read again."""
         self._readings.clear()
         self.per_s = 0.0
 
@@ -62,10 +62,13 @@ class RateHistory:
         self._values: deque[float] = deque(maxlen=HISTORY_S)
         self._second: int | None = None
         self.values: tuple[float, ...] = ()
-        """Oldest first; the same object until the next second."""
+        """The values, oldest first. It is the same object until the next second."""
 
     def add(self, per_s: float, now_s: float) -> None:
-        """The rate now; a second or two in which nobody asked had the rate before, more of them had none."""
+        """Record the current rate.
+
+        A gap of a second or two is filled with the previous rate, and a longer gap with no rate.
+        """
         second = int(now_s)
         if self._second is None or not self._values:
             missed = 1
@@ -83,10 +86,10 @@ class RateHistory:
 # When a partition's events were written, from where its high watermark stood and when.
 
 STEP_MS: Final = 5_000
-"""Between two marks; in between, events are taken to have come evenly."""
+"""The time between two marks. Events between them are assumed to have arrived evenly."""
 
 MARKS_MAX: Final = 120
-"""Ten minutes of marks; what is older is looked up in the event itself."""
+"""The most marks, which cover ten minutes. An older event's time is read from the event itself."""
 
 
 class WatermarkHistory:
@@ -102,13 +105,13 @@ class WatermarkHistory:
     def add(self, end: int, now_ms: int) -> None:
         """The high watermark stands at `end`."""
         if self._newest is not None and (end < self._newest[0] or now_ms < self._newest[1]):
-            self._ends.clear()  # the partition was made anew, or the clock was set back
+            self._ends.clear()  # the partition was recreated, or the clock was set back
             self._times.clear()
         self._newest = (end, now_ms)
         if self._times and now_ms - self._times[-1] < STEP_MS:
             return
         if len(self._ends) >= 2 and self._ends[-2] == end == self._ends[-1]:
-            self._times[-1] = now_ms  # it stands still: two marks, the ends of the pause, say so
+            self._times[-1] = now_ms  # the watermark is unchanged, so two marks at the ends of the pause are enough
             return
         self._ends.append(end)
         self._times.append(now_ms)
@@ -116,7 +119,10 @@ class WatermarkHistory:
             del self._ends[0], self._times[0]
 
     def written_ms(self, offset: int) -> int | None:
-        """About when the event at `offset` came in; None: before the first mark, or not yet."""
+        """Estimate when the event at `offset` arrived.
+
+        Return None if it is before the first mark, or has not arrived yet.
+        """
         if not self._ends or self._newest is None or offset >= self._newest[0] or offset < self._ends[0]:
             return None
         after = bisect_right(self._ends, offset)  # the first mark by which the event was there

@@ -17,10 +17,10 @@ from tidegate_tui.feed.cluster import StreamTracker
 from tidegate_tui.feed.state import FeedState
 from tidegate_tui.model import Source
 
-# Of a compacted stream that is read from its beginning, the records that still matter.
+# Skipping outdated records while a compacted stream is read from its beginning.
 
 KEPT_OF_A_KEY: Final = 3
-"""Two for a rate, and the last will after them."""
+"""The records kept for each key: two for a rate, and the last will after them."""
 
 KEYS_MAX: Final = 20_000
 KEPT_BYTES_MAX: Final = 128 * 1024 * 1024
@@ -41,7 +41,7 @@ class CatchUp:
         self._done = end == 0
 
     def take(self, event: Event) -> list[Event]:
-        """What is to be passed on, now that `event` was read; in the order of the offsets."""
+        """Return the records to pass on now that `event` was read, in offset order."""
         if self._done:
             return [event]
         kept = self._kept.get(event.device)
@@ -65,16 +65,19 @@ LIMITS: Final = ConsumerLimits(
     buffered_bytes_max=2 * 1024 * 1024,
     fetch_bytes_max=1024 * 1024,
 )
-"""A hundred reports of 200 devices, and there are more where they came from."""
+"""The consumer's limits, which hold a hundred reports of 200 devices."""
 
 TAKEN_AT_ONCE_MAX: Final = 20
-"""Then the event loop has its turn: a report of 200 devices has some 20 kB, and takes a millisecond."""
+"""The most records that are handled before yielding to the event loop.
+
+A report of 200 devices has about 20 kB, and takes a millisecond.
+"""
 
 RETRY_S: Final = 2.0
-"""Between two tries; a core that is gone is waited for inside the client, without any."""
+"""The pause between two attempts. The client itself waits for a core that is down, without retries here."""
 
 LOOK_S: Final = 0.5
-"""How often it is looked whether the stream is there by now."""
+"""How often to check whether the stream exists by now."""
 
 
 class InternalStreamReader:
@@ -127,7 +130,7 @@ class InternalStreamReader:
 
     @property
     def is_at_end(self) -> bool:
-        """Whether all is read that the last look at the cluster saw."""
+        """Whether everything is read that the last poll of the cluster saw."""
         streams = self._state.streams
         begins = streams.beginnings(self.stream, latest=False)
         return self._consumer is not None and all(
@@ -142,7 +145,7 @@ class InternalStreamReader:
         return {place.partition: offset for place, offset in self._consumer.positions.items()}.get(partition, 0)
 
 
-# A stream's events as they come, in lists, for a screen: bounded, and over whatever happens to the core.
+# A stream's live events for a screen, in bounded lists that continue through failures of the core.
 
 TAIL_LIMITS: Final = ConsumerLimits(
     batch_events_max=500,
@@ -150,7 +153,7 @@ TAIL_LIMITS: Final = ConsumerLimits(
     buffered_bytes_max=8 * 1024 * 1024,
     fetch_bytes_max=2 * 1024 * 1024,
 )
-"""A second of a busy stream; the rest waits in the core until somebody looks."""
+"""The limits hold a second of a busy stream. The rest waits in the core until it is read."""
 
 TAIL_RETRY_S: Final = 1.0
 

@@ -16,7 +16,7 @@ from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
 from tidegate_wire.uplink.topics import is_edge_id
 
 NAME_MAX: Final = 256
-"""Characters of a name that are kept: it is shown in a table, and comes from who knows where."""
+"""The most characters that are kept of a name. It is shown in a table, and comes from an untrusted source."""
 
 _NUMBER_MAX: Final = 2**63
 
@@ -29,7 +29,7 @@ class EdgeReport(NamedTuple):
 
     @property
     def is_full(self) -> bool:
-        """Whether the edge itself spoke; a last will has no time."""
+        """Whether the edge itself wrote the report. A last will has no time."""
         return self.status.time_ms > 0
 
 
@@ -52,7 +52,7 @@ class BridgeReport:
 
 
 def decode_edge(payload: bytes, written_ms: int) -> EdgeReport | None:
-    """A status; None: it is none, or of no edge, or its numbers are nobody's."""
+    """Decode a status report. Return None if it is unreadable, names no edge, or has impossible numbers."""
     try:
         status = StatusReport.decode(payload)
     except UplinkMessageError:
@@ -67,7 +67,7 @@ def decode_edge(payload: bytes, written_ms: int) -> EdgeReport | None:
 
 
 def decode_bridge(key: str, payload: bytes, written_ms: int) -> BridgeReport | None:
-    """A bridge's report; None: it is none."""
+    """Decode a bridge's report, or return None if it is unreadable."""
     fields = _fields(payload)
     bridge = _text(fields, "bridge") or key[:NAME_MAX]
     if not fields or not bridge:
@@ -89,7 +89,7 @@ def decode_bridge(key: str, payload: bytes, written_ms: int) -> BridgeReport | N
 
 
 def decode_loss(payload: bytes, written_ms: int) -> LossView | None:
-    """A loss record; None: it is none."""
+    """Decode a loss record, or return None if it is unreadable."""
     fields = _fields(payload)
     edge, stream = _text(fields, "edge"), _text(fields, "stream")
     first, last = _number(fields, "first_sequence", -1), _number(fields, "last_sequence", -1)
@@ -120,7 +120,7 @@ def _text(fields: Mapping[str, Any], key: str) -> str:
 
 
 def _number(fields: Mapping[str, Any], key: str, default: Any = None) -> Any:
-    """A whole number from 0 on, or the default; JSON's true is no number."""
+    """Return a non-negative integer, or the default. JSON's true does not count as a number."""
     value = fields.get(key)
     return value if type(value) is int and 0 <= value < _NUMBER_MAX else default
 
@@ -135,13 +135,13 @@ def _float(fields: Mapping[str, Any], key: str) -> float | None:
 # Bridges, from what they report.
 
 BRIDGES_MAX: Final = 1_000
-"""There are a handful; a bridge whose name is made anew at each start must not fill the memory."""
+"""The most bridges that are tracked. A bridge that gets a new name at each start must not fill the memory."""
 
 FORGOTTEN_AFTER_MS: Final = 24 * 3_600_000
-"""A bridge that was replaced stays in the compacted stream for good, and is no news after a day."""
+"""After a day without reports a bridge is hidden, because a replaced one stays in the compacted stream for ever."""
 
 INTERVAL_MS: Final = 5_000
-"""What a bridge that does not say reports in."""
+"""The report interval that is assumed for a bridge that states none."""
 
 MISSED_REPORTS: Final = 3
 _RATE_WINDOW_S: Final = 12.0
@@ -171,11 +171,11 @@ class BridgeTracker:
         bridge.rate.read(report.events, report.time_ms / 1000)
 
     def remove(self, name: str) -> None:
-        """A tombstone."""
+        """Handle a tombstone."""
         self._bridges.pop(name, None)
 
     def views(self, now_ms: int) -> tuple[BridgeView, ...]:
-        """By name, without those that were gone yesterday."""
+        """Return the views, ordered by name, without the bridges that have been gone for a day."""
         return tuple(
             _view(bridge, now_ms)
             for _, bridge in sorted(self._bridges.items())

@@ -30,13 +30,13 @@ from tidegate_tui.model import (
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
 OWN_STREAMS: Final = (EDGES_STREAM, BRIDGES_STREAM, LOSS_STREAM, BATCHES_STREAM)
-"""What a cluster has if a gateway writes to it."""
+"""The streams that a cluster has if a gateway writes to it."""
 
 LOSSES_MAX: Final = 10_000
-"""Loss records that are kept, the newest; each accounts for a range of events."""
+"""The most loss records that are kept, newest first. Each accounts for a range of events."""
 
 STALE_AFTER_MS: Final = {Source.GROUPS: 15_000, Source.DISKS: 30_000}
-"""Where the usual ten seconds are too short for the pace at which it is read."""
+"""The staleness limits of the sources that are read too slowly for the usual ten seconds."""
 
 
 class FeedState:
@@ -45,7 +45,7 @@ class FeedState:
     def __init__(self, core: str, now_ms: int) -> None:
         self.link = Link(core=core, since_ms=now_ms, missing_streams=())
         self.hidden_streams: frozenset[str] = frozenset()
-        """The gateway's own that are there, or may be, and that no ACL lets the monitor see."""
+        """The gateway's own streams that exist or may exist, but that no ACL lets the monitor see."""
         self.streams = StreamTracker()
         self.nodes = NodeTracker()
         self.groups = GroupTracker(self.streams)
@@ -120,7 +120,7 @@ class FeedState:
         return None
 
     def forget_losses(self) -> None:
-        """They are read from the beginning."""
+        """Forget the loss records, because they are read again from the beginning."""
         self.losses.clear()
         self._losses_view = ()
 
@@ -155,7 +155,7 @@ class FeedState:
         return self._losses_view
 
     def _integrity(self, views: Sequence[EdgeView]) -> tuple[IntegrityRow, ...]:
-        """What edges say of their streams, beside what was read back of them."""
+        """Combine what edges report about their streams with what was read back."""
         edges = self.edges.stream_views()
         if self._rows_of is not None and self._rows_of[0] is self.audited and self._rows_of[1] is edges:
             return self._rows

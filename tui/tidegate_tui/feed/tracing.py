@@ -21,7 +21,7 @@ from tidegate_tui.units import count
 from tidegate_wire.uplink.event import BATCHES_STREAM
 
 SEARCH_TIMEOUT_S: Final = 5.0
-"""A person waits for it."""
+"""The timeout of the search, which is short because a person waits for it."""
 
 CLOCK_MARGIN: Final = timedelta(minutes=1)
 """The search begins this long before the edge took the event in: its clock may be ahead of the bridge's."""
@@ -81,7 +81,7 @@ async def find_batch_trace(core: str, event: Event, *, login: Login | None = Non
         start = datetime.fromtimestamp(received_ms / 1000, UTC) - CLOCK_MARGIN
     except (OverflowError, ValueError, OSError):
         return None
-    # The core finds offsets by time; what the edge's clock says of years from now is as good as the last hour.
+    # The core finds offsets by time. If the edge's clock is years ahead, the last hour is searched instead.
     start = min(start, datetime.now(UTC) - CLOCK_MARGIN)
     try:
         async with (
@@ -101,7 +101,7 @@ async def find_batch_trace(core: str, event: Event, *, login: Login | None = Non
 def trace_of(
     event: Event, batch_trace: BatchTrace | None, why_none: str, high_watermark: int | None, groups: Iterable[GroupView]
 ) -> Trace:
-    """The steps, in the order of the way."""
+    """Build an event's trace, with the steps in the order of its path."""
     steps: list[TraceStep] = []
     if event.sequence is not None:
         steps += [*_at_the_edge(event), *_on_the_uplink(batch_trace, why_none)]
@@ -165,7 +165,7 @@ def _in_the_core(event: Event, batch_trace: BatchTrace | None, high_watermark: i
 
 
 def _in_a_group(event: Event, group: GroupView) -> list[TraceStep]:
-    """None for a group that does not read the stream."""
+    """Return the step for one group, or None if the group does not read the stream."""
     for place in group.partitions:
         if (place.stream, place.partition) != (event.stream, event.partition):
             continue
@@ -185,7 +185,7 @@ def _in_a_group(event: Event, group: GroupView) -> list[TraceStep]:
 async def batch_trace_or_reason(
     core: str, event: Event, *, has_batches: bool, login: Login | None = None
 ) -> tuple[BatchTrace | None, str]:
-    """The batch_trace, or why there is none, in words."""
+    """Return the batch's trace, or the reason why there is none."""
     if not has_batches:
         return None, f"this cluster has no stream {BATCHES_STREAM}"
     try:

@@ -35,18 +35,18 @@ from tidegate_tui.widgets.table import LiveTable, TablePane, row_text, table_exp
 
 WIDTH_MIN = 80
 HEIGHT_MIN = 24
-"""What a terminal has since the VT100; below it tables lose the columns that matter."""
+"""The smallest supported size, which is that of a VT100. Below it, tables lose important columns."""
 
 HEIGHT_ROOMY = 32
-"""From this height on snapshots may be large."""
+"""From this height on, a screen has room for its larger layout."""
 
 COPIED_SHOWN_CHARS: Final = 160
-"""Of what was copied: enough to know it by, without covering a small terminal."""
+"""How much of the copied text is shown: enough to recognise it, without covering a small terminal."""
 
 _UNHELPFUL_KEYS: Final = frozenset(
     {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"1234567890"}
 )
-"""Textual's own, which nobody needs to be told about here."""
+"""Textual's own keys, which the help leaves out."""
 
 
 class MonitorScreen(Screen[None]):
@@ -142,14 +142,14 @@ class MonitorScreen(Screen[None]):
 
     @on(ScreenResume)
     def _keep_styles(self, event: ScreenResume) -> None:
-        event.refresh_styles = False  # they are as they were left, and a new theme has been applied by now
+        event.refresh_styles = False  # the styles are unchanged, and a new theme has been applied by now
 
     def on_screen_resume(self) -> None:
-        """It is looked at again: draw the newest, unless it is frozen."""
+        """Draw the newest snapshot when the screen is shown again, unless it is frozen."""
         self.receive(self.context.feed.snapshot)
 
     def receive(self, snapshot: Snapshot) -> None:
-        """A new snapshot; a frozen screen only shows how its link is."""
+        """Handle a new snapshot. A frozen screen only updates its connection state."""
         self.draw(self.shown if self.frozen else snapshot, newest=snapshot)
 
     def draw(self, snapshot: Snapshot, newest: Snapshot | None = None) -> None:
@@ -192,7 +192,7 @@ class MonitorScreen(Screen[None]):
             )
 
     def on_resize(self, event: Resize) -> None:
-        """A terminal that is too small is told what is needed, in place of half a screen."""
+        """If the terminal is too small, show the size that is needed instead of a partial screen."""
         width, height = event.size
         too_small = width < WIDTH_MIN or height < HEIGHT_MIN
         self.set_class(too_small, "-too-small")
@@ -206,7 +206,7 @@ class MonitorScreen(Screen[None]):
     # ------------------------------------------------------------------ actions
 
     def action_back(self) -> None:
-        """From a closer look back to the list."""
+        """Return from a detail view to the list."""
         if len(self.app.screen_stack) > 1:
             self.app.pop_screen()
 
@@ -269,12 +269,12 @@ class TableScreen(MonitorScreen):
     """The base class of the screens that consist of one table."""
 
     noun: ClassVar[str]
-    """What a row is, in the plural."""
+    """The plural noun for the rows."""
     columns: ClassVar[Sequence[Column]]
     sort: ClassVar[str]
-    """The column that it is sorted by at first; `-` before it: descending."""
+    """The column to sort by at first. A leading `-` means descending."""
     empty: ClassVar[str]
-    """What is said where there are no rows."""
+    """The text to show when there are no rows."""
 
     AUTO_FOCUS = "#rows-table"
 
@@ -293,7 +293,7 @@ class TableScreen(MonitorScreen):
 
     @abstractmethod
     def about(self, snapshot: Snapshot) -> Content:
-        """What the title line says of all of them."""
+        """Return the summary for the title line."""
 
     def show(self, snapshot: Snapshot) -> None:
         """Draw the rows."""

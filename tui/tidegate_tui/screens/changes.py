@@ -20,7 +20,7 @@ SEND_COMMAND: Final = Binding("m", "command", "Send", tooltip="Send a command to
 
 
 def ask_to_command(screen: MonitorScreen, edge: str = "", device: str = "") -> None:
-    """Send a command, after asking; `edge` and `device` are proposed."""
+    """Send a command after confirmation. `edge` and `device` are the proposed recipients."""
     if _may_write(screen, "send a command"):
         screen.app.run_worker(_command(screen, edge, device), group="change")
 
@@ -39,7 +39,7 @@ def ask_to_reset(screen: MonitorScreen, group: GroupView) -> None:
 
 
 def ask_to_move_leader(screen: MonitorScreen, partition: PartitionView) -> None:
-    """Have another node in step lead a partition, after asking."""
+    """Move a partition's leadership to another in-sync node, after confirmation."""
     name = f"{partition.stream}-{partition.partition}"
     if not _may_write(screen, f"move the leader of {safe_text(name, 60)}"):
         return

@@ -99,7 +99,7 @@ class ClusterScreen(DetailScreen):
         )
 
     def selection_command(self) -> str | None:
-        """The cluster as the selected node tells it."""
+        """Return a command that shows the cluster as the selected node reports it."""
         row = self.query_one("#nodes", TablePane).table.selected
         node = None if row is None else next((n for n in self.shown.nodes if str(n.node_id) == row.key), None)
         return cluster_command(self.context.core if node is None else node.address)

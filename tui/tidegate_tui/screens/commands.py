@@ -51,7 +51,7 @@ class CommandsScreen(TableScreen):
     BINDINGS: ClassVar[list[BindingType]] = [SEND_COMMAND]
 
     def on_mount(self) -> None:
-        """From now on the feed reads them."""
+        """Make the feed read the commands from now on."""
         self.context.feed.follow_commands()
 
     def rows(self, snapshot: Snapshot) -> list[Row]:
@@ -69,7 +69,7 @@ class CommandsScreen(TableScreen):
         return Content(f"{units.count(snapshot.commands_on_their_way)} pending")
 
     def on_live_table_opened(self) -> None:
-        """All that is known of one."""
+        """Show the details of one command."""
         if (command := self._selected()) is not None:
             facts = {"id": command.id, "sender": command.sender, "command": command.payload, "result": command.result}
             title = safe_text(f"{command.edge} {command.device}", 60)
@@ -80,7 +80,7 @@ class CommandsScreen(TableScreen):
             )
 
     def action_command(self) -> None:
-        """Send one; to whom the selected one went is proposed."""
+        """Send a command, proposing the recipient of the selected one."""
         command = self._selected()
         ask_to_command(self, *(() if command is None else (command.edge, command.device)))
 

@@ -134,7 +134,7 @@ class EdgeDetailScreen(DetailScreen):
         return [self._edge]
 
     def action_command(self) -> None:
-        """Send one to the selected device."""
+        """Send a command to the selected device."""
         row = self.query_one("#devices", TablePane).table.selected
         ask_to_command(self, self._edge, "" if row is None else row.key)
 

@@ -90,7 +90,7 @@ class EdgesScreen(TableScreen):
         )
 
     def on_live_table_opened(self, message: LiveTable.Opened) -> None:
-        """Look closer at one edge."""
+        """Open the details of one edge."""
         self.app.push_screen(EdgeDetailScreen(self.context, message.row.key))
 
     def selection_command(self) -> str | None:
@@ -145,7 +145,7 @@ def _drain(seen: _RowData) -> Cell:
     if edge.state != "online":
         return Cell("stalled", None, Tone.MUTED)
     if edge.drain_estimate_s is None:
-        # what is on its way is no backlog that must go
+        # events in flight are not a backlog that has to drain
         return (
             Cell("growing", None, Tone.WARNING)
             if edge.has_trouble("backlog", "near full")

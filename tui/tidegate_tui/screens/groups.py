@@ -76,7 +76,7 @@ class GroupsScreen(TableScreen):
         return Content.styled(f"{units.number_of(lag, 'events')} of lag in total" if lag else "", "$foreground-muted")
 
     def on_live_table_opened(self, message: LiveTable.Opened) -> None:
-        """Look closer at one group."""
+        """Open the details of one group."""
         self.app.push_screen(GroupDetailScreen(self.context, message.row.key))
 
     def _selected(self) -> GroupView | None:

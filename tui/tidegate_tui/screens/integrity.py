@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 # Whether every acknowledged event is accounted for, in words.
 
 _NAMED_MAX = 3
-"""Streams of edges that a verdict names; the table has all."""
+"""The most pairs of edge and stream that a verdict names. The table has all of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +44,7 @@ class Verdict:
 def verdict(
     rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool, damage: Sequence[Damage] = ()
 ) -> Verdict:
-    """What the table says as a whole; nothing is called good on old numbers (`stale`)."""
+    """Sum up the table. With `stale` figures, the verdict is never good."""
     if harmful := [str(place) for place in damage if place.is_loss]:
         text = "Records were lost to disk damage in the core. See docs/how-to/damage.md"
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
@@ -108,7 +108,7 @@ def _sums(rows: Sequence[IntegrityRow]) -> tuple[str, ...]:
 
 
 def _unaccounted(row: IntegrityRow) -> int:
-    """Acknowledged, and neither with the core, nor lost on record, nor buffered."""
+    """Count the acknowledged events that are not in the core, not in a loss record and not buffered."""
     return max(0, row.acknowledged - row.committed - row.buffered)
 
 
@@ -234,7 +234,7 @@ class IntegrityScreen(MonitorScreen):
         return self._said.plain + cells
 
     def selection_command(self) -> str | None:
-        """The loss records; of what is not lost the tables tell."""
+        """Return a command that prints the loss records."""
         return losses_command(self.context.core)
 
     def export(self) -> Export | None:
@@ -243,7 +243,7 @@ class IntegrityScreen(MonitorScreen):
         return table_export("losses" if table.id == "losses-table" else "integrity", table) if table.rows else None
 
     def _table(self) -> LiveTable:
-        """The one that has the keyboard."""
+        """Return the table that has the focus."""
         losses = self.query_one("#losses", TablePane).table
         return losses if losses.has_focus else self.query_one("#integrity", TablePane).table
 

@@ -59,7 +59,7 @@ class OverviewScreen(MonitorScreen):
     AUTO_FOCUS = "#alerts-table"
 
     def compose_body(self) -> ComposeResult:
-        """What needs a person most, the way, two panels, all alerts."""
+        """Yield the most urgent alert, the pipeline, two panels and all alerts."""
         symbols = self.context.symbols
         yield Static(id="headline")
         yield PipelineDiagram(symbols)
@@ -96,7 +96,8 @@ class OverviewScreen(MonitorScreen):
 
     def _show_headline(self, snapshot: Snapshot) -> None:
         line = self.query_one("#headline", Static)
-        line.display = bool(snapshot.alerts) and snapshot.link.state is not LinkState.LOST  # which has its banner
+        # A lost connection has its own banner.
+        line.display = bool(snapshot.alerts) and snapshot.link.state is not LinkState.LOST
         if line.display:
             first = snapshot.alerts[0]
             text = f"{self.context.symbols.healths[first.health]} {safe_text(first.text)}"
@@ -138,7 +139,7 @@ class OverviewScreen(MonitorScreen):
         return Content.styled(words, tone_style(health_tone(Health.OK if not gaps and not lost else Health.DOWN)))
 
     async def on_hop_box_opened(self, message: HopBox.Opened) -> None:
-        """The screen about a station."""
+        """Open the screen for a hop."""
         await self.open_screen(_SCREEN_OF_STATION[message.station])
 
     async def on_live_table_opened(self) -> None:

@@ -81,7 +81,7 @@ class StreamsScreen(TableScreen):
         return [_stream_row(stream, self.context.symbols) for stream in snapshot.streams if not self._is_hidden(stream)]
 
     def about(self, snapshot: Snapshot) -> Content:
-        """Partitions without a leader, and how many are not in step."""
+        """Return how many partitions have no leader, and how many replicas are not in sync."""
         symbols = self.context.symbols
         partitions = [partition for stream in snapshot.streams for partition in stream.partitions]
         leaderless = sum(partition.leader is None for partition in partitions)
@@ -101,7 +101,7 @@ class StreamsScreen(TableScreen):
         )
 
     def on_live_table_opened(self, message: LiveTable.Opened) -> None:
-        """Look closer at one stream."""
+        """Open the details of one stream."""
         self.app.push_screen(StreamDetailScreen(self.context, message.row.key))
 
     def selection_command(self) -> str | None:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from tidegate_tui.screens.trace import TraceScreen
 
 DRAWS_PER_S: Final = 10
-"""How often the list is drawn while events come: faster than that nobody reads."""
+"""How often the list is redrawn while events arrive. Nobody can read faster."""
 TICKS_A_DETAIL: Final = 3
 """The newest event's detail is drawn on each third tick; text that changes faster can't be read."""
 COPIED_CHARS_MAX: Final = 64 * 1024
@@ -130,11 +130,11 @@ class TailScreen(MonitorScreen):
         self.set_interval(1 / DRAWS_PER_S, self._tick)
 
     def on_unmount(self) -> None:
-        """Nothing is followed any more."""
+        """Stop following the stream."""
         self._end()
 
     def on_screen_suspend(self) -> None:
-        """Another screen is looked at; events are taken in for a while yet."""
+        """Keep reading events for a while, although another screen is shown."""
         self._unseen = self.set_timer(UNSEEN_S_MAX, self._end)
 
     def on_screen_resume(self) -> None:
@@ -148,7 +148,7 @@ class TailScreen(MonitorScreen):
     # ------------------------------------------------------------------ following
 
     def show(self, snapshot: Snapshot) -> None:
-        """The first snapshot with streams says which one to follow."""
+        """Choose the stream to follow from the first snapshot that has streams."""
         if not self.stream:
             stream = proposed_stream(snapshot)
             if stream:
@@ -200,7 +200,10 @@ class TailScreen(MonitorScreen):
     # ------------------------------------------------------------------ drawing
 
     def _tick(self) -> None:
-        """Draw what came since the last one, if anybody looks; the detail less often than the list."""
+        """Draw the events that arrived since the last tick, if the screen is visible.
+
+        The detail is drawn less often than the list.
+        """
         if not self.is_current:
             return
         self._ticks += 1
@@ -271,7 +274,7 @@ class TailScreen(MonitorScreen):
         self._draw_detail()
 
     def on_event_list_away(self, message: EventList.Away) -> None:
-        """Moving away from the newest holds the list."""
+        """Pause the list when the user moves away from the newest event."""
         if not self.frozen:
             self.action_freeze()
         self.query_one(EventList).move(message.steps)
@@ -293,7 +296,7 @@ class TailScreen(MonitorScreen):
         self.query_one(FilterLine).open()
 
     def on_filter_line_changed(self, message: FilterLine.Changed) -> None:
-        """Show what passes it, of what is kept too."""
+        """Apply the new filter, also to the buffered events."""
         self.state.set_filter(message.wanted)
         events = self.query_one(EventList)
         if self.frozen:
@@ -308,7 +311,7 @@ class TailScreen(MonitorScreen):
         self.query_one(EventList).focus()
 
     def action_escape(self) -> None:
-        """Undo the last that was opened: enlarged, plot, filter."""
+        """Close the enlarged view or the plot, or clear the filter, in that order."""
         if self.has_class("-detail-only"):
             self.action_enlarge()
         elif self.state.series is not None:
@@ -317,7 +320,7 @@ class TailScreen(MonitorScreen):
             self.query_one(FilterLine).set("")
 
     def action_view(self) -> None:
-        """Payload, difference, headers."""
+        """Switch between payload, difference and headers."""
         self.query_one(EventDetail).next_view()
 
     def action_enlarge(self) -> None:
@@ -376,7 +379,7 @@ class TailScreen(MonitorScreen):
             self.query_one(PlotView).show(series)
 
     async def action_trace(self) -> None:
-        """Show the selected event's way."""
+        """Open the trace of the selected event."""
         row = self.query_one(EventList).selected
         if row is None:
             self.notify("There is no event to trace yet.", severity="warning", markup=False)
@@ -416,7 +419,7 @@ def streams_in_order(snapshot: Snapshot) -> list[StreamView]:
 def proposed_stream(snapshot: Snapshot) -> str:
     """The stream to begin with: the busiest of those with events of devices; empty where none is known yet."""
     if snapshot.freshness.get(Source.STREAMS, Freshness()).read_at_ms is None:
-        return ""  # their names are there before what they hold
+        return ""  # stream names are known before their offsets
     streams = [stream for stream in snapshot.streams if not stream.internal]
     return max(streams, key=lambda stream: (stream.rate_per_s, stream.events, stream.name)).name if streams else ""
 
@@ -434,7 +437,7 @@ def _plot_option(path: str, value: str) -> Content:
     return Content.assemble((fitted(name, 28) + "  ", "bold"), (value, tone_style(Tone.MUTED)))
 
 
-# The line over a tail: which stream, whether it follows, how many came, match, are kept and were let go.
+# The status line of a tail: its stream, whether it follows, and the counts of events seen, matched, kept and dropped.
 
 _NAMED_MAX = 12
 
@@ -449,7 +452,7 @@ def status_line(
     refused: bool,
     symbols: Symbols,
 ) -> Content:
-    """What is drawn; counts that say nothing are left out."""
+    """Return the status line, without the counts that add no information."""
     if not stream or refused:
         name = safe_text(stream, 30) or "no stream"
         return Content.assemble((name, "bold"), "  ", (f"{symbols.dot} not followed", tone_style(Tone.MUTED)))
@@ -483,7 +486,7 @@ def _state_of(state: TailState, link: LinkState) -> tuple[Health, str]:
 
 
 def nothing_text(stream: str, known: tuple[str, ...], refusal: str, hint: str) -> Content:
-    """What stands in place of the list when the stream can't be followed."""
+    """Return the text that replaces the list when the stream can't be followed."""
     if not stream:
         return Content(
             "No stream to follow yet: this cluster has none.\n\nA stream is created when its first event arrives."

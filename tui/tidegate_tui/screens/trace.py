@@ -24,7 +24,7 @@ from tidegate_tui.widgets.text_view import LinesView
 from tidegate_wire.errors import TidegateError
 
 REFRESH_S: Final = 2.0
-"""How often the way is read anew while steps of it are outstanding."""
+"""How often the trace is read again while some of its steps are pending."""
 
 _NOTHING: Final = (
     "No event is traced yet.\n\n"
@@ -73,10 +73,10 @@ class TraceScreen(MonitorScreen):
         yield LinesView()
 
     def show(self, snapshot: Snapshot) -> None:
-        """The timeline has its own rhythm; snapshots only draw the frame."""
+        """Draw only the frame, because the timeline is refreshed at its own pace."""
 
     def trace_event(self, event: Event) -> None:
-        """Show this event's way."""
+        """Show this event's trace."""
         if self.frozen:
             self.action_freeze()
         self.event, self.trace, self._refusal = event, None, ""
@@ -84,7 +84,7 @@ class TraceScreen(MonitorScreen):
         self._read_again()
 
     def on_screen_suspend(self) -> None:
-        """Nobody looks: nothing is read."""
+        """Stop reading while the screen is hidden."""
         self._stop()
 
     def on_screen_resume(self) -> None:
@@ -93,19 +93,19 @@ class TraceScreen(MonitorScreen):
             self._read_again()
 
     def freeze_changed(self) -> None:
-        """A frozen way is not read anew."""
+        """Stop refreshing the trace while it is frozen."""
         if self.frozen:
             self._stop()
         elif self.event is not None:
             self._read_again()
 
     def on_resize(self, event: Resize) -> None:
-        """The timeline is closer in a low terminal."""
+        """Redraw the timeline, which is more compact in a small terminal."""
         del event
         self._draw()
 
     def action_again(self) -> None:
-        """Read the way anew now."""
+        """Read the trace again now."""
         if self.event is not None and not self.frozen:
             self._read_again()
 
@@ -140,7 +140,7 @@ class TraceScreen(MonitorScreen):
             self._worker = None
 
     async def _read(self) -> None:
-        """Read the way until nothing of it is outstanding."""
+        """Keep reading the trace until none of its steps is pending."""
         assert self.event is not None
         while True:
             try:
@@ -164,7 +164,7 @@ class TraceScreen(MonitorScreen):
 
 
 _FRAME_LINES: Final = 7
-"""Header, event, freshness, key bar and margins: what the timeline can't have of the screen."""
+"""The lines that the header, the event, the freshness line, the key bar and the margins take."""
 
 
 def _headline(event: Event) -> Content:

@@ -93,7 +93,7 @@ class _MonitorServer(Server):
         return app
 
     async def on_startup(self, app: web.Application) -> None:
-        """textual-serve prints its name here; ours is printed by whoever called."""
+        """Do nothing. textual-serve would print its name here, and the caller prints ours."""
 
     async def on_shutdown(self, app: web.Application) -> None:  # noqa: ARG002 # the seam's
         """End all open tabs, so that their processes end."""
@@ -112,7 +112,7 @@ class _MonitorServer(Server):
         return response
 
     async def handle_websocket(self, request: web.Request) -> web.WebSocketResponse:
-        """A tab: only from the page that we served, and not too many at once."""
+        """Accept a tab's WebSocket, if it comes from our own page and the limit on tabs is not reached."""
         origin = request.headers.get("Origin", "")
         if origin.partition("://")[2] != request.host:
             raise web.HTTPForbidden(text="Only the monitor's own page may open this WebSocket.\n")

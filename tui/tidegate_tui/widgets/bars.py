@@ -20,7 +20,7 @@ from tidegate_tui.navigation import SCREENS, ScreenEntry
 from tidegate_tui.symbols import health_tone, tone_style
 from tidegate_tui.text import safe_text
 
-# Header and freshness: which cluster this is, whether the monitor still hears it, and how old each number is.
+# The header and the freshness line show the cluster, whether it is reachable, and how old each figure is.
 
 _LINK_HEALTH = {LinkState.CONNECTED: Health.OK, LinkState.CONNECTING: Health.UNKNOWN, LinkState.LOST: Health.DOWN}
 
@@ -136,7 +136,7 @@ class FreshnessLine(Static):
 
 
 def link_banner(snapshot: Snapshot, context: MonitorContext) -> Content:
-    """What is said across the screen while the core does not answer."""
+    """Return the banner that is shown while the core does not answer."""
     link = snapshot.link
     lost_for = f" for {units.age(link.since_ms, max(context.now_ms(), snapshot.now_ms))}" if link.since_ms else ""
     sign = context.symbols.healths[Health.DOWN]
@@ -193,7 +193,7 @@ class KeyBar(Static):
         self.screen.bindings_updated_signal.subscribe(self, self._bindings_changed)
 
     def on_unmount(self) -> None:
-        """Follow nothing any more."""
+        """Stop following the screen's keys."""
         self.screen.bindings_updated_signal.unsubscribe(self)
 
     def _bindings_changed(self, screen: Screen[object]) -> None:

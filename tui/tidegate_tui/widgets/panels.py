@@ -39,7 +39,7 @@ _EDGES_LISTED_MAX: Final = 20
 _COMPLETE_COLUMN_FROM: Final = 52
 """The width from which the list of worst edges has room for its last column."""
 _FULL_BAR_EVENTS_MIN: Final = 1_000
-"""What is merely on its way must not fill a bar."""
+"""The fewest events that fill a bar, so that events in flight never do."""
 
 
 class HistoryChart(Static):
@@ -131,7 +131,7 @@ class WaitingPanel(Static):
             self._draw()
 
     def on_resize(self) -> None:
-        """As many places as there are lines."""
+        """Show as many entries as there are lines."""
         self._draw()
 
     def _draw(self) -> None:

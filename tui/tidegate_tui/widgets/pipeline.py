@@ -20,7 +20,7 @@ from tidegate_tui.widgets.panels import stretched
 
 STATIONS: Final = ("devices", "edges", "bridges", "core", "groups")
 _LABELS: Final = ("MQTT", "uplink", "produce", "fetch")
-"""What carries events from one station to the next."""
+"""The labels of the arrows, which name what carries events from one hop to the next."""
 _ROOMY_WIDTH: Final = 110
 """From this width on there is room for what the arrows carry."""
 PULSE_MS: Final = 250
@@ -98,7 +98,7 @@ class HopBox(Static, can_focus=True):
         return Content.styled(safe_text(hop.note, 60) or "", "$foreground-muted")
 
     def action_open(self) -> None:
-        """Say so."""
+        """Post `Opened`."""
         self.post_message(self.Opened(self._station))
 
     def on_click(self, event: events.Click) -> None:
@@ -133,7 +133,7 @@ class HopArrow(Static):
             self.show(*self._shown)
 
     def show(self, source: Hop, target: Hop, now_ms: int) -> None:
-        """Draw it: broken if an end is down, still if nothing runs."""
+        """Draw the arrow. It is broken if either end is down, and does not pulse if no events flow."""
         self._shown = source, target, now_ms
         width = self.content_size.width
         if width < 3:

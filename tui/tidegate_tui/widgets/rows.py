@@ -71,14 +71,14 @@ class Column:
     """Its name in exports; units last (`backlog_events`)."""
     title: str
     width: int
-    """Cells; the least, if it grows."""
+    """The width in cells, or the minimum width if the column grows."""
     grows: int = 0
     """Its share of the cells that are left over."""
     right: bool = False
     keep_end: bool = False
     """Whether a long text loses its beginning. Topics and device names differ at their ends."""
     rank: int = 0
-    """Where there is no room, the columns of the highest rank are left out first; rank 0 never."""
+    """If there is no room, the columns of the highest rank are left out first. Rank 0 is never left out."""
     descending: bool = False
     """Which way the first click sorts."""
 

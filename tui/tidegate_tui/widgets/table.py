@@ -106,7 +106,7 @@ class LiveTable(ScrollView, can_focus=True):
         self.sort_index = next(i for i, column in enumerate(self.columns) if column.name == sort.lstrip("-"))
         self.filter_text = ""
         self.cells_written = 0
-        """Cells repainted because their value changed; the proof that nothing else is."""
+        """How many cells were repainted because their value changed. It shows that no others are."""
         self._filter = RowFilter()
         self._rows: tuple[Row, ...] = ()
         self._shown: list[Row] = []
@@ -298,7 +298,7 @@ class LiveTable(ScrollView, can_focus=True):
         self.refresh()
 
     def watch_has_focus(self, value: bool) -> None:
-        """The cursor looks different where keys go."""
+        """Redraw the cursor, which looks different when the table has the focus."""
         super().watch_has_focus(value)
         self._inks.clear()
         self.refresh()
@@ -348,7 +348,7 @@ class LiveTable(ScrollView, can_focus=True):
         self._move_cursor(0 if which < 0 else len(self._shown) - 1)
 
     def action_open(self) -> None:
-        """Say that the row is to be looked at closer."""
+        """Post `Opened` for the selected row."""
         if self.selected is not None:
             self.post_message(self.Opened(self.selected))
 
@@ -361,7 +361,7 @@ class LiveTable(ScrollView, can_focus=True):
         self.post_message(self.FilterWanted(self, clear=True))
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool | None:  # noqa: ARG002 # the seam's
-        """Without a filter, Esc means what it means to the screen: back."""
+        """Leave Esc to the screen if there is no filter to clear."""
         return bool(self.filter_text) if action == "unfilter" else True
 
     def action_sort_next(self) -> None:
@@ -491,7 +491,7 @@ class TablePane(Vertical):
         self.table.set_filter(message.value)
 
     def close_filter(self) -> None:
-        """Keys go to the table again; an empty filter line is put away."""
+        """Return the focus to the table, and hide the filter line if it is empty."""
         self.query_one(".pane-filter").display = bool(self.query_one(FilterInput).value)
         self.table.focus()
 

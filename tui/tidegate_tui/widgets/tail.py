@@ -33,7 +33,7 @@ from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import Line, Piece, TextRole, safe_text
 from tidegate_tui.widgets.text_view import LinesView, StyledTextView
 
-# The list of a tail: it follows the newest event, or stands still where a person looks.
+# The event list, which follows the newest event or is paused.
 
 
 class EventList(StyledTextView):
@@ -88,7 +88,7 @@ class EventList(StyledTextView):
         self._lay_out()
 
     def hold(self, rows: Sequence[Row], number: int | None) -> None:
-        """Stand still on these rows, at the one with that number, else at the newest."""
+        """Pause on these rows, selecting the one with that number, or else the newest."""
         self.scroll_to(y=self._top, animate=False, immediate=True)
         self._rows, self._following = rows, False
         self._cursor = next(
@@ -136,7 +136,7 @@ class EventList(StyledTextView):
             self.post_message(self.Away(-3))
 
     def action_move(self, steps: int) -> None:
-        """Select another row; from the newest only upwards, and the list stands still then."""
+        """Select another row. Moving up from the newest row pauses the list."""
         if not self._following:
             self.move(steps)
         elif steps < 0:
@@ -158,8 +158,8 @@ class EventList(StyledTextView):
         return self.scroll_offset.y
 
     def _lay_out(self) -> None:
-        # A new virtual size lays the whole screen out anew. While the list follows, only the scroll bar is drawn from
-        # it: it grows in few steps then, and the one that a full buffer had while it was held stays.
+        # A new virtual size lays out the whole screen again. While the list follows, the size only affects the scroll
+        # bar. So it grows in few steps, and the size that a full buffer had while paused is kept.
         length, lines = len(self._rows), self.virtual_size.height
         if not self._following:
             lines = length + 1
@@ -301,7 +301,7 @@ class EventDetail(Vertical):
         )
 
 
-# The filter line of a tail: typed under `/`, refused with a caret below the place that is not understood.
+# The filter line, opened with `/`. A syntax error is marked with a caret.
 
 _PROMPT = " filter / "
 
@@ -359,7 +359,7 @@ class FilterLine(Vertical):
         self.query_one(Input).focus()
 
     def on_input_changed(self, event: Input.Changed) -> None:
-        """Say at once what is not understood."""
+        """Show a syntax error at once."""
         event.stop()
         try:
             EventFilter(event.value)
@@ -369,7 +369,7 @@ class FilterLine(Vertical):
             self._explain(None)
 
     def on_input_submitted(self, event: Input.Submitted) -> None:
-        """Set it, if it is one."""
+        """Apply the filter if it is valid."""
         event.stop()
         try:
             self.set(event.value)
@@ -386,7 +386,7 @@ class FilterLine(Vertical):
         """Set this filter as if it had been typed; an empty one takes it away.
 
         Raises:
-            FilterError: it is none.
+            FilterError: the filter is not valid.
         """
         wanted = EventFilter(text)
         self._set = text

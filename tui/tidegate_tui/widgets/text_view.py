@@ -46,7 +46,10 @@ class StyledTextView(ScrollView, can_focus=True):
         self._inks: dict[str, Style] = {}
 
     def ink_style(self, name: str) -> Style:
-        """The colour and weight of a component class, without what is below it; remembered, for each piece needs it."""
+        """Return a component class's colour and weight, without its background.
+
+        It is cached, because every piece of text needs it.
+        """
         style = self._inks.get(name)
         if style is None:
             whole = self.get_component_rich_style(name)
@@ -122,7 +125,7 @@ class LinesView(StyledTextView):
     def _wrap(self) -> None:
         width = self.scrollable_content_region.width
         self._rows = [row for line in self._lines for row in wrapped(line, width)] if width > 0 else []
-        # A new virtual size lays the whole screen out anew: not for each payload that fits into the view.
+        # A new virtual size lays out the whole screen again, so it is not set for payloads that fit in the view.
         self.virtual_size = Size(width, max(self.size.height, len(self._rows)))
         self.refresh()
 
