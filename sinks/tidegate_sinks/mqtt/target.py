@@ -66,7 +66,7 @@ class MqttTarget:
         partitions: Sequence[StreamPartition],  # noqa: ARG002
         sources: Mapping[str, Source],  # noqa: ARG002
     ) -> Mapping[StreamPartition, StartOffset]:
-        """None, because a broker keeps no offsets."""
+        """Return None, because a broker keeps no offsets."""
         return {}
 
     async def write(self, batch: Batch) -> None:
@@ -146,7 +146,10 @@ class MqttTarget:
             self.counts.written += 1
 
     def _count_disconnect(self, reason: str) -> None:
-        """Skip an event that the broker never takes. A broker that takes no event at all needs an operator."""
+        """Count a disconnect, and skip an event that the broker never accepts.
+
+        A broker that accepts no event at all needs an operator.
+        """
         self._disconnects += 1
         if self._disconnects < DISCONNECTS_MAX:
             return

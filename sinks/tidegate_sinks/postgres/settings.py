@@ -36,7 +36,9 @@ class PostgresSettings(SinkSettings):
     @field_validator("dsn")
     @classmethod
     def _check_dsn(cls, dsn: str) -> str:
-        """Never repeat libpq's message: it quotes the text that it could not parse, which may be the password."""
+        """Validate the DSN. libpq's message is never repeated, because it quotes the unparsed text, which may be the
+        password.
+        """
         advice = "In a URL, write @ / % and spaces in the password as %40 %2F %25 %20, or use dsn_password_file"
         try:
             fields = conninfo_to_dict(dsn)
