@@ -38,38 +38,41 @@ from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 from tidegate_wire.mqtt.states import ClientConnection
 
 CONNECT_TIMEOUT_S: Final = 10.0
-"""From the TCP SYN to the CONNACK."""
+"""The timeout from the TCP SYN to the CONNACK."""
 
 CONNECTING_MAX: Final = 200
-"""Devices that connect at once; more would overflow a broker's listen queue, and wait for SYN retries of seconds."""
+"""The most devices that connect at once.
+
+More would overflow a broker's listen queue, and wait seconds for SYN retries.
+"""
 
 BACKOFF_BASE_S: Final = 0.1
 """The first pause before a new attempt is a random part of this; it doubles with each attempt."""
 
 SESSION_EXPIRY_S: Final = 604_800
-"""A week: longer than the outages that are played here."""
+"""The session expiry of a week, which is longer than any simulated outage."""
 
 PACKET_BYTES_MAX: Final = 65_536
-"""Brokers send devices nothing but short answers."""
+"""The largest incoming packet. Brokers send devices only short acknowledgements."""
 
 
 class Listener(Protocol):
     """Receives the events of all connections, each with the index of its device."""
 
     def on_connected(self, index: int, receive_maximum: int) -> None:
-        """CONNACK came."""
+        """Handle a CONNACK."""
 
     def on_disconnected(self, index: int) -> None:
         """The connection is gone, after a CONNACK."""
 
     def on_puback(self, index: int, packet_id: int) -> None:
-        """PUBACK came."""
+        """Handle a PUBACK."""
 
     def on_pubrec(self, index: int, packet_id: int) -> None:
-        """PUBREC came."""
+        """Handle a PUBREC."""
 
     def on_pubcomp(self, index: int, packet_id: int) -> None:
-        """PUBCOMP came."""
+        """Handle a PUBCOMP."""
 
 
 class Network:
@@ -136,7 +139,10 @@ class DeviceLink:
             self._connection.abort("the radio lost the connection")
 
     def send(self, transmissions: Sequence[Transmission], *, cut_at: float = 1.0) -> None:
-        """Send packets, or (`cut_at` below 1) that part of their bytes; without a connection they are lost."""
+        """Send packets.
+
+        If `cut_at` is below 1, only that fraction of their bytes is sent. Without a connection they are lost.
+        """
         if self._connection is None:
             return
         version, topic, plain = self.network.version, self._topic, 0x30 | self.network.qos << 1
@@ -157,7 +163,7 @@ class DeviceLink:
         self._connection.write(data[: int(len(data) * cut_at)], len(transmissions))
 
     async def close(self) -> None:
-        """Say DISCONNECT where there is a connection, and end."""
+        """Send DISCONNECT if there is a connection, and stop."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -166,7 +172,7 @@ class DeviceLink:
             await self._connection.close()
 
     def connect_packet(self) -> Connect:
-        """How the device greets."""
+        """Return the device's CONNECT packet."""
         network, target = self.network, self.target
         v5 = network.version is ProtocolVersion.V5
         return Connect(
@@ -234,10 +240,10 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self, link: DeviceLink) -> None:
         self.accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done with the CONNACK; a ConnectionError if there is none."""
+        """Completes when the CONNACK arrives, and fails with ConnectionError if none does."""
         self.lost = asyncio.Event()
         self.was_acknowledged = False
-        """Whether the broker acknowledged anything: then it works, and the next attempt need not wait long."""
+        """Whether the broker has acknowledged anything. If so it works, and the next attempt need not wait long."""
         self._link = link
         self._network = link.network
         self._unanswered = 0
@@ -277,7 +283,10 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     async def close(self) -> None:
-        """Close; with DISCONNECT if all is answered, for a goodbye says that nothing will be sent again."""
+        """Close the connection.
+
+        DISCONNECT is sent only if everything is acknowledged, because it promises that nothing will be resent.
+        """
         assert self._transport is not None
         if not self._unanswered:
             self._transport.write(encode(Disconnect(), self._network.version))
@@ -310,7 +319,8 @@ class _Connection(asyncio.Protocol):
             case Pubrec() if not packet.reason_code.is_error:
                 self._network.listener.on_pubrec(self._link.index, packet.packet_id)
             case Pubcomp():
-                # It also says Packet Identifier not found: the broker completed it, and the device did not hear of it.
+                # This includes "Packet Identifier not found": the broker had completed the exchange, and the device
+                # missed the PUBCOMP.
                 self.was_acknowledged = True
                 self._network.listener.on_pubcomp(self._link.index, packet.packet_id)
             case Puback() | Pubrec():
@@ -340,7 +350,10 @@ class _Connection(asyncio.Protocol):
         self._link.on_accepted(self, self._client.send_window)
 
     def _keep_alive(self, keep_alive_s: int) -> None:
-        """PINGREQ twice in each keep-alive, unless answers come anyway; a broker silent for one and a half is gone."""
+        """Send PINGREQ twice per keep-alive, unless other answers arrive.
+
+        A broker that is silent for 1.5 keep-alives counts as gone.
+        """
         assert self._transport is not None
         loop = asyncio.get_running_loop()
         if loop.time() - self._heard_at_s > 1.5 * keep_alive_s:

@@ -21,7 +21,7 @@ from tidegate_sim.flash import FlashImage, FlashKind, FlashRecord, erased
 from tidegate_wire.identifiers import PacketId
 
 FLASH_EVENTS_LIMIT: Final = 65_535
-"""Packet ids follow from sequences, and there are this many; more un-acknowledged events would share them."""
+"""The number of packet ids. They derive from sequences, so more unacknowledged events would share ids."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class DeviceProfile:
     unit: str
     qos: int = 1
     window_events_max: int = 100
-    """Un-acknowledged events on the way at once; a broker's Receive Maximum can lower it."""
+    """The most unacknowledged events in flight. A broker's Receive Maximum can lower it."""
     flash_events_max: int = 16_384
     """Un-acknowledged events that the flash can hold; when it is full the device stops sampling."""
 
@@ -61,7 +61,7 @@ class Ready:
     acknowledged: list[int] = field(default_factory=list)
     """Sequences to enter into the ledger, before the flash forgets them."""
     flash: list[FlashRecord] = field(default_factory=list)
-    """To be in the flash before anything is sent."""
+    """The records that must be in the flash before anything is sent."""
     transmissions: list[Transmission] = field(default_factory=list)
 
 
@@ -84,9 +84,12 @@ class Device:
         self._first = next(iter(self._unacknowledged), self._next_sequence)
         """The oldest un-acknowledged sequence, or the next one to be given out."""
         self._maybe_sent_through = self._next_sequence - 1
-        """A PUBLISH up to here may have been sent before. What flash holds at power-on may have been."""
+        """A PUBLISH up to this sequence may have been sent before.
+
+        That includes everything in the flash at power-on.
+        """
         self._window = 0
-        """Events that may be on the way at once; 0 while there is no connection."""
+        """The most events that may be in flight. It is 0 while there is no connection."""
         self._in_flight = 0
         self._send_next = self._first
         """The first sequence not yet sent on this connection."""
@@ -102,7 +105,10 @@ class Device:
         return len(self._unacknowledged)
 
     def sample(self, time_ms: int, value: float) -> bool:
-        """Take a sample: an event with the next sequence, or False (and a count) where the flash is full."""
+        """Store a sample as an event with the next sequence.
+
+        If the flash is full, count it as skipped and return False.
+        """
         sequence = self._next_sequence
         if sequence - self._first >= self.profile.flash_events_max:
             self.skipped_samples += 1
@@ -158,7 +164,7 @@ class Device:
         self._finish(sequence)
 
     def ready(self) -> Ready:
-        """What has to happen now; every entry is handed out once."""
+        """Return the work that is due now. Each item is returned only once."""
         ready, self._ready = self._ready, Ready()
         if self._erased:
             ready.acknowledged = self._erased

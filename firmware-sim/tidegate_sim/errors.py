@@ -22,4 +22,4 @@ class FlashDamagedError(IntegrityError):
 
 
 class UnexpectedAcknowledgementError(ValueError):
-    """A broker acknowledged a packet id that the device has not in flight on this connection."""
+    """A broker acknowledged a packet id that the device does not have in flight on this connection."""

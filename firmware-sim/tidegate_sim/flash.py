@@ -26,10 +26,10 @@ from typing import Final, NamedTuple
 from tidegate_sim.errors import FlashDamagedError, FleetFilesError
 
 PAYLOAD_BYTES_MAX: Final = 0xFFFF
-"""What the length field can say."""
+"""The largest payload that the length field can express."""
 
 REWRITE_BYTES_MIN: Final = 8 * 1024 * 1024
-"""Below this size a file is never written anew: the rewriting would cost more than the space is worth."""
+"""A file below this size is never rewritten, because that would cost more than the space is worth."""
 
 _MAGIC: Final = b"TGFLASH\x01"
 _NAME_LENGTH = struct.Struct(">H")
@@ -115,8 +115,8 @@ class Flash:
     """Holds the flash of all devices in memory, and in a file if a path is given.
 
     Args:
-        path: the file; made where it is missing, taken up where it exists. None keeps the flash in memory only.
-        fleet: the fleet's name, kept in the file so that another fleet does not take it up.
+        path: the file, which is created if it is missing and otherwise continued. None keeps the flash in memory only.
+        fleet: the fleet's name, kept in the file so that another fleet does not use it.
         devices: how many devices the fleet has; a file may hold fewer, never more.
 
     Raises:
@@ -215,7 +215,10 @@ class Flash:
 
 
 def _read_records(path: Path, data: bytes, offset: int) -> Iterator[tuple[int, FlashRecord, int]]:
-    """Device, record, and the offset behind the record, up to the end or a record that a crash cut."""
+    """Yield each record's device, the record, and the offset after it.
+
+    Stop at the end, or at a record that a crash truncated.
+    """
     while offset + _RECORD_SIZE <= len(data):
         (crc,) = _CRC.unpack_from(data, offset)
         device, sequence, kind, length = _BODY.unpack_from(data, offset + _CRC.size)

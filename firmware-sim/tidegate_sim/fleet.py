@@ -80,7 +80,7 @@ class Link(Protocol):
         """Lose the connection without DISCONNECT, and connect again."""
 
     def send(self, transmissions: Sequence[Transmission], *, cut_at: float = 1.0) -> None:
-        """Send packets; `cut_at` below 1 sends only that part of their bytes."""
+        """Send packets. If `cut_at` is below 1, only that fraction of their bytes is sent."""
 
 
 class DeviceSetup(NamedTuple):
@@ -162,7 +162,7 @@ class Fleet:
         self._touched: set[int] = set()
         """Devices that may have something to commit or to send."""
         self._agenda: list[tuple[float, int, _Due]] = []
-        """A heap of what is due when (fleet time in seconds) for which device."""
+        """A heap of the scheduled actions, with their fleet time in seconds and their device."""
         self._samples_due = [0] * len(setups)
         """Samples of each device whose time has come, taken or not."""
         self._phases_s = [setup.rng.uniform(0.0, 1.0 / settings.rate) for setup in setups]
@@ -309,7 +309,7 @@ class Fleet:
         self._plan_fault(back_s, index, _Due.POWER_LOSS, self._settings.power_loss_interval_s, rng)
 
     def _power_back(self, index: int, now_s: float) -> None:
-        if index in self._failing:  # it fails in this very commit: with an off time of 0 it comes back in the next
+        if index in self._failing:  # its power fails in this commit; with an off time of 0 it returns in the next
             heapq.heappush(self._agenda, (now_s + 0.001, index, _Due.POWER_BACK))
         else:
             self._switch_on(index)
@@ -326,6 +326,6 @@ class Fleet:
             self._plan(after_s + rng.expovariate(1.0 / every_s), index, due)
 
     def _plan(self, due_s: float, index: int, due: _Due) -> None:
-        """What falls behind the last sample is not planned: then the fleet drains in peace."""
+        """Schedule an action, unless it falls after the last sample, so that the fleet can drain without faults."""
         if due_s < self._settings.sampling_s:
             heapq.heappush(self._agenda, (due_s, index, due))

@@ -67,7 +67,7 @@ class LedgerFile:
     """Appends to the ledger file, and locks it against other fleets.
 
     Args:
-        path: the file, made where it is missing; a last line that a crash cut is removed.
+        path: the file, which is created if it is missing. A last line that a crash truncated is removed.
 
     Raises:
         FleetFilesError: another fleet has it.
@@ -96,7 +96,7 @@ class LedgerFile:
             view = view[os.write(self._fd, view) :]
 
     def close(self) -> None:
-        """Close the file, and give it free."""
+        """Close the file, and release its lock."""
         os.close(self._fd)
 
     def _cut_torn_line(self) -> None:

@@ -34,13 +34,13 @@ SPARE_FILES: Final = 64
 """Open files besides the devices' sockets."""
 
 BUNDLED: Final = Path("bundled")
-"""As a trace: the ones that come with Tidegate."""
+"""The value of `trace` that selects the traces that come with Tidegate."""
 
 _log = structlog.get_logger()
 
 
 async def run(settings: SimSettings) -> None:
-    """Run a fleet for its time, wait for what is not acknowledged, and end; cancelled, it ends at once.
+    """Run a fleet for its duration, wait for outstanding acknowledgements, and stop. If cancelled, it stops at once.
 
     Raises:
         ConfigError: trace, ledger or flash can't be used, or the system allows too few sockets.
@@ -86,7 +86,7 @@ async def run(settings: SimSettings) -> None:
 
 
 async def _drive(settings: SimSettings, fleet: Fleet) -> None:
-    """Let the fleet's time pass until it has drained, or for no longer than it may."""
+    """Advance the fleet's time until it has drained, or until its time limit."""
     loop = asyncio.get_running_loop()
     start_s = loop.time()
     status_at_s = 0.0
@@ -184,7 +184,7 @@ def _open_files(settings: SimSettings, files: contextlib.ExitStack) -> tuple[Led
 
 
 def _allow_sockets(devices: int) -> None:
-    """Have a socket for each device.
+    """Raise the limit on open files, so that each device can have a socket.
 
     Raises:
         ConfigError: the system does not allow so many.

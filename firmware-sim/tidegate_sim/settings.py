@@ -17,7 +17,7 @@ DEVICES_MAX: Final = 20_000
 """Each device has a socket of its own, and one address has some 28,000 outgoing ports."""
 
 RATE_HZ_MAX: Final = 10_000.0
-"""Faster than one Python process can sample and send."""
+"""The highest rate, which is already more than one Python process can sample and send."""
 
 
 def _mqtt_url(text: str) -> str:
@@ -149,7 +149,7 @@ class SimSettings(BaseModel):
 
     @property
     def tls_identity(self) -> TlsIdentity | None:
-        """Who the fleet is in TLS; None: it speaks plain text."""
+        """The fleet's TLS identity, or None for plain text."""
         return TlsIdentity.of(self.tls_certificate, self.tls_key, self.tls_authorities)
 
     @model_validator(mode="after")
@@ -178,5 +178,5 @@ class SimSettings(BaseModel):
 
     @property
     def sampling_s(self) -> float:
-        """For how long the devices sample; infinity where only a stop ends it."""
+        """How long the devices sample. It is infinite if they run until stopped."""
         return self.seconds or math.inf

@@ -133,11 +133,12 @@ def bundled_traces() -> tuple[Path, ...]:
 
 
 def read_trace(path: Path) -> Trace:
-    """Read a CSV file: its column `value`, or else the last one with numbers. Titles, units, totals, notes below the
-    table and rows without a reading are passed over.
+    """Read a CSV file: its column `value`, or else the last one with numbers.
+
+    Titles, units, totals, notes below the table and rows without a reading are skipped.
 
     Raises:
-        TraceError: the file can't be read, is too large, or a reading is no finite number.
+        TraceError: the file can't be read, is too large, or a reading is not a finite number.
     """
     hint = f"name a CSV file of rows `timestamp,value`, for example one of {bundled_traces()[0].parent}"
     try:
