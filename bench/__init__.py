@@ -1,4 +1,4 @@
-"""Measurements of the real processes, beside other projects' on the same machine in the same run.
+"""Measures Tidegate's real processes, and other projects' programs on the same machine in the same run.
 
 `python -m bench` runs all of them, `python -m bench puback latency` only some; each prints its rows and writes
 `bench/results/NAME.json` with the machine's facts beside the numbers. docs/reference/performance.md is a

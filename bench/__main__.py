@@ -77,7 +77,7 @@ def _measure(name: str, run_count: int, commit: str | None, source: str | None) 
 
 
 def _run(name: str) -> list[Measurement]:
-    os.sync()  # what the run before has left to write is not this one's
+    os.sync()  # flush the previous run's writes, so that they do not count for this one
     with tempfile.TemporaryDirectory(prefix=f"tidegate-bench-{name}-") as directory:
         return BENCHMARKS[name].run(Path(directory))
 

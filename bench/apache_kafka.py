@@ -1,4 +1,4 @@
-"""A node of the core beside one of Apache Kafka: the same clients and loads, one after the other in one run."""
+"""Compares one core node with one Apache Kafka broker, using the same clients and loads in one run."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from bench.parts import bench_gateway
 from bench.report import Measurement, Skipped
 
 LOADS = ((100, 500_000), (1_024, 100_000))
-"""Bytes of a message, and how many."""
+"""Each load's message size in bytes, and its number of messages."""
 WARM_UP = (200, 500_000)
-"""The same, and not counted: Java compiles what it runs often."""
+"""A load that is not measured, so that Java has compiled its hot code."""
 
 SERVER_OPTIONS = (
     "-server",
@@ -54,7 +54,7 @@ def run(directory: Path) -> list[Measurement]:
     with bench_gateway(directory) as gateway:
         gateway.start("core")
         rows += measure("Tidegate", gateway.core)
-    # Acknowledged from memory as it comes; with the other setting after a sync, as the core always does.
+    # By default Kafka acknowledges from memory. With the other setting it syncs first, as the core always does.
     for name, settings in (("Kafka", {}), ("Kafka, synced", {"log_flush_interval_messages": "1"})):
         home = directory / ("kafka-synced" if settings else "kafka")
         home.mkdir()

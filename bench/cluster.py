@@ -1,4 +1,4 @@
-"""Three core nodes: what a majority's disks cost, and what idling costs."""
+"""Measures three core nodes: the cost of syncing on a majority, and the cost of idling."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from bench.parts import bench_gateway, cpu_seconds, resident_mib
 from bench.report import Measurement
 
 LOADS = ((100, 1_000_000), (1_024, 200_000))
-"""Bytes of a message, and how many."""
+"""Each load's message size in bytes, and its number of messages."""
 
 PARTITIONS = 4
 READINGS = 3
-"""One takes a few tenths of a second, and varies by a third."""
+"""The number of readings. One takes a few tenths of a second, and varies by a third."""
 SYNC_MESSAGES = 2_000
 SYNC_WARM_UP = 100
 IDLE_PARTITIONS = 1_000
@@ -66,7 +66,7 @@ def run(directory: Path) -> list[Measurement]:
 
 
 def throughput(what: str, core: str, message_bytes: int, count: int) -> list[Measurement]:
-    """How fast a client writes and reads, with the name of who answers before each row."""
+    """Measure how fast a client writes and reads. Each row begins with the server's name."""
     load = json.dumps({"core": core, "topic": f"bench-{message_bytes}", "message_bytes": message_bytes, "count": count})
     (writing_s,) = _elsewhere("bench.kafka", "produce", load)
     reading_s, client_s = sorted(_elsewhere("bench.kafka", "consume", load) for _ in range(READINGS))[READINGS // 2]
@@ -85,7 +85,7 @@ def throughput(what: str, core: str, message_bytes: int, count: int) -> list[Mea
 
 
 def latency(what: str, core: str) -> list[Measurement]:
-    """What one message at a time takes, on a disk that does nothing else."""
+    """Measure the latency of one message at a time, on an otherwise idle disk."""
     os.sync()  # or the kernel writes back for a while what earlier loads left
     half, most, stolen = _elsewhere("bench.cluster", "synchronous", core)
     note = f"{SYNC_MESSAGES:,} messages of 100 B, each after the one before was acknowledged"
@@ -109,7 +109,10 @@ def _floor(directory: Path) -> list[Measurement]:
 
 
 def _latency_and_work(cluster: Cluster) -> list[Measurement]:
-    """The same for three nodes, with what they do for it: on two cores they and the client wait for each other."""
+    """Measure the latency on three nodes, and their CPU time.
+
+    On two CPU cores, the nodes and the client wait for each other.
+    """
     pids = [cluster.part(node_id).pid for node_id in cluster.node_ids]
     before_s = sum(map(cpu_seconds, pids))
     rows = latency("three nodes", cluster.bootstrap)
@@ -138,7 +141,7 @@ def synchronous(core: str) -> tuple[float, float, float]:
 
 
 def _ticks() -> list[int]:
-    """The time of all cores by what it went to, as in proc_stat(5); the last is what the host took."""
+    """Return the CPU time of all cores by category, as in proc_stat(5). The last is the time stolen by the host."""
     return [int(field) for field in Path("/proc/stat").read_text(encoding="ascii").split()[1:9]]
 
 

@@ -1,7 +1,7 @@
-"""What a synchronous write to three nodes takes with nothing but its system calls: asyncio, loopback, fdatasync.
+"""Measures the lower bound for a synchronous write to three nodes, using only asyncio, loopback and fdatasync.
 
 No Kafka protocol, no checksums, no Raft. The leader hands each message on, every node appends it and syncs on a thread,
-as a node does that must go on answering meanwhile, and the client hears once two of the three have it.
+as a node does that must go on answering meanwhile, and the client is answered once two of the three have it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Three nodes of the core beside three of Apache Kafka, which do not sync: three replicas, acks=all, in one run."""
+"""Compares three core nodes with three Apache Kafka brokers, which do not sync, at three replicas and acks=all."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From a service's call to the device, and until the service knows: one command at a time, by the SDK."""
+"""Measures a command's latency from the SDK's call to the device, and until the caller has the outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How fast a backlog runs out: a million events wait at an edge, then the bridge comes up."""
+"""Measures how fast a backlog drains: a million events wait at an edge, and then the bridge starts."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _fill(gateway: BenchGateway, *, is_varied: bool) -> Outcome:
 
 
 def _drain(gateway: BenchGateway) -> tuple[float, dict[str, float]]:
-    """Seconds, and those of each part's CPU."""
+    """Return the seconds that the drain took, and each component's CPU seconds."""
     with closing(StreamEnd(gateway.core)) as end:
         gateway.start("bridge")
         start_s, cpu_before = time.perf_counter(), gateway.cpu_seconds()

@@ -1,4 +1,4 @@
-"""What a number depends on: the machine, its disk, and the programs' versions."""
+"""Collects the facts that results depend on: the machine, its disk, and the programs' versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""For how long a producer with librdkafka's default timeouts misses a leader that died, or hangs."""
+"""Measures how long a producer with librdkafka's default timeouts is stalled when a leader dies or hangs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PRODUCERS = {
     1: "it may have to connect to another node, to ask who leads",
     3: "it writes to other nodes too, and asks them at once",
 }
-"""By the partitions of their topic."""
+"""The producers, by the number of partitions of their topic."""
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -36,7 +36,7 @@ def run(directory: Path) -> list[Measurement]:
             for partitions, note in PRODUCERS.items():
                 missed = []
                 for number in range(ROUNDS):
-                    topic = f"{hit.__name__}-{partitions}-{number}"  # a new one has its leaders spread
+                    topic = f"{hit.__name__}-{partitions}-{number}"  # a new topic has its leaders spread over the nodes
                     cluster.create_topic(topic, partitions)
                     leader = cluster.leader(topic, 0)
                     missed.append(_missed_s(cluster.bootstrap, topic, partitions, leader, hit))
@@ -67,7 +67,7 @@ def _missed_s(core: str, topic: str, partitions: int, leader: int, hit: Callable
     producer = Producer({"bootstrap.servers": core, "enable.idempotence": True, "linger.ms": 0, "log_level": 0})
     produce(b"before")
     producer.flush(30)
-    end_s = time.perf_counter() + random.uniform(0.1, 1.1)  # any moment of librdkafka's second
+    end_s = time.perf_counter() + random.uniform(0.1, 1.1)  # a random phase of librdkafka's one-second timer
     while time.perf_counter() < end_s:
         produce(b"before")
     hit_s = time.perf_counter()

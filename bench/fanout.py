@@ -1,7 +1,7 @@
-"""The edge as a site's broker, beside mosquitto: messages delivered to local subscribers, and how soon.
+"""Compares the edge with mosquitto as a site's broker: the rate and latency of delivery to local subscribers.
 
-One process plays all clients, blindly: it sends bytes made beforehand and counts those that come. Each round publishes
-100 messages of 100 bytes, and ends when every subscriber has them all and, at QoS 1, every publisher its PUBACKs.
+One process plays all clients. It sends prebuilt bytes, and only counts those that arrive. Each round publishes 100
+messages of 100 bytes, and ends when every subscriber has them all and, at QoS 1, every publisher its PUBACKs.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def rounds(
 
 
 def _pubacks(received: bytearray, size: int) -> bytearray:
-    """For the packets that are whole, which are taken out."""
+    """Remove the complete packets from the buffer, and return their PUBACKs."""
     count, at = len(received) // size, size - len(PAYLOAD) - 2
     answers = bytearray(b"\x40\2\0\0" * count)
     answers[2::4], answers[3::4] = received[at : count * size : size], received[at + 1 : count * size : size]

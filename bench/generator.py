@@ -1,8 +1,8 @@
-"""A blind MQTT load generator: it sends bytes made beforehand and counts PUBACK bytes.
+"""Generates MQTT load by sending prebuilt bytes and counting the bytes of PUBACKs.
 
 `python -m bench.generator '{...}'` takes a JSON object with the fields of `Load` and prints one of `Outcome`. QoS 1
-PUBLISH packets with cycling packet ids are made before it starts; each PUBACK (four bytes) lets one more
-go. So what it measures is the server: it looks into nothing that it receives, but for its length.
+PUBLISH packets with cycling packet ids are made before it starts; each PUBACK (four bytes) lets one more go. It does
+not parse what it receives, so it measures the server and not itself.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class _Client:
     unsent: memoryview = field(default_factory=lambda: memoryview(b""))
 
     def send_more(self, count: int) -> None:
-        """Put `count` packets behind what waits to be sent, and send as much as the socket takes."""
+        """Queue `count` more packets, and send as much as the socket accepts."""
         parts = [bytes(self.unsent)]
         while count:
             run = min(count, PACKET_IDS - self.next_packet)
@@ -151,7 +151,7 @@ def _connect(load: Load, number: int) -> _Client:
 
 @lru_cache(10)
 def _packets(name: str, payload_bytes: int, *, is_varied: bool) -> tuple[bytes, list[int]]:
-    """One with each packet id, and where they begin."""
+    """Build one packet for each packet id, and return them with their offsets."""
     chance, packets = random.Random(name), []
     for packet_id in range(1, PACKET_IDS + 1):
         topic, size_bytes = f"bench/{name}", payload_bytes

@@ -1,4 +1,4 @@
-"""How fast a Kafka client writes to the core and reads from it: confluent-kafka, in a process of its own."""
+"""Measures how fast confluent-kafka, in a process of its own, writes to the core and reads from it."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from bench.parts import bench_gateway
 from bench.report import Measurement
 
 LOADS = ((100, 2_000_000), (1_024, 600_000))
-"""Bytes of a message, and how many."""
+"""Each load's message size in bytes, and its number of messages."""
 
 BATCH = 10_000
 
 SYNC_WRITES = 4
-"""A group commit of the core under this load has about so many MiB: four partitions, a batch of each."""
+"""The approximate MiB of one group commit under this load: one batch for each of four partitions."""
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -43,7 +43,7 @@ def run(directory: Path) -> list[Measurement]:
 
 
 def disk_alone(path: Path, size_bytes: int) -> float:
-    """MB/s of writing and syncing so many bytes, with nothing else: what the core could reach at most here."""
+    """Measure the MB/s of only writing and syncing this many bytes, which is the core's upper bound on this machine."""
     block = b"x" * 2**20
     start_s = time.perf_counter()
     descriptor = os.open(path, os.O_CREAT | os.O_WRONLY)

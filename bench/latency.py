@@ -1,4 +1,4 @@
-"""From PUBLISH to consumer through the whole path, at 1,000 events a second, onto two disks on the way."""
+"""Measures the latency from PUBLISH to consumer at 1,000 events a second, including two disk syncs on the way."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What the uplink costs a link that is paid by the byte, beside a bridge of mosquitto, and how it uses a slow one.
+"""Measures the uplink's traffic on a metered link, compared with a mosquitto bridge, and its use of a slow link.
 
-Bytes are those of both directions through a relay, and 52 of TCP/IP for each piece that it passes on. The scenes mostly
-wait, so they run side by side.
+Bytes are those of both directions through a relay, and 52 of TCP/IP for each piece that it passes on. The scenarios
+mostly wait, so they run in parallel.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tidegate_runtime.address import Address
 DAY_S = 86_400
 SEGMENT_BYTES = 52
 SETTLE_S = 8
-"""Until an edge has sent the reports of its start."""
+"""The time that an edge needs to send its start-up reports."""
 SLOW_BYTES_PER_S = 1_000
 ALARM_LINK_BYTES_PER_S = 5_000
 BACKLOG_EVENTS = 1_000_000

@@ -1,4 +1,4 @@
-"""How much memory each process takes while a thousand devices publish once a second through the whole path."""
+"""Measures each process's memory while a thousand devices publish once a second through the whole path."""
 
 from __future__ import annotations
 

@@ -45,9 +45,11 @@ from tidegate_tui.symbols import UNICODE
 
 SECONDS = 30.0
 WARM_UP_S = 10.0 + SEARCH_MS_MAX / 1_000
-"""Until the tail's buffers are full, the screens that are walked through are loaded, and the whole heap was searched
-for garbage once. Keys that never rest put that off as long as it may be; what gathers until then is no growth, for
-Python keeps the room and uses it again."""
+"""The warm-up lasts until the tail's buffers are full, all screens are loaded, and one full garbage collection has run.
+
+Constant key presses delay that collection as long as possible. The garbage until then is not growth, because Python
+reuses its memory.
+"""
 EDGES = 500
 PARTITIONS = 200
 RATE_HZ = 5_000
@@ -55,7 +57,7 @@ BATCH_S = 0.02
 BATCH_EVENTS_MAX = TAIL_LIMITS.batch_events_max
 PICTURE_S = 0.5
 PICTURES = 8
-"""Made beforehand and shown in turn: making them is the feed's work, drawing them the screens'."""
+"""The number of snapshots, which are built beforehand and shown in turn, so that only drawing is measured."""
 COLUMNS, LINES = 120, 40
 _Keys = tuple[tuple[str, bytes, bytes], ...]
 KEYS: _Keys = (
@@ -69,7 +71,7 @@ KEYS: _Keys = (
 )
 """Each key with the words that it brings up and that were not there before. A key without a kind is not timed."""
 KEY_PAUSE_S = 0.2
-"""Between two keys: a quick person's, and long enough for what the last one changed to be drawn."""
+"""The pause between two keys. It is that of a quick typist, and long enough for the last change to be drawn."""
 ANSWER_S_MAX = 10.0
 START_S_MAX = 60.0
 SAMPLE_S = 1.0
@@ -175,14 +177,14 @@ def _percentile(ordered: list[float], fraction: float) -> float:
 
 @dataclass
 class _Terminal:
-    """The side of a pseudo-terminal where a person sits."""
+    """The user's side of a pseudo-terminal."""
 
     descriptor: int
     pid: int
     unread: bytearray = field(default_factory=bytearray)
 
     def press(self, key: bytes, words: bytes) -> float:
-        """How long after a key its words came, in ms; then the person looks at them for a while."""
+        """Press a key, and return the ms until its expected text appears. Then pause, as a reader would."""
         self._read_for(KEY_PAUSE_S)
         self.unread.clear()
         pressed_s = time.monotonic()

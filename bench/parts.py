@@ -1,4 +1,4 @@
-"""The parts of a gateway, as the benchmarks start and look at them."""
+"""Starts and observes a gateway's components for the benchmarks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tidegate_cli.local import topology
 from tidegate_cli.local.topology import STREAM
 
 EAGER = ("--reconnect-delay-max-s", "0.2")
-"""By the name that every version of the edge knows."""
+"""The reconnect option, under the name that every version of the edge knows."""
 
 POLL_INTERVAL_S = 0.1
 """Often enough for measurements of seconds, and next to no work for the core."""

@@ -47,7 +47,7 @@ SITE_LOADS = (
 SITE_TURNS = 3
 
 STORED_BYTES = 115
-"""Of one such event in the log, with what tells its repeat."""
+"""The size of one such event in the log, including the data that detects its retransmission."""
 
 MOSQUITTO_LIMITS = "max_inflight_messages 0\nmax_queued_messages 0"
 
@@ -95,7 +95,7 @@ def site_rows(directory: Path) -> list[Measurement]:
 
 
 def _in_turns(directory: Path, clients: int, *, is_varied: bool) -> list[Measurement]:
-    """A machine's speed drifts: so all servers see the same of it."""
+    """Run the servers in turns, so that a drift in the machine's speed affects all of them equally."""
     servers = {
         ("tidegate edge, SQLite FULL", "on disk before each PUBACK; the uplink is down"): _edge(directory),
         ("mosquitto, persistence off", "in memory"): _mosquitto(directory / "off", persistence=False),

@@ -1,4 +1,4 @@
-"""What a benchmark measured, as a table and as JSON."""
+"""Formats a benchmark's results as a table and as JSON."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ class Skipped(Exception):  # noqa: N818  # says what happened
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurement:
-    """One number, and what it is of."""
+    """One measured value, and what was measured."""
 
     subject: str
     """What was measured: a program and its load."""
     value: float
     unit: str
     note: str = ""
-    """What one must know to read it rightly."""
+    """What a reader must know to interpret the value."""
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)

@@ -1,4 +1,4 @@
-"""How soon a node with a large log serves again after kill -9 in the middle of writing."""
+"""Measures how soon a node with a large log serves again after kill -9 in the middle of writing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def run(directory: Path) -> list[Measurement]:
         gateway.start("core")
         admin = AdminClient({"bootstrap.servers": gateway.core})
         admin.create_topics([NewTopic(TOPIC, PARTITIONS)])[TOPIC].result()
-        writer = _writer(gateway.core, LOG_GB * GB * 2 // MESSAGE_BYTES)  # twice of it: it writes when it is killed
+        # Twice as much, so that it is still writing when the node is killed.
+        writer = _writer(gateway.core, LOG_GB * GB * 2 // MESSAGE_BYTES)
         log = directory / "core"
         while (size := _size_bytes(log)) < LOG_GB * GB:
             if writer.poll() is not None:

@@ -1,4 +1,4 @@
-"""Reading events with their edge, topic and sequence: the SDK beside a plain confluent-kafka loop."""
+"""Compares the SDK with a plain confluent-kafka loop at reading events with their edge, topic and sequence."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each part costs from the command until it is ready, with its bytecode compiled as an installation has it."""
+"""Measures each component's start-up until it is ready, with compiled bytecode as in an installation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ STARTS = 7
 
 TURN_US = 1_000
 PERIOD_US = 5_000
-"""A fifth of a core, in turns so short that it works like a slow one: about a Raspberry Pi 4, for Python."""
+"""A fifth of a CPU core, in periods so short that it acts like a slow core.
+
+For Python, that is about a Raspberry Pi 4.
+"""
 
 _CGROUPS = Path("/sys/fs/cgroup")
 
@@ -68,7 +71,10 @@ def _seconds(words: list[str], directory: Path, wrapper: list[str]) -> float:
 
 @contextmanager
 def _slow_core() -> Iterator[list[str]]:
-    """The words before a command that put it into a control group with little CPU; none where that can't be made."""
+    """Return the command prefix that runs a program in a control group with little CPU.
+
+    It is empty if no such group can be created.
+    """
     if (_CGROUPS / "cgroup.controllers").exists():
         parent, limits = _CGROUPS, {"cpu.max": f"{TURN_US} {PERIOD_US}"}
     else:

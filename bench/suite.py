@@ -35,10 +35,13 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
         *(latency, commands, sdk, sink, startup, memory, monitor),
     )
 }
-"""Each has `run(directory)`, which returns measurements; the first paragraph of its docstring says what of, and
-`LIMIT`, where it has one, what keeps them from being better."""
+"""The benchmark modules.
+
+Each has `run(directory)`, which returns measurements. The first paragraph of its docstring says what they measure, and
+its optional `LIMIT` names the bottleneck.
+"""
 
 COMPARED: Final = ("puback", "drain", "kafka", "cluster", "latency", "startup", "memory")
-"""Those that measure edges, bridges and nodes by what every version can do."""
+"""The benchmarks that use only what every version of edge, bridge and node supports."""
 
 RESULTS: Final = Path(__file__).parent / "results"

@@ -1,4 +1,4 @@
-"""What an event costs the edge's card and processor at a real site's rate, with the uplink up, beside mosquitto."""
+"""Measures an event's SD card writes and CPU time on an edge at a real site's rate, compared with mosquitto."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ def run(directory: Path) -> list[Measurement]:
 
 
 def _mosquitto(directory: Path) -> list[Measurement]:
-    """As near as it comes to the same promise: it saves after every change, and a lasting session takes the events."""
+    """Measure mosquitto with the closest durability that it offers: it saves after every change, and a persistent
+    session receives the events.
+    """
     port, config = free_port(), directory / "mosquitto.conf"
     config.write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\nuser root\nlog_dest none\npersistence true\n"
