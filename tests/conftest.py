@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Defines the options, markers and fixtures that apply to all tests."""
 
 from __future__ import annotations
 

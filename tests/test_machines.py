@@ -1,4 +1,4 @@
-"""How a page's terminal sessions are read, and when what they quote counts as printed."""
+"""Tests how a page's terminal sessions are parsed, and when their quoted output counts as matching."""
 
 from __future__ import annotations
 

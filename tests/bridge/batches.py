@@ -1,4 +1,4 @@
-"""Batches as an edge cuts them."""
+"""Builds record batches as an edge does."""
 
 from __future__ import annotations
 

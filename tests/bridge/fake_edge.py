@@ -1,4 +1,6 @@
-"""An edge reduced to its uplink: a paho-mqtt client that says hello, sends batches and collects answers."""
+"""Provides a fake edge with only an uplink: a paho-mqtt client that does the handshake, sends batches and collects
+answers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bridge in front of a Kafka that is not this project's: librdkafka's mock cluster, three nodes in one process.
+"""Tests the bridge against another Kafka: librdkafka's mock cluster, three nodes in one process.
 
 It has no CreateTopics (its topics come into being when they are written to) and no deduplication; everything else that
 a bridge needs it does as any Kafka does, with the leaders spread over its nodes.

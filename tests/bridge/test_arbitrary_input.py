@@ -1,4 +1,6 @@
-"""Arbitrary and oversized input to each parser of the uplink and of Tidegate's own streams costs only itself."""
+"""Tests that arbitrary or oversized input to the parsers of the uplink and of Tidegate's own streams affects nothing
+else.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""kill -9 of the bridge at the worst moment: the core has the batch, the edge does not know it."""
+"""Tests kill -9 of the bridge at the worst moment: the core has the batch, but the edge has no acknowledgement."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A bridge that the core's ACLs do not let write: nothing is given up, and its log says what is missing."""
+"""Tests that a bridge without write ACLs drops nothing, and logs which right is missing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Edges on copies of a card, and with wrong clocks, behind real bridges and a real core."""
+"""Tests edges with cloned or restored SD cards and with wrong clocks, against real bridges and a real core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a bridge writes of itself and of the batches that it carries."""
+"""Tests the bridge's status reports and batch traces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Edges and bridges meet at a broker of another project; behind the bridges a real core."""
+"""Tests uplinks through a third-party MQTT broker, with a real core."""
 
 from __future__ import annotations
 

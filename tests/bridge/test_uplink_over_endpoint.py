@@ -1,4 +1,4 @@
-"""Edges connect to the bridge itself; behind it a real core."""
+"""Tests edges that connect directly to the bridge, with a real core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A server without sockets: clients are fed packets and read what they are sent; time and `append` go by hand."""
+"""Runs the broker without sockets.
+
+A test feeds packets to clients, reads what they are sent, and controls the time and `append`.
+"""
 
 from __future__ import annotations
 

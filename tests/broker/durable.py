@@ -1,4 +1,7 @@
-"""A server without sockets whose host keeps what an edge keeps, in the edge's own tables; it commits by hand."""
+"""Runs the broker without sockets, with a host that stores its state in the edge's own tables.
+
+The test triggers each commit.
+"""
 
 import sqlite3
 import weakref

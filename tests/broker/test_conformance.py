@@ -1,4 +1,4 @@
-"""Statements of the specifications that only a client at fault, or an unusual one, brings to light."""
+"""Tests the rules of the MQTT specifications that only a faulty or unusual client exercises."""
 
 import pytest
 

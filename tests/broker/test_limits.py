@@ -1,4 +1,4 @@
-"""Whoever meets a limit is told, and everybody else goes on."""
+"""Tests that a client which reaches a limit is told, and that other clients are not affected."""
 
 import pytest
 from structlog.testing import capture_logs

@@ -1,4 +1,4 @@
-"""mosquitto's password file: what its own tool writes is read, and what is written here it reads."""
+"""Tests that password files written by mosquitto_passwd can be read, and that mosquitto reads those written here."""
 
 from __future__ import annotations
 

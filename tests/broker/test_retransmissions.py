@@ -1,4 +1,4 @@
-"""A repeat is only what may be one. Every story is told twice: with and without a crash of the edge in it."""
+"""Tests that only possible retransmissions count as duplicates. Each case runs with and without a crash of the edge."""
 
 import random
 import struct

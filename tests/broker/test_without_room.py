@@ -1,4 +1,4 @@
-"""A client whose events wait for room in the backlog can still command its site."""
+"""Tests that a client whose events wait for room in the backlog can still publish local commands."""
 
 import pytest
 

@@ -1,3 +1,3 @@
-"""Commands are tried on the core node that the SDK is tried on."""
+"""Gives the command tests the same core node as the SDK's tests."""
 
 from tests.sdk.conftest import *  # noqa: F403 # its fixtures

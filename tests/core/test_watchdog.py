@@ -1,4 +1,4 @@
-"""When a node counts as hung, and what becomes of its sockets."""
+"""Tests when a node counts as hung, and what happens to its sockets."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,6 @@
-"""`tidegate dev` under test: on free ports, in a directory of its own, all of its processes to be found by a mark."""
+"""Runs `tidegate dev` for tests, on free ports and in its own directory, with a marker that identifies its
+processes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Commands between real processes: the manual's page as it is pasted, kill -9, and released parts."""
+"""Tests commands between real processes: the how-to page as printed, kill -9, and released versions of the
+components.
+"""
 
 import asyncio
 import shlex

@@ -1,4 +1,4 @@
-"""`tidegate demo`: it proves what it shows, and leaves nothing behind, however it ends."""
+"""Tests that `tidegate demo` verifies what it shows, and leaves nothing behind however it ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tidegate dev` from its start to its end: ports, data that stay, what went wrong, and nothing left behind."""
+"""Tests `tidegate dev` from start to stop: ports, persistent data, error reports and clean-up."""
 
 from __future__ import annotations
 

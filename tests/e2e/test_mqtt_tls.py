@@ -1,4 +1,6 @@
-"""MQTT in TLS, from devices to the core: real parts, mosquitto's programs, and who is turned away."""
+"""Tests MQTT over TLS from devices to the core, with real components and mosquitto's clients, including rejected
+clients.
+"""
 
 from __future__ import annotations
 

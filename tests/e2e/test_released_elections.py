@@ -1,4 +1,4 @@
-"""What plain clients are told of a log that the released version wrote, and that ends in its elections."""
+"""Tests what plain Kafka clients see in a log that the released version wrote and that ends in election records."""
 
 from contextlib import closing
 

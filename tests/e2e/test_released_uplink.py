@@ -1,4 +1,6 @@
-"""The released edge with today's bridge, and the reverse: sites are upgraded a year after the centre, or before it."""
+"""Tests the released edge with the current bridge, and the reverse, because sites may be upgraded long before or after
+the bridges.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Tokens, roles, renewals and revocations off the beaten path, with real parts; test_fleet.py walks that."""
+"""Tests unusual cases of tokens, roles, renewals and revocations with real components. test_fleet.py has the usual
+ones.
+"""
 
 import asyncio
 import base64

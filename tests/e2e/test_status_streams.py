@@ -1,4 +1,4 @@
-"""What edges and bridges say of themselves in the gateway's own streams, read as any Kafka client reads them."""
+"""Tests the status reports of edges and bridges in the gateway's own streams, as any Kafka client reads them."""
 
 from __future__ import annotations
 

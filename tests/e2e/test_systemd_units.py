@@ -1,4 +1,6 @@
-"""The units of packaging/systemd/: systemd takes them, they fit the parts, and what they forbid no part does."""
+"""Tests that systemd accepts the units in packaging/systemd/, and that the components work within their
+restrictions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The least that takes events out of a log as the uplink does, and a core that deduplicates as Apache Kafka does."""
+"""Provides a minimal uplink that takes events out of a log, and a core that deduplicates as Apache Kafka does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A bridge and a core in a test's hands: it answers over a real broker, by rules that the test sets."""
+"""Provides a scripted bridge and core, which answer over a real broker by rules that the test sets."""
 
 from __future__ import annotations
 

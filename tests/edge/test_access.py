@@ -1,4 +1,4 @@
-"""Who an edge lets in, and what happens when its files change."""
+"""Tests which clients an edge admits, and what happens when its password and ACL files change."""
 
 from __future__ import annotations
 

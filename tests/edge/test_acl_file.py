@@ -1,4 +1,4 @@
-"""mosquitto's access control file: what its rules say, and what is no rule."""
+"""Tests the rules of mosquitto's ACL file, and the lines that are not valid rules."""
 
 from __future__ import annotations
 

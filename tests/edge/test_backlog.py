@@ -1,4 +1,4 @@
-"""A cut that was encoded ahead is used only if it is still the one that is wanted."""
+"""Tests that a batch set which was encoded ahead is used only if it still matches the request."""
 
 from dataclasses import replace
 

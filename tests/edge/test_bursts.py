@@ -1,4 +1,4 @@
-"""Messages that travel by column come to the same as they do one by one."""
+"""Tests that messages handled as bursts give the same result as single messages."""
 
 from dataclasses import replace
 

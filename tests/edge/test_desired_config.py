@@ -1,4 +1,4 @@
-"""Wanted settings without a gateway: what an edge takes, how it judges a trial, what it stores."""
+"""Tests desired configuration without a gateway: what an edge accepts, how it judges a trial, and what it stores."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A burst is stored in half the room, and comes back as the records that its events would have been one by one."""
+"""Tests that a burst is stored in half the space, and is read back as the same records as single events."""
 
 import os
 import subprocess

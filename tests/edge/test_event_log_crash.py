@@ -1,4 +1,6 @@
-"""kill -9 and failing disks, in real processes: nothing acknowledged is lost or doubled, sequences have no gaps."""
+"""Tests kill -9 and failing disks in real processes: no acknowledged event is lost or duplicated, and sequences have no
+gaps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Damage costs the events that it hits, and loss records name them; a backup is whole, and can be put back."""
+"""Tests that damage loses only the affected events, that loss records name them, and that a backup can be restored."""
 
 from __future__ import annotations
 

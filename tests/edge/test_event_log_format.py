@@ -1,4 +1,4 @@
-"""The format: what records and views show, implied cuts through crashes, and logs that began in format 1."""
+"""Tests the log's format: records and views, implied batch sets through crashes, and logs that began in format 1."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An event costs one page, and a site that is busier than its budget gathers."""
+"""Tests that an event costs one page write, and that a site above its write budget batches its commits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the uplink makes of its link, and when it reports, in time that the test sets."""
+"""Tests the uplink's measurements of its link and its report schedule, in simulated time."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Real logs that are copied, put back and cut off at random, against a bridge's books."""
+"""Tests real logs that are copied, restored and interrupted at random, against a bridge's record of their progress."""
 
 from __future__ import annotations
 

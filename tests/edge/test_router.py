@@ -1,4 +1,4 @@
-"""Which stream takes an event, and when it happened."""
+"""Tests which stream an event goes to, and which event time it gets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The whole edge as a process would run it: devices publish to it, a broker and a bridge stand behind it."""
+"""Tests the whole edge as a process would run it, with devices that publish to it, and a broker and a bridge on its
+uplink.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The window in a bad neighbourhood: messages lost, doubled, late and out of order, crashes, refusals, two bridges."""
+"""Tests the window with lost, duplicated, late and reordered messages, crashes, refusals and two bridges."""
 
 from __future__ import annotations
 

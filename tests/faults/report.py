@@ -1,4 +1,4 @@
-"""The table of docs/reference/reliability.md from what trials wrote: python -m tests.faults.report FILE."""
+"""Builds the table of docs/reference/reliability.md from the trials' results: python -m tests.faults.report FILE."""
 
 from __future__ import annotations
 

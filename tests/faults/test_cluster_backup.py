@@ -1,4 +1,6 @@
-"""A cluster is copied node by node while it runs, lost, and put back by the commands of docs/how-to/backup.md."""
+"""Tests that a running cluster can be backed up node by node, and restored with the commands of
+docs/how-to/backup.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Wall clocks that jump: they order nothing, and nobody's lease or election depends on them."""
+"""Tests that wall clocks which jump affect neither ordering, nor leases, nor elections."""
 
 from __future__ import annotations
 

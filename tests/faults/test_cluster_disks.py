@@ -1,4 +1,4 @@
-"""Disks of cluster nodes that are full, slow, fail a sync, or give back other bits than they were given."""
+"""Tests cluster nodes whose disks are full or slow, fail a sync, or return corrupted data."""
 
 from __future__ import annotations
 

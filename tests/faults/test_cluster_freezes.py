@@ -1,4 +1,4 @@
-"""A leader that hangs, stopped or on a stuck disk, and then goes on as if nothing had been."""
+"""Tests a leader that hangs, because it is stopped or its disk is stuck, and then resumes."""
 
 from __future__ import annotations
 

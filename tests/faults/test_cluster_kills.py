@@ -1,4 +1,4 @@
-"""kill -9 of nodes of a loaded cluster: leaders again and again, two of five, and all at once."""
+"""Tests kill -9 in a loaded cluster: of leaders repeatedly, of two nodes of five, and of all nodes at once."""
 
 from __future__ import annotations
 

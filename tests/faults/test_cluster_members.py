@@ -1,4 +1,4 @@
-"""Nodes that leave and come: told to stop, back with an empty disk, or replaced by others for good."""
+"""Tests nodes that are stopped, that return with an empty disk, or that are permanently replaced."""
 
 from __future__ import annotations
 

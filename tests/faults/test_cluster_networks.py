@@ -1,4 +1,4 @@
-"""Networks that break: cut both ways, one way, flapping, slow and lossy; on namespaces of the tests' own."""
+"""Tests full and one-way network partitions, and flapping, slow and lossy links, in the tests' own namespaces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes that are started wrongly beside a cluster that runs: one clear line, an exit code, and no harm done."""
+"""Tests that a misconfigured node beside a running cluster exits with one clear message, and does no harm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node whose disk is put back to an older state: it has forgotten records that it had confirmed."""
+"""Tests a node whose disk was rolled back, so that it lacks records that it had acknowledged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A core of one node, as a process, whose disk changes what it was given or takes no writes."""
+"""Tests a single-node core, as a process, whose disk corrupts data or refuses writes."""
 
 from __future__ import annotations
 

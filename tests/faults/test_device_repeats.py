@@ -1,4 +1,4 @@
-"""A device that did not hear the acknowledgement sends again: its event is downstream once."""
+"""Tests that an event arrives once if its device missed the acknowledgement and retransmits it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A part that is frozen for ten seconds (SIGSTOP: a stalled disk, a paused virtual machine) and then goes on."""
+"""Tests a component that is frozen for ten seconds with SIGSTOP, like a stalled disk or a paused virtual machine."""
 
 from __future__ import annotations
 

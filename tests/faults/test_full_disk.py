@@ -1,4 +1,6 @@
-"""A full disk: nothing more is acknowledged, nothing acknowledged is lost, and room is all it takes to go on."""
+"""Tests a full disk: nothing more is acknowledged, nothing acknowledged is lost, and freeing space is enough to
+recover.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""kill -9 at random instants, of edge, bridge and core in turn, under load: nothing acknowledged is lost or doubled."""
+"""Tests kill -9 of edge, bridge and core in turn, at random moments under load.
+
+No acknowledged event may be lost or duplicated.
+"""
 
 from __future__ import annotations
 

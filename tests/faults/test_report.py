@@ -1,4 +1,4 @@
-"""The table of what was tried."""
+"""Tests the table of fault results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""An SD card restored from a backup: it knows nothing of what it sent since, and must not lose what comes next."""
+"""Tests an SD card that was restored from a backup.
+
+It has no record of what it sent since, and must not lose new events.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SIGTERM to each part under load: it ends by itself, with exit code 0, and nothing is lost or doubled."""
+"""Tests SIGTERM to each component under load. It must exit with code 0, and no event may be lost or duplicated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same access control file, given to a mosquitto and to an edge: the same messages are refused and heard."""
+"""Gives the same ACL file to mosquitto and to an edge, and checks that both refuse and deliver the same messages."""
 
 from __future__ import annotations
 

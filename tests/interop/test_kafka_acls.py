@@ -1,4 +1,4 @@
-"""ACLs on a cluster of real nodes: set with Apache Kafka's own tool, and kept to when the controller dies."""
+"""Tests that ACLs set with Apache Kafka's own tool apply on a cluster of real nodes, also after the controller dies."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Core nodes in TLS, as real processes: other people's clients, a leader that dies, certificates that are renewed, and
-everyone who has no certificate of the authority.
+"""Tests core nodes with TLS, as real processes: third-party clients, a leader's failure, renewed certificates, and
+clients without a certificate from the CA.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""What sites run, against an edge: the real program where it can be had, else its way of using MQTT, played by paho."""
+"""Tests typical site software against an edge.
+
+It uses the real program if that is available, and otherwise imitates its use of MQTT with paho.
+"""
 
 import shutil
 import socket

@@ -1,7 +1,7 @@
 """Clients that need hardware, or are too large to install for each run, as the bytes of a session with a real edge.
 
 Written from MQTT 3.1.1 and the clients' default topics, not captured, and without our codec. `>` is sent and `<`
-expected: a first byte, then the body in hex, with "strings" behind their length and 'payloads' as they are. `cut` loses
+expected: a first byte, then the body in hex, with "strings" after their length and 'payloads' as they are. `cut` loses
 the connection.
 """
 

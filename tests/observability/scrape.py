@@ -1,4 +1,4 @@
-"""Reading what a part says of itself, over real HTTP."""
+"""Reads a component's metrics and health over real HTTP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Each alert by a real cause, and no other with it. A scene is taken once all that follows from its cause shows."""
+"""Tests that a real cause triggers each alert, and no other.
+
+Metrics are captured once all effects of the cause are visible.
+"""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Three core nodes, as their metrics tell what happens to them."""
+"""Tests that the metrics of three core nodes show what happens to them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""docs/reference/metrics.md, the alert rules and the dashboard name what the parts really serve, and nothing else."""
+"""Tests that docs/reference/metrics.md, the alert rules and the dashboard name exactly the metrics that the components
+serve.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The HTTP server behind /metrics, with clients that mean no good."""
+"""Tests the HTTP server for /metrics with misbehaving clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What parts write to their logs, and what they never do."""
+"""Tests what components write to their logs, and what they never write."""
 
 from __future__ import annotations
 

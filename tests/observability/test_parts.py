@@ -1,4 +1,4 @@
-"""The three parts of a running gateway, as Prometheus and a supervisor see them."""
+"""Tests the three components of a running gateway, as Prometheus and a supervisor see them."""
 
 from __future__ import annotations
 

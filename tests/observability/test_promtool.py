@@ -1,4 +1,4 @@
-"""promtool, Prometheus' own checker, on what the parts serve and on the rules beside the documentation."""
+"""Runs promtool, Prometheus's own checker, on the components' metrics and on the alert rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Alerts wait for minutes or hours. Here what running parts showed for a moment lasts so long, and promtool judges."""
+"""Evaluates alerts, which wait for minutes or hours, by extending one scrape of running components over that time for
+promtool.
+"""
 
 import json
 import re

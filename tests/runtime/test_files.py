@@ -1,4 +1,4 @@
-"""Text as editors save it."""
+"""Tests reading text files in the encodings that editors save."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A task that was cancelled still gets through its closing."""
+"""Tests that a cancelled task still completes its clean-up."""
 
 import asyncio
 

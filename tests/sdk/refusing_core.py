@@ -1,4 +1,6 @@
-"""What stands between a client and a core, and refuses a request as a node does whose groups have just moved away."""
+"""Provides a proxy between a client and the core, which refuses a request like a node that has just stopped
+coordinating a group.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The operator's client against a core of one node, a cluster of three, and a Kafka that has few of its APIs."""
+"""Tests the admin client against a single core node, a cluster of three, and a Kafka that supports few of its APIs."""
 
 from __future__ import annotations
 

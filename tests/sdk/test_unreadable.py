@@ -1,4 +1,4 @@
-"""A record that can't be read costs only itself."""
+"""Tests that an unreadable record does not keep other records from being read."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Clients of a simulated cluster: they speak the Kafka protocol, write down what they were told, and never wait for
-more than their time. The histories are those of `tests.support`, and so are their checkers.
+"""Provides the clients of a simulated cluster.
+
+They use the Kafka protocol, record every response, and always have a timeout. Their histories and checkers are those of
+`tests.support`.
 """
 
 from __future__ import annotations

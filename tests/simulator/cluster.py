@@ -1,7 +1,7 @@
 """A cluster of real nodes in one process: `tidegate_core.service.run` itself, on a simulated network, disk and clock.
 
-A node is started, killed and started again; each time is a `Life`. Everything that it would have of the operating
-system is put in its place while the cluster lives (`Cluster.running`).
+A node is started, killed and started again; each time is a `Life`. Everything that it would get from the operating
+system is simulated while the cluster runs (`Cluster.running`).
 """
 
 from __future__ import annotations

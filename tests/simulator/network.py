@@ -1,5 +1,5 @@
 """The network between nodes, and between clients and nodes: frames of the real protocols, over links that lose, delay,
-double and re-order them, or are cut, in one direction or in both.
+duplicate and reorder them, or that fail in one or both directions.
 
 `SimulatedPeerNetwork` and `SimulatedServer` stand where `TcpPeerNetwork` and `KafkaServer` do; what they pass on was
 encoded, and is decoded, by the real codecs.

@@ -1,4 +1,4 @@
-"""Looks at every replica of the real nodes whenever it may have changed, and holds it against the invariants."""
+"""Checks every replica of the real nodes against the invariants whenever it may have changed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""One partition's replicas without files, sockets and tasks: the Raft core alone, thousands of steps in a tenth of a
-second, over messages that are lost, late, doubled and re-ordered, disks that lose what was not synced, and clocks that
-run at their own speed.
+"""Simulates one partition's replicas with only the Raft core, at thousands of steps in a tenth of a second.
+
+Messages are lost, delayed, duplicated and reordered, disks lose what was not synced, and clocks run at different
+speeds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A replica with nothing but the Raft core in it, and around it what replication does, in memory."""
+"""Simulates one replica in memory: the real Raft core, and a model of the replication around it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one seed of the Raft level does: a group is made, disturbed, and healed."""
+"""Runs one seed at the Raft level: a group is created, disturbed, and left to recover."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What happened in a run, in order: a hash to compare two runs by, and lines to read one by."""
+"""Records the events of a run in order, as a hash for comparing two runs and as readable lines."""
 
 from __future__ import annotations
 

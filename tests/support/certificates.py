@@ -1,4 +1,4 @@
-"""Authorities and certificates of tests, made as `tidegate pki` makes them."""
+"""Creates CAs and certificates for tests, in the same way as `tidegate pki`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Another commit's programs: for tests of old parts with new ones, and for measurements side by side."""
+"""Provides another commit's programs, for tests of old components with new ones and for side-by-side measurements."""
 
 from __future__ import annotations
 

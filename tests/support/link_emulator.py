@@ -1,4 +1,4 @@
-"""A switch in user space that delays, drops, doubles and re-orders packets, for kernels without `tc netem`.
+"""A switch in user space that delays, drops, duplicates and reorders packets, for kernels without `tc netem`.
 
 usage: link_emulator.py SEED CLEAN_ADDRESS NAMESPACE=ADDRESS NAMESPACE=ADDRESS ...
 

@@ -1,4 +1,6 @@
-"""Load on a cluster that records what it saw: idempotent producers, a consumer group, an eye on committed offsets."""
+"""Puts load on a cluster and records the results, with idempotent producers, a consumer group, and a watcher of
+committed offsets.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a page tells operators to type, typed: each machine is a directory and an address of this one.
+"""Runs the commands of an operator's page. Each machine of the page is a directory and an address on this machine.
 
 `/etc`, `/var` and `/tmp` are folders of the machine, 10.0.x.y is 127.n.x.y with the same ports, `sudo` is left out, and
 of systemd there is what pages use: units from packaging/systemd/ are started by their ExecStart, and end by SIGTERM.

@@ -1,4 +1,5 @@
-"""One fault tried on a loaded cluster: what was acknowledged, lost and doubled, and how long nothing was acknowledged.
+"""Injects one fault into a loaded cluster, and measures the acknowledged, lost and duplicated events and the recovery
+time.
 
 Each trial prints its line; with TIDEGATE_FAULT_REPORT=FILE it is appended there too, for `tests.faults.report`.
 """

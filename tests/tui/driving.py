@@ -1,4 +1,4 @@
-"""Driving the monitor in tests: made of a picture, and read as the text on its screen."""
+"""Drives the monitor in tests, by giving it a snapshot and reading the text on its screen."""
 
 from __future__ import annotations
 

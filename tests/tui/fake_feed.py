@@ -1,4 +1,7 @@
-"""A feed that a test drives by hand: it shows the pictures it is given and writes down what it is asked to change."""
+"""Provides a feed that a test controls.
+
+It shows the snapshots that it is given, and records the changes that it is asked to make.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Pictures for tests of the screens: one plant on an ordinary morning, and what may go wrong with it."""
+"""Provides snapshots for the screen tests: one plant on an ordinary morning, and the things that may go wrong
+with it.
+"""
 
 from __future__ import annotations
 

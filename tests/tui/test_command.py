@@ -1,4 +1,4 @@
-"""`tidegate tui` as it is typed: what is wrong is said with what to type next."""
+"""Tests the `tidegate tui` command line, and that each error says what to do next."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is on its way down: the book, the screen, and a command from the keyboard to a real device."""
+"""Tests commands in the monitor: the tracker, the screen, and a command from the keyboard to a real device."""
 
 import asyncio
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The line of keys at the bottom: what it says, what a click does, and that nothing of it is left behind."""
+"""Tests the key bar: its text, clicks on it, and that it leaks nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stories of people at the monitor, each told by the keys that they press and the picture that they get."""
+"""Tests typical uses of the monitor, each as a sequence of keys and the resulting screen."""
 
 from __future__ import annotations
 

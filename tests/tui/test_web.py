@@ -1,4 +1,4 @@
-"""The monitor in a browser: its door and its page (without a browser; another test walks it with one)."""
+"""Tests the monitor's web server and its page without a browser. tests/e2e/test_monitor_web.py uses one."""
 
 from __future__ import annotations
 

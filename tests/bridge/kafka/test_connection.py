@@ -1,4 +1,4 @@
-"""The connection against a peer that does what no healthy Kafka does; the healthy case is tested with a real core."""
+"""Tests the Kafka connection against a misbehaving peer. The healthy case is tested with a real core."""
 
 from __future__ import annotations
 

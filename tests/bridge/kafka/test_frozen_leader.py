@@ -1,4 +1,4 @@
-"""A machine that freezes closes no socket: clients have to find out by asking the others."""
+"""Tests that clients detect a frozen leader, which closes no socket, by asking the other nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Produce by hand against kio's own reading of the protocol."""
+"""Tests the hand-written Produce codec against kio's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lane alone: what is sent when, and a model of a core behind it that loses, refuses and forgets."""
+"""Tests the per-partition send queue against a model of a core that loses, refuses and forgets batches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dataclasses whose methods are compiled late are like any others."""
+"""Tests that dataclasses whose methods are compiled on first use behave like any others."""
 
 import inspect
 from dataclasses import FrozenInstanceError, dataclass, field, replace

@@ -1,4 +1,4 @@
-"""What `tidegate doctor` says of an edge's password_file and acl_file."""
+"""Tests what `tidegate doctor` reports about an edge's password_file and acl_file."""
 
 from __future__ import annotations
 

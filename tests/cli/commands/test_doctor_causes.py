@@ -1,4 +1,4 @@
-"""One cause gives one line, with the remedy that fits it."""
+"""Tests that `tidegate doctor` reports each cause in one line, with the matching remedy."""
 
 import asyncio
 import errno

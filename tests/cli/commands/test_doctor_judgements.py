@@ -1,4 +1,4 @@
-"""What doctor makes of measurements, recorded or made up: no I/O."""
+"""Tests how doctor judges recorded or invented measurements, without I/O."""
 
 from __future__ import annotations
 

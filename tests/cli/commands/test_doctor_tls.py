@@ -1,4 +1,4 @@
-"""What `tidegate doctor` says of certificates, and of ports without TLS."""
+"""Tests what `tidegate doctor` reports about certificates, and about ports without TLS."""
 
 from __future__ import annotations
 

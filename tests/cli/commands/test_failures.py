@@ -1,4 +1,4 @@
-"""What becomes of an error at the end of a command."""
+"""Tests how a command's errors become messages and exit codes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A part on its machine: installed below a root of the test's, watched as systemd does, backed up, and doctored."""
+"""Tests a component on its machine: installation under a test root, systemd's watchdog, backup, and doctor."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Running a part: where its settings come from, its logs, its signals, its end."""
+"""Tests running a component: the sources of its settings, its logs, its signals and its exit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tidegate passwd` as a process; a mosquitto lets in whom it gave a password."""
+"""Tests `tidegate passwd` as a process, and that mosquitto accepts the passwords that it sets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tidegate pki` as a process; openssl judges what it makes."""
+"""Tests `tidegate pki` as a process, and checks its certificates with openssl."""
 
 from __future__ import annotations
 

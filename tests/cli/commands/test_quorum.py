@@ -1,4 +1,4 @@
-"""`tidegate quorum` as a process: a single core is given a second voter, and does without it again."""
+"""Tests `tidegate quorum` as a process, by adding a second voter to a single core node and removing it again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Running `tidegate` as people do: a process, its exit code, and what it wrote where."""
+"""Runs `tidegate` as a process, and collects its exit code and output."""
 
 from __future__ import annotations
 

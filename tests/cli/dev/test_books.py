@@ -1,4 +1,4 @@
-"""Plain bookkeeping: pauses between starts, sequences that a consumer read, rates on the line at the bottom."""
+"""Tests the restart backoff, the sequence check and the status line's rates of `tidegate dev`."""
 
 from __future__ import annotations
 

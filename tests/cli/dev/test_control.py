@@ -1,4 +1,4 @@
-"""The words between terminals: what is said is understood, and what is not understood is refused in words."""
+"""Tests the control protocol of `tidegate dev`: valid commands round-trip, and invalid ones get a clear refusal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands over a real socket: answered, refused, not understood, and nobody there."""
+"""Tests the control socket with commands that are answered, refused or malformed, and with no server."""
 
 from __future__ import annotations
 

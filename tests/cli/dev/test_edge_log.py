@@ -1,4 +1,4 @@
-"""The edge's own file, read beside the edge: what it stored, and what of that it could not free yet."""
+"""Tests reading the stored and buffered counts from the event log of a running edge."""
 
 from __future__ import annotations
 

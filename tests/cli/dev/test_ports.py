@@ -1,4 +1,4 @@
-"""Ports: what is asked for, what was saved, what is usual, and what happens when somebody else has them."""
+"""Tests the choice between requested, saved and default ports, and what happens when they are in use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes of an earlier run, and processes that are kept running: real ones."""
+"""Tests stopping an earlier run's processes, and supervising real processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state file and its directory: what is written is read, what is damaged is refused, the rest is left alone."""
+"""Tests the state file and its directory: it round-trips, a damaged one is refused, and other files are left alone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What people read: the welcome, and what a show concludes."""
+"""Tests the texts of `tidegate dev`: the welcome, and the conclusions of its fault demonstrations."""
 
 from __future__ import annotations
 

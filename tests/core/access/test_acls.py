@@ -1,4 +1,4 @@
-"""Decisions by ACLs, against a model that looks at each one as KIP-11 and KIP-290 tell it."""
+"""Tests ACL decisions against a model that evaluates each ACL as KIP-11 and KIP-290 describe."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a client's decisions cost and last, and what the operator hears of refusals."""
+"""Tests the caching of a client's authorization decisions, and the logging of refusals."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """`__consumer_offsets-0` on several nodes in this process, with the groups that each node keeps while it leads.
 
-The logs are real; who leads, and what followers have, is what a test says.
+The logs are real; the test decides who leads, and what the followers have.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Damage of a log that no other node has costs the batches it hit: the rest is read, and writes go on."""
+"""Tests that damage to an unreplicated log loses only the damaged batches.
+
+The rest can be read, and writes continue.
+"""
 
 # a test looks at its own files
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a file system may be asked twice, and what not."""
+"""Tests which file system operations may be retried after a failure, and which may not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replica that follows: what it takes and refuses, how it is cut and begins anew, and what a crash leaves of that."""
+"""Tests a follower's log: what it accepts and refuses, truncation and reset, and crashes during those."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A log against a simple model: a list of records, whatever is appended, cut, deleted, crashed and read."""
+"""Tests a log against a model, a list of records, through appends, truncations, deletions, crashes and reads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A log that begins anew from a leader's snapshot, wherever the process dies on the way."""
+"""Tests the reset of a log from a leader's snapshot, with a crash at each step."""
 
 from __future__ import annotations
 

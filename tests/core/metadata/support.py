@@ -1,4 +1,4 @@
-"""A metadata log on a real disk, whose majority the test plays."""
+"""Provides a metadata log on a real disk, for which the test plays the majority."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node is to have, from the image; and topics' settings."""
+"""Tests which replicas a node should host according to the image, and the settings of topics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The controller over a real log: what it writes, what it refuses, and what becomes of writes that are cut short."""
+"""Tests the controller on a real log: what it writes, what it refuses, and what happens to interrupted writes."""
 
 from __future__ import annotations
 

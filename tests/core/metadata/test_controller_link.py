@@ -1,4 +1,4 @@
-"""Requests that find the controller, wherever it is; and what depends on it on every node."""
+"""Tests that requests reach the controller from any node, and the features that depend on that."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where new partitions go."""
+"""Tests the placement of new partitions."""
 
 from __future__ import annotations
 

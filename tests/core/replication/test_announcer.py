@@ -1,4 +1,4 @@
-"""Who is told who leads, and what of it is said again."""
+"""Tests which nodes receive leadership announcements, and when those are repeated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How nodes find their cluster, and how one begins: never are there two."""
+"""Tests how nodes find or create their cluster, and that two clusters are never created."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bytes of the nodes' messages: whatever is written is read again, and whatever else comes is refused."""
+"""Tests that peer messages survive encoding and decoding, and that malformed ones are refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Votes on their way to the disk and to candidates: real replicas and a real vote store, no network."""
+"""Tests saving and sending votes, with real replicas and a real vote store but no network."""
 
 from __future__ import annotations
 

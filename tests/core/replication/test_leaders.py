@@ -1,4 +1,4 @@
-"""Who leads, as far as a node heard."""
+"""Tests a node's directory of partition leaders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes that speak to each other over TCP: answers on each lane, broken links, and peers that send anything."""
+"""Tests requests between nodes over TCP: responses on each channel, broken links, and malformed input."""
 
 from __future__ import annotations
 

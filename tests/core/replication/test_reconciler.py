@@ -1,4 +1,4 @@
-"""Replicas on a real disk, brought in line with what the metadata says, or does not say."""
+"""Tests that replicas on a real disk are reconciled with the metadata."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node tells the files that it wrote from copies of them."""
+"""Tests that a node can distinguish the files that it wrote from copies of them."""
 
 import shutil
 from uuid import UUID

@@ -1,4 +1,4 @@
-"""DiskSpace of a disk: told once when it is short, and once when there is enough again."""
+"""Tests that `DiskSpace` reports a shortage once, and its end once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The throttle of recovery without I/O: what it lets through at most, and at least."""
+"""Tests the upper and lower bounds of the recovery throttle, without I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What clients are told while the disk hangs, fails or is full. The node's own calls to the disk are made to."""
+"""Tests what clients are told while the disk hangs, fails or is full.
+
+The faults are injected into the node's own disk calls.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every API tells the same offsets after elections as it would without them."""
+"""Tests that every API reports the same offsets after elections as it would without them."""
 
 from __future__ import annotations
 

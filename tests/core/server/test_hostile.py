@@ -1,4 +1,4 @@
-"""Clients that are broken, slow or malicious: they are refused, and nobody else notices."""
+"""Tests that broken, slow or malicious clients are refused without affecting other clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Listeners, and users who log in at them, with this project's client and with other people's."""
+"""Tests listeners and user logins, with this project's Kafka client and with third-party ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A data directory of format 1: of a node alone, from before topics had ids and partitions replicas.
+"""Tests opening a single node's data directory of format 1, from before topic ids and replicas.
 
 `one_node_format_1.tar.gz` was written by that version, as node 7: topics made, deleted and made again, three records, a
 committed offset and a producer id.

@@ -1,4 +1,4 @@
-"""Who votes on the metadata is changed while the cluster runs, through any node and with Kafka's errors."""
+"""Tests changing the metadata's voters in a running cluster, through any node and with Kafka's error codes."""
 
 from __future__ import annotations
 

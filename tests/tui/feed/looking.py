@@ -1,4 +1,4 @@
-"""A feed that runs, and pictures that are waited for."""
+"""Runs a feed, and waits for its snapshots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Worlds to look at: edges, streams and groups by the hundred, from the same answers and reports as real ones."""
+"""Builds feed states with hundreds of edges, streams and groups, from realistic responses and reports."""
 
 from __future__ import annotations
 

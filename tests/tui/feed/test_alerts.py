@@ -1,4 +1,4 @@
-"""Alerts in words, from whole worlds: what is said, since when, and what is not said."""
+"""Tests which alerts a whole feed state raises, their texts and their start times."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Streams, nodes, groups and the whole picture, from answers as a cluster gives them; and what a picture costs."""
+"""Tests the trackers of streams, nodes and groups and the whole snapshot, from a cluster's responses, and a snapshot's
+cost.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The feed in front of a cluster of three real nodes: deaths, elections, moves."""
+"""Tests the feed against three real nodes, through failures, elections and leader moves."""
 
 from __future__ import annotations
 

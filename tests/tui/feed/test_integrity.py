@@ -1,4 +1,4 @@
-"""The books of the audit: what is missing, double, out of order; what explains it; what may not be judged."""
+"""Tests the integrity check: missing, duplicate and reordered events, what explains them, and what can't be judged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The feed in front of a whole gateway of real processes with a core of one node."""
+"""Tests the feed against a gateway of real processes with a single core node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rates and histories by a clock that is given in."""
+"""Tests rates and histories with an injected clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What edges and bridges say, what it comes to, and what is made of nonsense."""
+"""Tests how the reports of edges and bridges are decoded and tracked, including malformed ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The whole heap is searched for cycles while nobody types."""
+"""Tests that full garbage collections run while the keyboard is idle."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""5,000 events a second: what is kept and what is drawn stays bounded, and the keyboard is still heard.
+"""5,000 events a second: what is kept and what is drawn stays bounded, and the keyboard stays responsive.
 
-Counts are held, not times: how fast it is, `python -m bench monitor` measures.
+The tests check counts and not times. `python -m bench monitor` measures the speed.
 """
 
 from __future__ import annotations

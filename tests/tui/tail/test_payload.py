@@ -1,4 +1,4 @@
-"""What a payload may do to the screen: nothing."""
+"""Tests that no payload can affect the terminal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Timelines, verdicts, rows and commands in words."""
+"""Tests the texts of timelines, verdicts, rows and shell commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lengths are found where kio writes them, and one that lies never reaches kio."""
+"""Tests that lengths are found where kio writes them, and that a false length never reaches kio."""
 
 from contextlib import suppress
 from dataclasses import fields, is_dataclass

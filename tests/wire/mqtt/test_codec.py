@@ -1,4 +1,6 @@
-"""Every packet survives encoding and decoding, however it is cut; nothing else gets through."""
+"""Tests that every packet survives encoding and decoding however its bytes are split, and that malformed input is
+rejected.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the tests of record batches share: strategies, and batches written by hand so that they can lie."""
+"""Provides what the record batch tests share: strategies, and hand-written batches that can be malformed."""
 
 from __future__ import annotations
 

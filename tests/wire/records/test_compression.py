@@ -1,4 +1,7 @@
-"""Each codec as the peers write it, cut, damaged, and as a bomb; and an edge without cramjam."""
+"""Tests each codec with data as peers write it, and with truncated, damaged and bomb input.
+
+Also tests an edge without cramjam.
+"""
 
 from __future__ import annotations
 
