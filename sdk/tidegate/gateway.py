@@ -9,8 +9,9 @@ import secrets
 import socket
 import threading
 import weakref
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Self
 
@@ -24,9 +25,12 @@ from tidegate.kafka_settings import login_settings
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import Right, grant_hint, principal
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import (
     ALL,
+    CANCEL_TOPIC,
     EXPIRES_S,
+    EXPIRES_S_MAX,
     NAME,
     OUTCOMES_STREAM,
     Command,
@@ -43,6 +47,7 @@ LOOK_BACK_AFTER_S: Final = 1.0
 """If a command with a caller-chosen id has no outcome after this long, check whether it had already finished."""
 UNCONFIRMED_MAX: Final = 1_000
 """The most commands that may await the core's acknowledgement. Further ones wait."""
+HISTORY_COUNT: Final = 100_000
 _POLL_S: Final = 0.1
 
 _log = logging.getLogger("tidegate.gateway")
@@ -269,6 +274,39 @@ class Gateway:
         await asyncio.gather(*map(self._produce, commands))
         return sent
 
+    async def cancel(self, id: str, edges: str | Iterable[str] | None = None) -> Sent:  # noqa: A002 # as in `send`
+        """Cancel a command of this channel that has not been delivered, and return the cancellation.
+
+        The cancellation is itself a command. Its outcome is `ok` at each edge where it came in time, and the cancelled
+        command then ends as `refused`. A command that its edge has not fetched is cancelled in the core at once.
+        Otherwise the cancellation waits for that edge, which may deliver the command first.
+
+        Args:
+            id: The command's id.
+            edges: By default, all edges at which the command is still open.
+
+        Raises:
+            ConfigError: there is no such command.
+            RefusedError: the command has already ended.
+        """
+        history = await self._history(lambda command: command.id == id, HISTORY_COUNT)
+        wanted = None if edges is None or edges == ALL else {edges} if isinstance(edges, str) else set(edges)
+        found = {one.edge: (one, outcomes) for one, outcomes in history if wanted is None or one.edge in wanted}
+        if not found or (wanted or set()) - found.keys():
+            where = f" for {min(wanted - found.keys())}" if wanted else ""
+            raise ConfigError(
+                f"{self._stream} has no command with the id {id!r}{where}",
+                hint="`tidegate command list --open` shows the ids",
+            )
+        ends = {
+            edge: next((one for one in outcomes if one.final and one.device == command.device), None)
+            for edge, (command, outcomes) in found.items()
+        }
+        if open_at := [edge for edge, end in ends.items() if end is None]:
+            return await self.send(open_at, None, id, topic=CANCEL_TOPIC, expires_s=EXPIRES_S_MAX)
+        states = {f"{end.status} ({end.reason})" if end.reason else end.status for end in ends.values() if end}
+        raise RefusedError(f"command {id} has already ended: {', '.join(sorted(states)[:3])}")
+
     async def edges(self) -> list[str]:
         """The ids of all edges that have ever reported and were not removed."""
         is_removed = {event.device: event.deleted async for event in self._read(EDGES_STREAM)}
@@ -276,21 +314,35 @@ class Gateway:
 
     async def is_online(self, edge: str) -> bool | None:
         """What the edge's last status report says; None if no such edge has reported, or if it was removed."""
-        is_online = None
-        async for event in self._read(EDGES_STREAM):
-            if event.device == edge:
-                with suppress(UplinkMessageError):
-                    is_online = None if event.deleted else StatusReport.decode(event.payload, with_devices=False).online
-        return is_online
+        report = (await self.status_reports()).get(edge)
+        return None if report is None else report.online
 
-    async def history(self, edge: str | None = None, *, count: int = 100_000) -> list[tuple[Command, list[Outcome]]]:
+    async def status_reports(self) -> dict[str, StatusReport]:
+        """The last status report of each edge that was not removed, without its devices.
+
+        A last will has no time of its own, so it gets the time of its record.
+        """
+        last = {event.device: event async for event in self._read(EDGES_STREAM)}
+        reports = {}
+        for edge, event in last.items():
+            with suppress(UplinkMessageError):  # the record that removes an edge has no payload
+                report = StatusReport.decode(event.payload, with_devices=False)
+                reports[edge] = replace(report, time_ms=report.time_ms or event.event_time_ms)
+        return reports
+
+    async def history(
+        self, edge: str | None = None, *, count: int = HISTORY_COUNT
+    ) -> list[tuple[Command, list[Outcome]]]:
         """The last `count` commands of the channel, the oldest first, each with all its outcomes so far."""
+        return await self._history(lambda command: edge in (None, command.edge), count)
+
+    async def _history(self, is_wanted: Callable[[Command], bool], count: int) -> list[tuple[Command, list[Outcome]]]:
         found: dict[tuple[str, str], tuple[Command, list[Outcome]]] = {}
         async for event in self._read(self._stream):
             with suppress(UplinkMessageError):
                 key = event.device.encode()
                 command = Command.from_record(event.stream, event.offset, event.event_time_ms, key, event.payload)
-                if edge in (None, command.edge):
+                if is_wanted(command):
                     found.setdefault((command.edge, command.id), (command, []))
                 if len(found) > count:
                     del found[next(iter(found))]

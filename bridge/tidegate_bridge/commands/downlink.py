@@ -22,6 +22,7 @@ from kio.static.primitive import i32Timedelta
 from tidegate_bridge.commands.clock import CommandClock
 from tidegate_bridge.commands.ledger import COMMANDS_KEPT_MS, OUTCOMES_KEPT_MS, CommandLedger, Stage
 from tidegate_bridge.commands.notifications import PAUSE_MAX_MS, Notifications
+from tidegate_bridge.commands.outcome_shares import OutcomeShares
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient
@@ -159,6 +160,8 @@ class Downlink:
         self._clock = CommandClock()
         self._read_s = 0.0
         self._notifications = Notifications()
+        self._shares = OutcomeShares()
+        self._over_share: set[str] = set()
         self._deaf: set[str] = set()
         """Edges whose version does not support commands."""
         self._troubles: dict[str, str] = {}
@@ -285,6 +288,7 @@ class Downlink:
             if _STEADY.now_ms() - forgot_ms > FORGET_INTERVAL_MS:
                 forgot_ms = _STEADY.now_ms()
                 ledger.forget_old(self._clock.now_ms())
+                self._over_share.clear()
 
     async def _round(self, ledger: CommandLedger, client: KafkaClient, cursor: _Cursor) -> None:
         if cursor.is_at_end:  # a needless notification costs little
@@ -295,6 +299,7 @@ class Downlink:
         await _catch_up(ledger, cursor)
         self._read_s = time.monotonic()
         polls, self._polls, self._poll_bytes, self._polls_bytes = self._polls, {}, {}, 0
+        polls = {edge: poll for edge, poll in polls.items() if self._is_within_share(ledger, edge, poll)}
         prepared = {edge: ledger.prepare(edge, poll, now_ms) for edge, poll in polls.items()}
         outcomes = [outcome for own, _ in prepared.values() for outcome in own] + ledger.overdue(now_ms)
         if outcomes:
@@ -309,6 +314,20 @@ class Downlink:
         for edge, (_, commands) in prepared.items():
             self._send(edge, ledger.reply(edge, polls[edge], commands, self._clock.now_ms()).encode())
         self._ring(ledger)
+
+    def _is_within_share(self, ledger: CommandLedger, edge: str, poll: Poll) -> bool:
+        """A poll that is over its edge's share gets no reply, so the edge keeps its outcomes and sends them again."""
+        if self._shares.admit(edge, ledger.news_in(poll), ledger.device_of, _STEADY.now_ms() / 1000):
+            return True
+        if edge not in self._over_share and len(self._over_share) < EDGES_MAX:
+            self._over_share.add(edge)
+            _log.warning(
+                "command_outcomes_delayed",
+                edge=edge,
+                reason="the edge has reported more outcomes than the commands that were sent to it explain",
+                hint="its commands are slow until that stops; unless the core was restored, consider revoking the site",
+            )
+        return False
 
     def _ring(self, ledger: CommandLedger) -> None:
         """Notify each edge with open commands once, and again for as long as its poll is overdue."""

@@ -2,6 +2,11 @@
 
 The ledger is rebuilt at each start. It is a temporary SQLite database, which spills to a file when it grows, because a
 month of a fleet's commands may wait for offline edges.
+
+One bridge may cancel a command while another sends it. The order in `tidegate.outcomes` decides between them. The first
+bridge writes a withdrawal, which counts only if the command has no earlier outcome. The second writes `sent`, and
+leaves the command out of its reply if it then finds that a withdrawal came first. Any bridge ends a withdrawn command.
+If `sent` came first, the cancellation goes on to the edge.
 """
 
 from __future__ import annotations
@@ -67,7 +72,10 @@ CREATE TRIGGER forgotten AFTER DELETE ON commands BEGIN {_UNCOUNT_OLD} END;
 CREATE INDEX new ON commands (expires_ms) WHERE stage = {Stage.NEW};
 CREATE TABLE outcomes (edge, id, device, status, final, claim, time_ms, PRIMARY KEY (edge, id, device, status))
     WITHOUT ROWID;
+CREATE TABLE cancellations (edge, id, target, channel, PRIMARY KEY (edge, target, id)) WITHOUT ROWID;
+CREATE TABLE withdrawn (edge, id, time_ms, PRIMARY KEY (edge, id)) WITHOUT ROWID;
 """
+"""`cancellations` has those that a bridge may still have to carry out."""
 _SET_STAGE: Final = f"""
 UPDATE commands SET stage = (
     SELECT coalesce(max(
@@ -99,15 +107,24 @@ class CommandLedger:
         except UplinkMessageError as error:
             command, ending = _names_in(stream, record), (0, f"offset {record.offset} of {stream}: {error}")
         names = (command.edge, command.id, command.device, command.channel)
-        self._db.execute(
+        added = self._db.execute(
             f"INSERT OR IGNORE INTO commands VALUES (NULL, ?, ?, ?, ?, ?, ?, {Stage.NEW}, ?, ?)",
             (*names, command.time_ms, *ending, to_json(command.to_fields())),
         )
+        if added.rowcount and command.cancels not in (None, command.id):
+            row = (command.edge, command.id, command.cancels, command.channel)
+            self._db.execute("INSERT OR IGNORE INTO cancellations VALUES (?, ?, ?, ?)", row)
         self._set_stage(command.edge, command.id)
         return command.edge
 
     def add_outcome(self, outcome: Outcome, time_ms: int) -> None:
         """Add an outcome that the core stored at `time_ms`."""
+        if outcome.status is Status.SENT and outcome.claim:
+            self._db.execute(
+                "INSERT OR IGNORE INTO withdrawn SELECT :edge, :id, :time_ms"
+                " WHERE NOT EXISTS (SELECT 1 FROM outcomes WHERE edge = :edge AND id = :id)",
+                {"edge": outcome.edge, "id": outcome.claim, "time_ms": time_ms},
+            )
         row = (outcome.edge, *outcome.key, outcome.status.value, outcome.final, outcome.claim, time_ms)
         self._db.execute("INSERT OR IGNORE INTO outcomes VALUES (?, ?, ?, ?, ?, ?, ?)", row)
         self._set_stage(outcome.edge, outcome.id)
@@ -116,6 +133,7 @@ class CommandLedger:
         """Delete the commands and outcomes that are past their streams' retention."""
         self._db.execute("DELETE FROM commands WHERE time_ms < ?", (now_ms - COMMANDS_KEPT_MS,))
         self._db.execute("DELETE FROM outcomes WHERE time_ms < ?", (now_ms - OUTCOMES_KEPT_MS,))
+        self._db.execute("DELETE FROM withdrawn WHERE time_ms < ?", (now_ms - OUTCOMES_KEPT_MS,))
 
     def count_open(self) -> dict[Stage, int]:
         """Commands that have not ended."""
@@ -130,12 +148,67 @@ class CommandLedger:
         return time_ms
 
     def overdue(self, now_ms: int) -> list[Outcome]:
-        """Return final outcomes for the commands that no edge has fetched and none ever will."""
+        """Return the outcomes that end commands which no edge has fetched and none ever will."""
         rows = self._db.execute(
             f"SELECT fields, refusal FROM commands WHERE stage = {Stage.NEW} AND expires_ms < ? LIMIT ?",
             (now_ms - SKEW_MS, ENDED_AT_ONCE_MAX),
         )
-        return [self._end(_command(fields), refusal, now_ms) for fields, refusal in rows]
+        ends = [self._end(_command(fields), refusal, now_ms) for fields, refusal in rows]
+        query = "SELECT edge, target, id, channel FROM cancellations LIMIT ?"
+        for edge, target, name, channel in self._db.execute(query, (ENDED_AT_ONCE_MAX,)).fetchall():
+            if not (steps := self._cancellation_steps(edge, target, name, channel, now_ms)):
+                self._db.execute(
+                    "DELETE FROM cancellations WHERE edge = ? AND target = ? AND id = ?", (edge, target, name)
+                )
+            ends += steps
+        return ends
+
+    def _cancellation_steps(self, edge: str, target: str, name: str, channel: str, now_ms: int) -> list[Outcome]:
+        """Return the outcomes to write now. There are none once it has ended, or is left to the edge."""
+        query = "SELECT fields, time_ms FROM commands WHERE edge = ? AND id = ? AND channel = ?"  # no fields once ended
+        own, other = (self._db.execute(query, (edge, one, channel)).fetchone() for one in (name, target))
+        if own is None or other is None:
+            return []
+        cancellation, command = (None if fields is None else _command(fields) for fields, _ in (own, other))
+        is_withdrawn = self._is_withdrawn(edge, target)
+        in_doubt = other[1] < self.restored_ms  # the edge may have it, and must get the cancellation too
+        if is_withdrawn and command is not None:
+            reason = "cancelled" if cancellation is None else cancellation.cancelled_reason
+            return [command.outcome(Status.REFUSED, now_ms, reason=reason, in_doubt=in_doubt)]
+        if cancellation is None:
+            return []
+        if is_withdrawn:
+            return [] if in_doubt else [cancellation.outcome(Status.ANSWERED, now_ms, answer=b"cancelled")]
+        if command is None or command.cancels is not None:
+            reason = "the command has already ended" if command is None else "a cancellation can't be cancelled"
+            is_new = not self._steps(edge, *cancellation.key)
+            return [cancellation.outcome(Status.REFUSED, now_ms, reason=reason)] * is_new
+        has_outcome = self._db.execute("SELECT 1 FROM outcomes WHERE edge = ? AND id = ?", (edge, target)).fetchone()
+        return [] if has_outcome else [cancellation.outcome(Status.SENT, now_ms, claim=target)]
+
+    def _is_withdrawn(self, edge: str, name: str) -> bool:
+        return bool(self._db.execute("SELECT 1 FROM withdrawn WHERE edge = ? AND id = ?", (edge, name)).fetchone())
+
+    def _is_held_back(self, command: Command, stage: int, now_ms: int) -> bool:
+        """Whether a command is being cancelled in the core, or is the cancellation that does so."""
+        if self._is_withdrawn(command.edge, command.id):
+            return True
+        if (target := command.cancels) is not None and target != command.id:
+            return bool(self._cancellation_steps(command.edge, target, command.id, command.channel, now_ms))
+        query = "SELECT 1 FROM cancellations WHERE edge = ? AND target = ? AND channel = ?"
+        return stage == Stage.NEW and bool(
+            self._db.execute(query, (command.edge, command.id, command.channel)).fetchone()
+        )
+
+    def device_of(self, edge: str, name: str) -> str | None:
+        """Return the device that a command is for, or None if there is no such command."""
+        row = self._db.execute("SELECT device FROM commands WHERE edge = ? AND id = ?", (edge, name)).fetchone()
+        return None if row is None else str(row[0])
+
+    def news_in(self, poll: Poll) -> list[Outcome]:
+        """Return the poll's outcomes that the core lacks, each once."""
+        first = {(outcome.key, outcome.status): outcome for outcome in reversed(poll.outcomes)}
+        return [one for one in poll.outcomes if first[one.key, one.status] is one and self._is_news(one)]
 
     def _end(self, command: Command, refusal: str, now_ms: int) -> Outcome:
         if refusal:
@@ -148,7 +221,7 @@ class CommandLedger:
 
     def prepare(self, edge: str, poll: Poll, now_ms: int) -> tuple[list[Outcome], list[Command]]:
         """Return the outcomes that the core must store before the reply, and the commands to send in the reply."""
-        outcomes = [outcome for outcome in poll.outcomes if self._is_news(outcome)]
+        outcomes = self.news_in(poll)
         told = {outcome.id for outcome in poll.outcomes}
         commands: list[Command] = []
         bytes_max, size_bytes = poll.bytes_max - _REPLY_OVERHEAD_BYTES, 0
@@ -156,7 +229,8 @@ class CommandLedger:
             for name, stage, fields in rows:
                 if name in told:
                     continue
-                command = _command(fields)
+                if self._is_held_back(command := _command(fields), stage, now_ms):
+                    continue
                 if len(fields) > bytes_max:
                     if stage < Stage.AT_EDGE:
                         reason = f"it has {len(fields)} bytes, and the edge's broker takes {bytes_max}"
@@ -178,7 +252,7 @@ class CommandLedger:
         return Reply(
             word=poll.word,
             time_ms=now_ms,
-            commands=tuple(commands),
+            commands=tuple(command for command in commands if not self._is_withdrawn(edge, command.id)),
             known=tuple((*key, status) for key in asked if (status := self._status(edge, *key)) is not None),
             granted=granted,
             restored_ms=self.restored_ms,

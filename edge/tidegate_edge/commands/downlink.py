@@ -39,6 +39,7 @@ from tidegate_wire.uplink.commands import (
     EXPIRES_S_MAX,
     MESSAGE_BYTES_MAX,
     REASON_LENGTH_MAX,
+    UNKNOWN_HANDLER,
     Command,
     Poll,
     Reply,
@@ -90,7 +91,7 @@ class _Site:
             whom = f"{command.device or nobody}{command.topic and f' on {command.topic}'}"
             return f"no rule of the edge's setting `commands` lets {commands_stream(command.channel)} command {whom}"
         if not (command.device or command.retain) and command.topic not in self._handlers:
-            return f"the edge itself takes the topics {', '.join(sorted(self._handlers))}"
+            return f"{UNKNOWN_HANDLER} {', '.join(sorted(self._handlers))}"
         session = None if command.device == ALL else self.sessions.get(command.device)
         if session is not None and self.grant(command) and not session.may_be_handed(command.device_topic):
             return f"the edge's acl_file does not let the device read {command.device_topic}"

@@ -316,6 +316,9 @@ class Mailbox:
             elif not known.untold:
                 self._tell_again(family)
             return
+        if command.cancels is not None:
+            self._cancel(command, self._families.get(command.cancels, _CommandEntries()))
+            return
         reason = self._site.refusal(command)
         members = self._site.listeners(command) if command.device == ALL and not reason else []
         reason = reason or self._lack(command, members)
@@ -328,6 +331,24 @@ class Mailbox:
             if was_lost:
                 one.attempts = int(not command.once and bool(command.device))  # with `once` the core knows
                 self._unasked[one.command.key] = None
+
+    def _cancel(self, cancellation: Command, family: _CommandEntries) -> None:
+        """End the entries that still wait. This needs no rule, because a channel cancels only its own commands."""
+        entries = [one for one in family.entries.values() if one.command.channel == cancellation.channel]
+        # What the edge itself has begun, it finishes.
+        waiting = [one for one in entries if one.is_waiting and (one.command.device or not one.attempts)]
+        waiting = [one for one in waiting if one.command.device != ALL]
+        doubts = [self._is_in_doubt(one) for one in waiting]
+        for entry, in_doubt in zip(waiting, doubts, strict=True):
+            self._step(entry, Status.REFUSED, reason=cancellation.cancelled_reason, in_doubt=in_doubt)
+        if not waiting:
+            state = "is being run" if entries and entries[0].is_waiting else "has already been delivered or has ended"
+            reason = f"the command {state}" if entries else "the edge does not have the command"
+            self._step(self._add(cancellation), Status.REFUSED, reason=reason)
+            return
+        devices = f" for {len(waiting)} of {len(entries) - 1} devices" if ALL in family.entries else ""
+        answer = f"cancelled{devices}" + ", but an earlier attempt may have delivered it" * any(doubts)
+        self._step(self._add(cancellation), Status.ANSWERED, answer=answer.encode())
 
     def _tell_again(self, family: _CommandEntries) -> None:
         for entry in reversed(family.entries.values()):

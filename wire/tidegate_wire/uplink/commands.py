@@ -27,6 +27,11 @@ COMMAND_TOPICS: Final = "tidegate/commands/"
 ANSWER_TOPICS: Final = "tidegate/answers/"
 """At an edge; both go on with `DEVICE/ID`."""
 
+UNKNOWN_HANDLER: Final = "the edge itself takes the topics"
+"""Every version of the edge begins its reason with this when it does not know a command's `topic`."""
+CANCEL_TOPIC: Final = "cancel"
+"""The `topic` of a command without a device that cancels another one of its channel. The payload is that one's id."""
+
 ALL: Final = "*"
 RING: Final = b"{}"
 
@@ -132,6 +137,17 @@ class Command:
         return self.id, self.device
 
     @property
+    def cancels(self) -> str | None:
+        """The id of the command that this one cancels; None if it is an ordinary command."""
+        is_cancellation = self.topic == CANCEL_TOPIC and not (self.device or self.retain)
+        return self.payload[:TEXT_LENGTH_MAX].decode(errors="replace") if is_cancellation else None
+
+    @property
+    def cancelled_reason(self) -> str:
+        """The `reason` with which the command that this one cancels is refused."""
+        return f"cancelled by {self.sender}" if self.sender else "cancelled"
+
+    @property
     def expires_ms(self) -> int:
         """From when on it is not delivered (Unix time)."""
         return min(self.time_ms + round(1000 * self.expires_s), 2**63 - 1)  # a sender may choose any timestamp
@@ -222,7 +238,7 @@ class Outcome:
     sender: str = ""
     channel: str = ""
     claim: str = ""
-    """With `CLAIMED`: a random word of the edge's process."""
+    """With `CLAIMED`: a random word of the edge's process. With `SENT`: the id that this cancellation withdraws."""
 
     @property
     def key(self) -> Key:
