@@ -14,6 +14,7 @@ from tidegate_broker import MqttEndpoint
 from tidegate_edge.commands.downlink import Downlink, Handler
 from tidegate_edge.devices.access import DeviceAccess, device_access
 from tidegate_edge.devices.broker_store import BrokerStore
+from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
@@ -40,6 +41,8 @@ class Running:
     uplink: Uplink
     downlink: Downlink
     store: BrokerStore
+    access: DeviceAccess | None
+    """The edge's own rules, which are those of every listener without `own_rules`. None allows everything."""
     addresses: Mapping[str, Address]
     """Where devices connect, by the setting that names it."""
 
@@ -54,6 +57,8 @@ class Agent:
         self.settings_version = 0
         self.settings_trouble = ""
         """The problem with the desired configuration, for status reports."""
+        self.central_access = CentralAccess()
+        """The centrally managed accounts. `start` reads them."""
         self.running: Running | None = None
         """None until `start` has returned."""
         self._settings = settings
@@ -77,7 +82,7 @@ class Agent:
         if settings.tls_identity is not None:
             settings.tls_identity.client_context()  # what is wrong with its files shows now
         rules = {_rules_name(one): device_access(settings, one) for one in settings.listeners if one.own_rules}
-        rules[""] = device_access(settings)
+        rules[""] = device_access(settings, central=self.central_access)
         names = (*(stream.name for stream in settings.streams), settings.default_stream)
         try:
             self._log = await EventLog.open(
@@ -112,7 +117,13 @@ class Agent:
             topics = publish_uplink_topics(endpoint, uplink, self._log, settings.sys_interval_s)
             self._chores.append(asyncio.create_task(topics))
         self.running = Running(
-            log=self._log, endpoint=endpoint, uplink=uplink, downlink=downlink, store=store, addresses=addresses
+            log=self._log,
+            endpoint=endpoint,
+            uplink=uplink,
+            downlink=downlink,
+            store=store,
+            access=rules[""],
+            addresses=addresses,
         )
         return addresses["listen"]
 

@@ -12,7 +12,10 @@ import structlog
 
 from tidegate_edge.agent import Agent
 from tidegate_edge.certificate_renewal import credentials_kept
+from tidegate_edge.configuration.accounts import CentralAccounts
 from tidegate_edge.configuration.desired import DesiredConfiguration
+from tidegate_edge.diagnostics.doctor import RemoteDoctor, RunChecks
+from tidegate_edge.diagnostics.recent_logs import RecentLogs, recent_logs_kept
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import MqttUrl
@@ -21,6 +24,7 @@ from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tasks import first_of
 from tidegate_wire.errors import UnreachableError
 from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER
+from tidegate_wire.uplink.diagnostics import LOGS_HANDLER
 
 SWITCH_INTERVAL_S: Final = 50e-6
 """How long a thread waits for the interpreter lock before it asks for it; CPython's default is 5 ms.
@@ -35,30 +39,36 @@ interval makes no difference.
 log = structlog.get_logger()
 
 
-async def run(settings: EdgeSettings) -> None:
-    """Serve until cancelled, then shut down cleanly.
+async def run(settings: EdgeSettings, run_checks: RunChecks | None = None) -> None:
+    """Serve until cancelled, then shut down cleanly. With `run_checks`, the edge answers `tidegate site doctor`.
 
     Raises:
         TidegateError: the edge can't start or go on; see `errors`.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    wanted = DesiredConfiguration(settings)
-    try:
-        while True:
-            try:
-                await _serve(wanted)
-            except Exception as error:
-                if not await wanted.recover_from(error):
-                    raise
-    finally:
-        log.info("edge.stopped", edge=settings.id)
+    with recent_logs_kept(settings.data_dir) as logs:
+        wanted, doctor = DesiredConfiguration(settings), RemoteDoctor(run_checks)
+        accounts = CentralAccounts(settings.data_dir, is_enabled=settings.central_accounts)
+        try:
+            while True:
+                try:
+                    await _serve(wanted, accounts, logs, doctor)
+                except Exception as error:
+                    if not await wanted.recover_from(error):
+                        raise
+        finally:
+            log.info("edge.stopped", edge=settings.id)
 
 
-async def _serve(wanted: DesiredConfiguration) -> None:
+async def _serve(
+    wanted: DesiredConfiguration, accounts: CentralAccounts, logs: RecentLogs, doctor: RemoteDoctor
+) -> None:
     """One agent's life; returns when other settings are due."""
     settings = wanted.settings
-    agent = Agent(settings, handlers={SETTINGS_HANDLER: wanted.handle})
+    agent = Agent(settings, handlers={SETTINGS_HANDLER: wanted.handle, LOGS_HANDLER: logs.answer})
     wanted.introduce(agent)
+    accounts.introduce(agent)
+    doctor.introduce(agent, settings, accounts)
     try:
         async with AsyncExitStack() as stack:
             async with _start_timeout(wanted.start_timeout_s):
@@ -70,7 +80,7 @@ async def _serve(wanted: DesiredConfiguration) -> None:
             addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}
             announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
             log.info("edge.ready", edge=settings.id, listen=str(address), uplink=str(MqttUrl.parse(settings.uplink)))
-            await first_of(agent.wait(), wanted.accompany(agent))
+            await first_of(agent.wait(), wanted.accompany(agent), accounts.accompany())
     finally:
         closing = asyncio.create_task(agent.close())
         try:

@@ -107,6 +107,9 @@ class EdgeSettings(LogSettings, UplinkSettings):
         "%u and "
         "%c",
     )
+    central_accounts: bool = Field(
+        default=True, description="Whether the edge takes device accounts from `tidegate device`, over its uplink"
+    )
     commands: tuple[CommandRule, ...] = Field(
         default=(CommandRule(edge=True),),
         max_length=100,

@@ -76,7 +76,7 @@ _LOG_ERRORS: Final = (EventLogDamaged, EventLogFailed, EventLogInUse, EventLogTo
 
 SITE_ONLY: Final = frozenset(
     {"id", "join", "commands", "listeners", "allow_anonymous", "tls_require_certificate", "use_username_as_clientid"}
-    | {"trust_usernames", "client_id_prefix", "access_dialect", "log_level", "log_format"}
+    | {"trust_usernames", "client_id_prefix", "access_dialect", "central_accounts", "log_level", "log_format"}
     | {
         name
         for name, info in EdgeSettings.model_fields.items()

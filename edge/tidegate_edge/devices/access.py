@@ -1,6 +1,7 @@
 """Authenticates and authorizes an edge's devices with accounts, certificates and topic ACLs.
 
 The password file and the ACL file have mosquitto's formats. They are reloaded when they change, without a restart.
+Accounts that are managed centrally are used together with those files, and the files win.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import structlog
 from tidegate_broker.access import Client, Login
 from tidegate_broker.password_file import PasswordHash, parse_passwords, scan_passwords
 from tidegate_edge.devices.acl_file import Dialect, Right, parse_acl
+from tidegate_edge.devices.central_access import CentralAccess, CentralUser
 from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.files import decode_text, file_stamp
@@ -37,14 +39,17 @@ T = TypeVar("T")
 Accounts = dict[str, PasswordHash]
 
 
-def device_access(settings: EdgeSettings, listener: ListenerSettings | None = None) -> DeviceAccess | None:
+def device_access(
+    settings: EdgeSettings, listener: ListenerSettings | None = None, central: CentralAccess | None = None
+) -> DeviceAccess | None:
     """The rules of a listener with `own_rules`, or else the edge's. None where everybody may do everything.
 
     Raises:
         ConfigError: see `DeviceAccess`.
     """
     own = listener or settings
-    if not (own.password_file or own.acl_file or own.use_username_as_clientid or settings.client_id_prefix):
+    has_local_rules = own.password_file or own.acl_file or own.use_username_as_clientid or settings.client_id_prefix
+    if not (has_local_rules or (central and central.is_in_use)):
         return None
     return DeviceAccess(
         own.password_file,
@@ -55,6 +60,7 @@ def device_access(settings: EdgeSettings, listener: ListenerSettings | None = No
         trust_usernames=settings.trust_usernames,
         client_id_prefix=settings.client_id_prefix,
         dialect=settings.access_dialect,
+        central=central,
     )
 
 
@@ -108,8 +114,8 @@ class DeviceAccess:
     """The `Access` of an edge's endpoint.
 
     The common name of a client's certificate is its user name, unless `use_identity_as_username` is off. Any other
-    client logs in against the `password_file`. Without that file a client has no user name, unless `trust_usernames`
-    is on. A client that `allow_anonymous` lets in has no user name either.
+    client logs in against the `password_file` and the `central` accounts. Without either, a client has no user name,
+    unless `trust_usernames` is on. A client that `allow_anonymous` lets in has no user name either.
 
     Raises:
         ConfigError: (when made) a file can't be read, or a line of it is wrong; the message names it.
@@ -126,6 +132,7 @@ class DeviceAccess:
         trust_usernames: bool = False,
         client_id_prefix: str = "",
         dialect: Dialect = "tidegate",
+        central: CentralAccess | None = None,
     ) -> None:
         parse_accounts = parse_passwords if dialect == "tidegate" else _usable_accounts
         self._passwords = None if password_file is None else _File("password_file", password_file, parse_accounts)
@@ -140,13 +147,60 @@ class DeviceAccess:
         self._proofs: dict[str, bytes] = {}
         """Of users who logged in, a quick hash of the right password: a site whose devices all come back at once does
         not wait for all the slow ones again."""
+        self._central = central or CentralAccess()
+        self._central_users: dict[str | None, CentralUser] = {}
+        """The central accounts that the password file does not override."""
+        self._removed_users: dict[str | None, CentralUser] = {}
+        """Their rules still apply to their wills, which are published after the account is gone."""
+        self._accounts: Accounts = {}
+        self._merge_accounts()
+
+    @property
+    def admits_anonymous(self) -> bool:
+        """Whether a client may connect without a password or a certificate."""
+        return self._allow_anonymous or not self._requires_login
+
+    @property
+    def _requires_login(self) -> bool:
+        return self._passwords is not None or self._central.requires_login
+
+    def is_local(self, username: str) -> bool:
+        """Whether the password file has this account."""
+        return self._passwords is not None and username in self._passwords.content
+
+    def use_central(self, central: CentralAccess) -> Set[str]:
+        """Replace the central accounts, and return the users who have to log in again."""
+        self._central = central
+        return self._merge_accounts()
+
+    def _merge_accounts(self) -> Set[str]:
+        accounts_before, users_before = self._accounts, self._central_users
+        users = {name: user for name, user in self._central.users.items() if not self.is_local(name)}
+        self._central_users = dict[str | None, CentralUser](users.items())
+        self._removed_users = {
+            name: user
+            for name, user in (self._removed_users | users_before).items()
+            if name not in self._central.users and user.password is not None
+        }
+        self._accounts = {name: user.password for name, user in users.items() if user.password is not None}
+        self._accounts |= {} if self._passwords is None else self._passwords.content
+        revoked = {name for name, account in accounts_before.items() if self._accounts.get(name) != account}
+        for name in revoked:
+            self._proofs.pop(name, None)
+        # A connection that began without this account may have a client id that the account does not allow.
+        return revoked | {
+            name
+            for name, user in users.items()
+            if not user.is_shared and (name not in users_before or users_before[name].is_shared)
+        }
 
     async def admit(self, login: Login) -> Client:
         """See `Access`."""
         if not login.client_id.startswith(self._client_id_prefix):
             raise ProtocolViolationError("its client id lacks the client_id_prefix", ReasonCode.NOT_AUTHORIZED)
         username = await self._username(login)
-        if not self._use_username_as_clientid:
+        user = self._central_users.get(username)
+        if not self._use_username_as_clientid and (user is None or user.is_shared):
             return Client(login.client_id, username)
         if not username:
             raise ProtocolViolationError("it has no user name to be its client id", ReasonCode.NOT_AUTHORIZED)
@@ -154,43 +208,49 @@ class DeviceAccess:
 
     def may_publish(self, client: Client, topic: str) -> bool:
         """See `Access`."""
-        return self._rules is None or self._rules.content.allow(client, Right.WRITE, topic)
+        return self._allows(client, Right.WRITE, topic)
 
     def may_hear(self, client: Client, topic: str) -> bool:
         """See `Access`."""
-        return self._rules is None or self._rules.content.allow(client, Right.READ, topic)
+        return self._allows(client, Right.READ, topic)
+
+    def _allows(self, client: Client, right: Right, topic: str) -> bool:
+        """A deny in the ACL file or in the central account wins. Otherwise either of them may grant the right."""
+        user = self._central_users.get(client.username)
+        if user is None and client.username not in self._accounts:
+            user = self._removed_users.get(client.username)
+        local = None if self._rules is None else self._rules.content.verdict(client, right, topic)
+        central = None if user is None else user.rules.verdict(client, right, topic)
+        if local is None and central is None:
+            return self._rules is None and not (user and user.is_restricted)
+        return local is not False and central is not False
 
     async def watch(self, changed: Callable[[Set[str]], None]) -> NoReturn:
         """Take up files that change, and call `changed` with users whose account is gone or has another password."""
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
-            accounts = {} if self._passwords is None else self._passwords.content
             files = [file for file in (self._passwords, self._rules) if file is not None]
             if any([await asyncio.to_thread(file.renew) for file in files]):
-                accounts_now = {} if self._passwords is None else self._passwords.content
-                revoked = {name for name, account in accounts.items() if accounts_now.get(name) != account}
-                for name in revoked:
-                    self._proofs.pop(name, None)
-                changed(revoked)
+                changed(self._merge_accounts())
 
     async def _username(self, login: Login) -> str | None:
         if login.certificate_name is not None and self._use_identity_as_username:
             if not login.certificate_name:
                 raise ProtocolViolationError("its certificate has no common name", ReasonCode.NOT_AUTHORIZED)
             return login.certificate_name
-        if self._passwords is None:
+        if not self._requires_login:
             return login.username if self._trust_usernames else None
         is_guest = self._allow_anonymous and login.username is None
-        if not is_guest and not await self._is_right(self._passwords, login.username, login.password):
+        if not is_guest and not await self._is_right(login.username, login.password):
             reason = "no user name" if login.username is None else "wrong user name or password"
             raise ProtocolViolationError(reason, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
         return login.username
 
-    async def _is_right(self, file: _File[Accounts], username: str | None, password: bytes | None) -> bool:
+    async def _is_right(self, username: str | None, password: bytes | None) -> bool:
         """Whether it is the user's password. They are looked at one by one, on a thread; a wrong one is followed by a
         pause as long as the look took, so that strangers who guess get half a core at most.
         """
-        accounts = file.content
+        accounts = self._accounts
         if username is None or password is None or not accounts:
             return False
         # An unknown user takes as long as one that is known, always the same.
@@ -203,7 +263,7 @@ class DeviceAccess:
             loop = asyncio.get_running_loop()
             began_s = loop.time()
             is_right = await asyncio.to_thread(account.matches, password)
-            if not is_right or file.content.get(username) != account:  # the file may have changed meanwhile
+            if not is_right or self._accounts.get(username) != account:  # the accounts may have changed meanwhile
                 await asyncio.sleep(loop.time() - began_s)
                 return False
         self._proofs[username] = proof

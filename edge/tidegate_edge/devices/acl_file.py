@@ -80,11 +80,15 @@ class AccessRules:
 
     def allow(self, client: Client, right: Right, topic: str) -> bool:
         """Whether a client has a right on a topic."""
+        return self.verdict(client, right, topic) is True
+
+    def verdict(self, client: Client, right: Right, topic: str) -> bool | None:
+        """Whether a rule grants the right or denies it; None if no rule matches."""
         levels = topic.split("/")
         verdict = _verdict(self.topics.get(client.username, ()), right, levels)
         if verdict is None and self.patterns and not _has_wildcard(client):
             verdict = _verdict(_filled_in(self.patterns, client, self.dialect), right, levels)
-        return verdict is True
+        return verdict
 
 
 def parse_acl(text: str, source: str, dialect: Dialect = "tidegate") -> AccessRules:
@@ -127,7 +131,15 @@ def _rule(text: str) -> Rule:
     rights = _RIGHTS.get(word)
     if rights is None:
         raise ConfigError(f"{word[:40]!r} is not read, write, readwrite or deny")
-    topic_filter = topic_filter.strip()
+    return rule_for(rights, topic_filter.strip())
+
+
+def rule_for(rights: Right, topic_filter: str) -> Rule:
+    """Build a rule.
+
+    Raises:
+        ConfigError: the topic filter is invalid.
+    """
     try:
         # In a rule, $share is a level like any other; the space keeps it from being checked as a shared subscription.
         check_topic_filter(topic_filter.replace("$share/", "$share /", 1))

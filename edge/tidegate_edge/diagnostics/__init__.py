@@ -1,0 +1,1 @@
+"""Answers `tidegate site doctor` and `tidegate site logs`, which reach the edge over its uplink."""

@@ -1,0 +1,93 @@
+"""Answers `tidegate site doctor` with the results of checks that run inside the edge's process.
+
+The checks belong to the `tidegate` command, which passes them in. They run on a thread, because they time the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from tidegate_edge.agent import Agent
+from tidegate_edge.configuration.accounts import CentralAccounts, StoredAccounts
+from tidegate_edge.metrics import EdgeMetrics
+from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.observability.metric import Readiness, Reading
+from tidegate_wire.errors import RefusedError
+from tidegate_wire.uplink.commands import Command
+from tidegate_wire.uplink.diagnostics import DOCTOR_HANDLER, Diagnostics, without_secrets
+
+TIMEOUT_S: Final = 45.0
+"""Other commands to the edge itself wait for the checks."""
+_TEXT_LENGTH_MAX: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EdgeState:
+    """A snapshot of the running edge, which the checks may read on their thread."""
+
+    settings: EdgeSettings
+    settings_version: int
+    settings_trouble: str
+    accounts: StoredAccounts
+    readiness: Readiness
+    readings: Sequence[Reading]
+
+
+RunChecks = Callable[[EdgeState], Sequence[Mapping[str, Any]]]
+"""Returns the findings as flat JSON objects."""
+
+
+class RemoteDoctor:
+    """Runs the checks for all agents of this process, one examination at a time."""
+
+    def __init__(self, run_checks: RunChecks | None) -> None:
+        self._run_checks = run_checks
+        self._thread: threading.Thread | None = None
+
+    def introduce(self, agent: Agent, settings: EdgeSettings, accounts: CentralAccounts) -> None:
+        """Give an agent the command handler, before it starts."""
+        if self._run_checks is not None:
+            agent.handlers[DOCTOR_HANDLER] = partial(self._handle, agent, settings, accounts)
+
+    async def _handle(self, agent: Agent, settings: EdgeSettings, accounts: CentralAccounts, _: Command) -> bytes:
+        if self._thread is not None and self._thread.is_alive():
+            raise RefusedError("the previous checks are still running; the site's disk may be hanging")
+        metrics, result = EdgeMetrics(agent, settings), Future[Sequence[Mapping[str, Any]]]()
+        result.set_running_or_notify_cancel()
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                state = EdgeState(
+                    settings=settings,
+                    settings_version=agent.settings_version,
+                    settings_trouble=agent.settings_trouble,
+                    accounts=accounts.stored,
+                    readiness=await metrics.readiness(),
+                    readings=await metrics.read(),
+                )
+                # A daemon thread, so that a check that hangs does not keep the process from exiting.
+                self._thread = threading.Thread(target=self._examine, args=(state, result), name="doctor", daemon=True)
+                self._thread.start()
+                findings = await asyncio.wrap_future(result)
+        except TimeoutError:
+            raise RefusedError(f"the checks took more than {TIMEOUT_S:g} s; the site's disk may be hanging") from None
+        self._thread = None
+        return Diagnostics.fitting(
+            {
+                name: without_secrets(name, value, _TEXT_LENGTH_MAX) if isinstance(value, str) else value
+                for name, value in finding.items()
+            }
+            for finding in findings
+        ).encode()
+
+    def _examine(self, state: EdgeState, result: Future[Sequence[Mapping[str, Any]]]) -> None:
+        assert self._run_checks is not None
+        try:
+            result.set_result(self._run_checks(state))
+        except Exception as error:
+            result.set_exception(error)

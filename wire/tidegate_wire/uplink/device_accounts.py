@@ -1,0 +1,161 @@
+"""Encodes and decodes a site's centrally managed device accounts, which travel as commands to the edge itself. No I/O.
+
+Each command states the desired accounts for some user names, so it can be repeated and needs no earlier one. The edge
+answers with a digest of all its accounts. A command without a payload only asks for that answer.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final, Self
+
+from tidegate_wire.uplink.commands import PAGE_BYTES
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
+
+ACCOUNTS_HANDLER: Final = "accounts"
+"""The `topic` of such a command."""
+ACCOUNTS_MAX: Final = 20_000
+"""The most accounts of one site. An edge keeps as many sessions by default."""
+ACCOUNT_BYTES_MAX: Final = PAGE_BYTES
+"""The largest account, which leaves room for a few hundred topic filters."""
+
+_FILTER_LISTS: Final = ("publish", "subscribe", "deny")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Account:
+    """One device's login and topic ACL. Without `publish` and `subscribe`, it may use every topic outside `deny`."""
+
+    password_hash: str = ""
+    """In the format of mosquitto's password file. It is empty for a device that logs in with a certificate."""
+    publish: tuple[str, ...] = ()
+    subscribe: tuple[str, ...] = ()
+    deny: tuple[str, ...] = ()
+    shared: bool = False
+    """Whether several clients use the account, each with its own client id. Otherwise the user name is the id."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """Return the fields that are not empty, for JSON."""
+        return {name: value for name, value in asdict(self).items() if value}
+
+    @classmethod
+    def from_fields(cls, given: Any) -> Self:
+        """The reverse of `to_fields`. An unknown field is an error, because it may be meant to restrict the device.
+
+        Raises:
+            UplinkMessageError: the fields are not those of an account.
+        """
+        password_hash = get(given, "password_hash", str, "")
+        _refuse_unknown(given, ("password_hash", *_FILTER_LISTS, "shared"))
+        filters = {name: tuple(strings(get(given, name, list, []), name)) for name in _FILTER_LISTS}
+        return cls(password_hash=password_hash, shared=get(given, "shared", bool, False), **filters)
+
+
+def accounts_to_fields(accounts: Mapping[str, Account]) -> dict[str, Any]:
+    """Return accounts for JSON, sorted by user name."""
+    return {name: accounts[name].to_fields() for name in sorted(accounts)}
+
+
+def accounts_from_fields(given: Mapping[str, Any]) -> dict[str, Account]:
+    """The reverse of `accounts_to_fields`.
+
+    Raises:
+        UplinkMessageError: an entry is not an account.
+    """
+    return {name: Account.from_fields(given[name]) for name in strings(list(given), "accounts")}
+
+
+def digest_of(accounts: Mapping[str, Account]) -> str:
+    """Return a short text that is equal for equal accounts."""
+    return hashlib.sha256(to_json(accounts_to_fields(accounts))).hexdigest()[:32]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AccountUpdate:
+    """The payload of one command."""
+
+    accounts: Mapping[str, Account] = field(default_factory=dict)
+    remove: tuple[str, ...] = ()
+    complete_from: str | None = None
+    """If set, the edge also removes every other account from this user name on, in the order of code points."""
+    complete_before: str | None = None
+    """Where that range of names ends. None means that it has no end."""
+
+    @classmethod
+    def pages(cls, accounts: Mapping[str, Account], *, complete: bool) -> Iterator[Self]:
+        """Split accounts into updates that fit a slow link. With `complete`, they also remove all other accounts."""
+        page: dict[str, Account] = {}
+        first, size_bytes = "" if complete else None, 0
+        for name in sorted(accounts):
+            account_bytes = len(to_json({name: accounts[name].to_fields()}))
+            if page and size_bytes + account_bytes > PAGE_BYTES:
+                before = name if complete else None
+                yield cls(accounts=page, complete_from=first, complete_before=before)
+                page, first, size_bytes = {}, before, 0
+            page[name] = accounts[name]
+            size_bytes += account_bytes
+        yield cls(accounts=page, complete_from=first)
+
+    def applied_to(self, accounts: Mapping[str, Account]) -> dict[str, Account]:
+        """Return the accounts after this update."""
+        removed = set(self.remove)
+        kept = {name: one for name, one in accounts.items() if name not in removed and not self._covers(name)}
+        return kept | dict(self.accounts)
+
+    def _covers(self, name: str) -> bool:
+        first, before = self.complete_from, self.complete_before
+        return first is not None and first <= name and (before is None or name < before)
+
+    def encode(self) -> bytes:
+        """Return the JSON payload."""
+        rest = {"remove": self.remove or None, "from": self.complete_from, "before": self.complete_before}
+        given = {name: value for name, value in rest.items() if value is not None}
+        return to_json({"accounts": accounts_to_fields(self.accounts)} | given)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Read a payload.
+
+        Raises:
+            UplinkMessageError: it is not such an update.
+        """
+        given = from_json(payload, "accounts")
+        _refuse_unknown(given, ("accounts", "remove", "from", "before"))
+        return cls(
+            accounts=accounts_from_fields(get(given, "accounts", dict, {})),
+            remove=tuple(strings(get(given, "remove", list, []), "remove")),
+            complete_from=get_optional(given, "from", str),
+            complete_before=get_optional(given, "before", str),
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AccountReport:
+    """An edge's answer, which describes the accounts that it now has."""
+
+    digest: str
+    count: int
+    notes: tuple[str, ...] = ()
+    """What the operator should know, such as an account that the site's own password file overrides."""
+
+    def encode(self) -> bytes:
+        """Return the JSON payload."""
+        return to_json(asdict(self))
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Read a payload.
+
+        Raises:
+            UplinkMessageError: it is not such an answer.
+        """
+        given = from_json(payload, "account report")
+        notes = tuple(strings(get(given, "notes", list, []), "notes"))
+        return cls(digest=get(given, "digest", str), count=get(given, "count", int), notes=notes)
+
+
+def _refuse_unknown(given: Mapping[str, Any], known: tuple[str, ...]) -> None:
+    if unknown := given.keys() - set(known):
+        raise UplinkMessageError(f"{min(unknown)[:64]!r} is none of {', '.join(known)}")
