@@ -17,21 +17,22 @@ import shlex
 import shutil
 import ssl
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
 
 from tidegate_cli.bridge_client import PAUSES_S, BridgeClient
+from tidegate_cli.inventory.folder import Inventory
+from tidegate_cli.inventory.lists import ListedSite, read_devices, read_sites
 from tidegate_cli.pki import AUTHORITY, CLOCK_SLACK, check_name, read_authority, site_authority
 from tidegate_cli.rollback import Rollback
 from tidegate_cli.site_sync import SITE_LIST_FILE, BridgeTooOldError, Difference, SiteListSync, starts_now_s
 from tidegate_runtime.address import Address, AddressError, MqttUrl
-from tidegate_runtime.csv_tables import read_rows
 from tidegate_runtime.enrolment import EST_PATH, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, new_key, pem, read_key, read_pem
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
@@ -42,8 +43,6 @@ from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, Unrea
 
 _TOKEN_CHARS_MAX: Final = 6_000
 """A token and a public key have to fit in one request to a bridge."""
-_SITE_COLUMNS: Final = ("site", "sitename", "siteid", "edge", "edgeid")
-_DEVICE_COLUMNS: Final = ("device", "devicename", "deviceid", "name")
 
 
 class SiteOffice:
@@ -80,11 +79,39 @@ class SiteOffice:
         replace_file(self._directory / "sites.json", json.dumps(noted).encode(), mode=0o644)
         return site_authority(self._directory)
 
-    def token(self, name: str, *, hosts: Sequence[str], hours: float) -> str:
-        """Create a token with which one machine can join as `name`. No bridge is contacted."""
-        check_name(name)
-        if (other := self._sites().get(name.casefold(), name)) != name:
-            raise ConfigError(f"the site {other} already exists, and names must differ in more than letter case")
+    def token(self, name: str, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str] | None = None) -> str:
+        """Create a token with which one machine can join as `name`, and set its labels. No bridge is contacted."""
+        _check_site(self._sites(), name, hosts)
+        return self._add({name: ListedSite(hosts, labels or {})}, [name], hours)[name]
+
+    def add_listed(
+        self, file: Path, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str], renew: bool
+    ) -> dict[str, str | None]:
+        """Add the sites of a CSV file, and return their tokens. A mistake adds none.
+
+        A site that exists gets its labels, but a token only with `renew`. `labels` win over those in the file.
+        """
+        known = self._sites()
+        sites = {
+            name: ListedSite([*row.hosts, *hosts], {**row.labels, **labels})
+            for name, row in read_sites(file, partial(_check_site, known), self._warn).items()
+        }
+        new = [name for name in sites if renew or name.casefold() not in known]
+        return dict[str, str | None](dict.fromkeys(sites)) | self._add(sites, new, hours)
+
+    def _add(self, sites: Mapping[str, ListedSite], new: Sequence[str], hours: float) -> dict[str, str]:
+        tokens = {name: self._join_token(name, sites[name].hosts, hours) for name in new}
+        inventory = Inventory(self._directory)
+        with inventory.locked():
+            inventory.change_labels({name: site.labels for name, site in sites.items()})
+        for name in tokens:
+            (self._directory / "sites" / name).mkdir(mode=0o700, parents=True, exist_ok=True)
+        if with_accounts := sorted(tokens.keys() & inventory.sites_with_accounts()):
+            command = "tidegate device sync" + f" {with_accounts[0]}" * (len(with_accounts) == 1)
+            self._warn(f"a new edge has no device accounts; after it has joined, run `{command}`")
+        return tokens
+
+    def _join_token(self, name: str, hosts: Sequence[str], hours: float) -> str:
         (join, *_), uplink = self._addresses()
         token = Statement(
             kind="join",
@@ -99,7 +126,6 @@ class SiteOffice:
         )
         if len(signed := self._signer.state(token)) > _TOKEN_CHARS_MAX:
             raise ConfigError(f"{len(hosts)} hosts don't fit in a token", hint="give fewer --host options")
-        (self._directory / "sites" / name).mkdir(mode=0o700, parents=True, exist_ok=True)
         return signed
 
     def device_line(self, name: str, *, hours: float) -> str:
@@ -166,6 +192,9 @@ class SiteOffice:
                 file.unlink(missing_ok=True)
             with suppress(FileNotFoundError):
                 shutil.rmtree(self._directory / "sites" / name)
+            inventory = Inventory(self._directory)
+            with inventory.locked():
+                inventory.forget(name)
 
     def states(self) -> dict[str, str]:
         """Return each name's state: added, joined, revoked or removed.
@@ -210,7 +239,8 @@ class SiteOffice:
     def issue_devices(self, file: Path, *, days: int, renew: bool) -> dict[Path, bool]:
         """Issue certificates for a CSV list of devices, and return whether each one is new. A mistake issues none."""
         now, issued = datetime.now(UTC), {}
-        for site, device in self._read_devices(file):
+        sites = [*self._sites().values()]
+        for site, device in read_devices(file, sites, lambda name, _: check_name(name), hint="nothing was issued"):
             path = self._directory / "sites" / site / f"{device}.crt"
             issued[path] = renew or not path.exists()
             if issued[path]:
@@ -220,33 +250,6 @@ class SiteOffice:
                 replace_file(path.with_suffix(".key"), pem(key), mode=0o600)
                 replace_file(path, pem(certificate), mode=0o644)
         return issued
-
-    def _read_devices(self, file: Path) -> list[tuple[str, str]]:
-        rows = iter(read_rows(file))
-        for header in rows:
-            site_at, device_at = header.column_of(*_SITE_COLUMNS), header.column_of(*_DEVICE_COLUMNS)
-            if site_at is not None and device_at is not None:
-                break
-        else:
-            raise ConfigError(f"{file}: no row names the columns `site` and `device`")
-        sites, devices, mistakes = self._sites(), dict[tuple[str, str], None](), []
-        for row in rows:
-            site, device = sites.get(row.cell(site_at).casefold()), row.cell(device_at)
-            if site is None and (row.is_total or row.cells == header.cells):
-                continue
-            if site is None:
-                mistakes.append(
-                    f"{file}:{row.line}: {row.cell(site_at)!r} is not a known site; add it with `tidegate site add`"
-                )
-                continue
-            try:
-                check_name(device)
-            except ConfigError as error:
-                mistakes.append(f"{file}:{row.line}: {error}")
-            devices[site, device] = None
-        if mistakes or not devices:
-            raise ConfigError("\n".join(mistakes[:20]) or f"{file}: names no device", hint="nothing was issued")
-        return list(devices)
 
     def _sites(self) -> dict[str, str]:
         """Return the site names, keyed by their case-folded form.
@@ -278,6 +281,14 @@ class SiteOffice:
         authorities = self._directory / f"{AUTHORITY}.crt"
         client = BridgeClient(bridges, TlsTrust(authorities).client_context(), self._pauses_s)
         return SiteListSync(remembered, self._signer, read_pem(authorities), client)
+
+
+def _check_site(known: Mapping[str, str], name: str, hosts: Sequence[str]) -> None:
+    check_name(name)
+    if (other := known.get(name.casefold(), name)) != name:
+        raise ConfigError(f"the site {other} already exists, and names must differ in more than letter case")
+    for host in hosts:
+        host_name(host)
 
 
 def _join_address(text: str) -> Address:

@@ -14,7 +14,7 @@ from tests.support.markdown import blocks_of, how_to
 from tests.support.peers import require_peer
 
 ROOT = Path(__file__).parents[2]
-TEXT = how_to("tls", "device-accounts", "replace-certificate", "access-control")
+TEXT = how_to("tls", "password-files", "replace-certificate", "access-control")
 
 _FILE = re.compile(r"# (?:(?P<machine>[\w-]+): )?(?P<path>[\w/.-]+)(?P<appended>, appended)?\n")
 

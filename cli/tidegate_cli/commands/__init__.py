@@ -47,6 +47,7 @@ COMMANDS: Final = {
     "tui": ("tui.tui", "Monitor edges, streams and the cluster in a terminal."),
     "verify": ("verify.verify", "Check that every simulated event arrived exactly once."),
     "demo": ("dev.demo", "Simulate an outage and check that no event is lost."),
+    "device": ("device.make_app", "Manage the accounts and topic ACLs of devices."),
     "passwd": ("passwd.passwd", "Set a device's MQTT password."),
     "context": ("context.make_app", "Save clusters with their credentials, and choose one."),
     "doctor": ("doctor.doctor", "Check the machine, settings and connections."),

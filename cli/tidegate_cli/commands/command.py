@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped
+from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
+from tidegate_cli.commands.selection import LabelsDir, SelectLabels, labels_of_sites
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, with_login
+from tidegate_cli.edge_requests import why_refused
+from tidegate_cli.inventory.labels import Selector, nearest
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
-from tidegate_wire.uplink.commands import EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome
+from tidegate_wire.uplink.commands import ALL, EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome, Status
 
 if TYPE_CHECKING:
     from tidegate.gateway import Gateway, Sent
@@ -22,6 +27,7 @@ HELP = """\b
 Examples:
   tidegate command send plant-7 valve-3 '{"open": true}' --core 127.0.0.1:9092
   tidegate command list --open --core 127.0.0.1:9092
+  tidegate command cancel order-17
 
 Send commands to devices and edges. A command stays queued until its device is connected. Its final outcome is
 delivered, answered, expired or refused.
@@ -33,6 +39,7 @@ Examples:
   tidegate command send plant-7,plant-8 '*' reboot --once --wait 0 --core 127.0.0.1:9092
   tidegate command send '*' - hello --topic ping --core 127.0.0.1:9092
   tidegate command send plant-7 '*' 21.5 --topic heating/setpoint --retain --core 127.0.0.1:9092
+  tidegate command send '*' valve-3 close --label region=north
 
 Send a command and print its outcome. The exit code is 0 if it was delivered or answered, 3 if it is still pending, and
 4 if it expired or was refused.
@@ -46,7 +53,21 @@ Examples:
 Print the audit trail of commands. Each line has the time, id, sender, edge, device, payload and status.
 """
 
+CANCEL_HELP = """\b
+Examples:
+  tidegate command cancel order-17
+  tidegate command cancel order-17 --edge plant-7
+
+Cancel a command that has not been delivered yet. It then ends as refused. If its edge fetched it and is now offline,
+the cancellation waits for that edge, which may deliver the command first. The exit code is 0 if the command was
+cancelled, 3 if the cancellation is still pending, and 4 if it came too late.
+"""
+
 _SHOWN_BYTES = 60
+_WARNINGS_MAX = 10
+_LOOK_UP_AFTER_S = 1.0
+"""A command that is fetched sooner has a known edge, and needs no status reports."""
+_LOOK_UP_TIMEOUT_S = 10.0
 
 Channel = Annotated[str, typer.Option(help="Use the stream tidegate.commands.NAME.", metavar="NAME")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
@@ -58,6 +79,7 @@ def make_app() -> typer.Typer:
     app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
     app.command("send", help=SEND_HELP, short_help="Send a command and wait for its outcome.")(send)
     app.command("list", help=LIST_HELP, short_help="List the commands that were sent, with outcomes.")(list_commands)
+    app.command("cancel", help=CANCEL_HELP, short_help="Cancel a command that has not been delivered.")(cancel)
     return app
 
 
@@ -68,6 +90,8 @@ def send(  # one parameter per option
     device: Annotated[str, typer.Argument(help="A client id; * for all; - for the edge itself.", show_default=False)],
     payload: Annotated[str, typer.Argument(help="The payload to deliver; - reads stdin.", show_default=False)],
     core: Core,
+    labels: SelectLabels = None,
+    directory: LabelsDir = None,
     expires_s: Annotated[float, typer.Option(help="Do not deliver the command after this many seconds.")] = EXPIRES_S,
     once: Annotated[
         bool, typer.Option("--once", help="Deliver at most once: never retry an uncertain delivery.")
@@ -92,16 +116,22 @@ def send(  # one parameter per option
 ) -> None:
     """Send a command."""
 
-    async def run(gateway: Gateway, data: bytes) -> bool:
+    async def run(gateway: Gateway, names: list[str] | str, data: bytes) -> bool:
         async with gateway:
-            to = edges.split(",") if "," in edges else edges, None if device == "-" else device
+            to = names, None if device == "-" else device
             sent = await gateway.send(
                 *to, data, expires_s=expires_s, once=once, answer=answer, topic=topic, retain=retain, id=name
             )
-            if wait:
-                await _print_ends(gateway, sent, wait, as_json=as_json)
-            else:
+            if not wait:
                 typer.echo(json.dumps({"id": sent.id, "edges": sent.edges}) if as_json else sent.id)
+            warning = asyncio.create_task(_warn_of_unknown_edges(gateway, sent, after_s=min(wait, _LOOK_UP_AFTER_S)))
+            try:
+                if wait:
+                    await _print_ends(gateway, sent, wait, as_json=as_json)
+            finally:
+                if names == ALL or not _not_fetched(sent):
+                    warning.cancel()
+                await asyncio.wait([warning])
         return True
 
     with failures_reported(debug=debug, prints_data=True):
@@ -110,7 +140,12 @@ def send(  # one parameter per option
         data = payload.encode(errors="surrogateescape")
         if payload == "-" and len(data := sys.stdin.buffer.read(PAYLOAD_BYTES_MAX + 1)) > PAYLOAD_BYTES_MAX:
             raise ConfigError(f"PAYLOAD has more than {PAYLOAD_BYTES_MAX} bytes")
-        if not run_until_stopped(run(_gateway(core, channel, timeout, login), data)):
+        names = edges.split(",") if "," in edges else edges
+        if labels:
+            selected = Selector.parse(labels).select(labels_of_sites(directory, login))
+            if not (names := [site for site in selected if edges == ALL or site in edges.split(",")]):
+                raise ConfigError("none of EDGES has these labels", hint="give '*' for all sites that have them")
+        if not run_until_stopped(run(_gateway(core, channel, timeout, login), names, data)):
             raise UnreachableError("interrupted; the command may have been sent", hint="see `tidegate command list`")
 
 
@@ -138,6 +173,73 @@ def list_commands(
                 typer.echo(json.dumps(command.to_fields() | {"outcomes": [one.to_fields() for one in outcomes]}))
             else:
                 typer.echo(_line(command, own))
+
+
+@with_login
+def cancel(  # one parameter per option
+    *,
+    name: Annotated[str, typer.Argument(metavar="ID", help="The command's id.", show_default=False)],
+    core: Core,
+    edge: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Cancel it only at this edge; may be repeated.")
+    ] = None,
+    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the result; 0 does not wait.")] = 30.0,
+    channel: Channel = "",
+    as_json: Json = False,
+    timeout: Timeout = 10.0,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    """Cancel a command."""
+
+    async def run(gateway: Gateway) -> bool:
+        async with gateway:
+            sent = await gateway.cancel(name, edge or None)
+            with suppress(TimeoutError):
+                async for end in sent.outcomes(wait):
+                    words = (
+                        end.answer.decode(errors="replace") if end.ok else f"not cancelled: {why_refused(end, None)}"
+                    )
+                    typer.echo(json.dumps(end.to_fields()) if as_json else printable(f"{end.edge} {words}"))
+        ends = [end for end in sent.last.values() if end.final]
+        if late := sum(not end.ok for end in ends):
+            raise RefusedError(f"command {name} was not cancelled at {late} of {len(sent.edges)} edges")
+        if wait and (pending := set(sent.edges) - {end.edge for end in ends}):
+            more = f" and {len(pending) - 1} more edges" * (len(pending) > 1)
+            raise UnreachableError(
+                f"the cancellation has no result yet at {min(pending)}{more}. An edge that has already fetched the"
+                " command may deliver it before it reconnects.",
+                hint="the cancellation stays queued; follow it with `tidegate command list --open`",
+            )
+        return True
+
+    with failures_reported(debug=debug, prints_data=True):
+        if not run_until_stopped(run(_gateway(core, channel, timeout, login))):
+            raise UnreachableError("interrupted; the command may be cancelled", hint="see `tidegate command list`")
+
+
+def _not_fetched(sent: Sent) -> list[str]:
+    return [edge for edge in sent.edges if edge not in sent.last or sent.last[edge].status is Status.EXPIRED]
+
+
+async def _warn_of_unknown_edges(gateway: Gateway, sent: Sent, *, after_s: float) -> None:
+    """Warn of each edge that has never reported. The command stays queued, because its site may be about to join."""
+    await asyncio.sleep(after_s)
+    try:
+        async with asyncio.timeout(_LOOK_UP_TIMEOUT_S):
+            known = set(await gateway.edges())
+    except (TidegateError, TimeoutError):  # sending does not need the right to read status reports
+        return
+    unknown = [edge for edge in _not_fetched(sent) if edge not in known]
+    for edge in unknown[:_WARNINGS_MAX]:
+        say(f"warning: no edge named {edge} has reported to this cluster{printable(nearest(edge, known))}")
+    if len(unknown) > _WARNINGS_MAX:
+        say(f"warning: the same is true of {len(unknown) - _WARNINGS_MAX} more edges")
+    if unknown:
+        edge_option = f" --edge {unknown[0]}" * (len(sent.edges) > 1)
+        say(
+            f"hint: the command waits for such an edge; cancel it with `tidegate command cancel {sent.id}{edge_option}`"
+        )
 
 
 def _gateway(core: str, channel: str, timeout_s: float, login: LoginOptions) -> Gateway:

@@ -14,8 +14,9 @@ import inspect
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from pydantic import BaseModel, create_model
@@ -32,6 +33,9 @@ from tidegate_runtime.files import allow_open_files
 from tidegate_runtime.readiness import feed_watchdog
 from tidegate_runtime.tls.identity import watch_certificates
 from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate_edge.diagnostics.doctor import EdgeState
 
 _UNUSABLE: Final = {
     errno.EROFS: "give a --data-dir on a writable disk; if this disk should be writable, look for errors in dmesg",
@@ -116,11 +120,19 @@ def _run(call: ComponentCall) -> None:
     gc.enable()
     allow_open_files()
     try:
-        run_until_stopped(_watched(service.run, settings))
+        run = partial(service.run, run_checks=_run_checks) if call.component.name == "edge" else service.run
+        run_until_stopped(_watched(run, settings))
     except OSError as error:
         if error.errno not in _UNUSABLE or error.filename is None:
             raise
         raise ConfigError(f"{error.filename} can't be used: {error.strerror}", hint=_UNUSABLE[error.errno]) from error
+
+
+def _run_checks(state: EdgeState) -> list[dict[str, Any]]:
+    """Answer `tidegate site doctor`. An edge that is never asked does not load the checks."""
+    from tidegate_cli.doctor.inside_edge import run_checks  # noqa: PLC0415
+
+    return run_checks(state)
 
 
 async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseModel) -> None:

@@ -9,11 +9,12 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, run_until_stopped, say
+from tidegate_cli.commands.selection import LabelsDir, SelectLabels, labels_of_sites
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_cli.commands.tls_options import Core, LoginOptions, with_login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
@@ -37,6 +38,7 @@ APPLY_HELP = """\b
 Examples:
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --site plant-7
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --group cellular
+  tidegate config apply fleet.toml --core 127.0.0.1:9092 --label region=north
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --all
 
 Send sites the desired configuration in the file. An edge runs new settings on trial, and rolls them back by itself
@@ -64,7 +66,9 @@ def diff(  # one parameter per option
     core: Core,
     site: Sites = None,
     group: Groups = None,
+    labels: SelectLabels = None,
     everyone: Everyone = False,
+    directory: LabelsDir = None,
     channel: Channel = "",
     as_json: AsJson = False,
     login: LoginOptions,
@@ -73,7 +77,7 @@ def diff(  # one parameter per option
     """Print the differences between the reported and the desired configuration."""
 
     async def compare() -> Counter[str]:
-        chosen = _chosen(site, group, everyone=everyone or not (site or group))
+        chosen = _chosen(site, group, labels, directory, everyone=everyone or not (site or group))
         async with _rollout(file, chosen, core, login, channel) as (rollout, _):
             standings = await rollout.diff()
         for standing in standings:
@@ -91,7 +95,9 @@ def apply(  # one parameter per option
     core: Core,
     site: Sites = None,
     group: Groups = None,
+    labels: SelectLabels = None,
     everyone: Everyone = False,
+    directory: LabelsDir = None,
     hold_s: Annotated[
         float, typer.Option(help="Keep new settings once the uplink has been up this many seconds.")
     ] = HOLD_S,
@@ -112,7 +118,7 @@ def apply(  # one parameter per option
         _print(standing, as_json=as_json)
 
     async def send() -> Counter[str]:
-        chosen = _chosen(site, group, everyone=everyone)
+        chosen = _chosen(site, group, labels, directory, everyone=everyone or bool(labels and not (site or group)))
         async with _rollout(file, chosen, core, login, channel, hold_s=hold_s, trial_s=trial_s) as (rollout, version):
             say(f"an edge runs changed settings on trial for {hold_s:g} to {trial_s:g} s, even if you stop waiting")
             await rollout.apply(version, trial_s + _WAY_BACK_S if wait else 0, tell)
@@ -128,15 +134,31 @@ def apply(  # one parameter per option
             )
 
 
-def _chosen(sites: list[str] | None, groups: list[str] | None, *, everyone: bool) -> tuple[list[str], list[str]]:
+class _Chosen(NamedTuple):
+    """The options that select sites."""
+
+    sites: list[str]
+    groups: list[str]
+    labels: list[str]
+    labels_dir: Path | None
+
+
+def _chosen(
+    sites: list[str] | None,
+    groups: list[str] | None,
+    labels: list[str] | None,
+    directory: Path | None,
+    *,
+    everyone: bool,
+) -> _Chosen:
     if everyone == bool(sites or groups):
-        raise ConfigError("select the sites with either --all, or --site NAME and --group NAME")
-    return sites or [], groups or []
+        raise ConfigError("select the sites with either --all, or --site NAME and --group NAME, or --label KEY=VALUE")
+    return _Chosen(sites or [], groups or [], labels or [], directory)
 
 
 @asynccontextmanager
 async def _rollout(
-    file: Path, chosen: tuple[list[str], list[str]], core: str, login: LoginOptions, channel: str, **trial: float
+    file: Path, chosen: _Chosen, core: str, login: LoginOptions, channel: str, **trial: float
 ) -> AsyncIterator[tuple[Rollout, int]]:
     """Yield the planned rollout, and the version number for the next configuration documents."""
     with extra_required("config", "sdk,edge"):
@@ -144,11 +166,13 @@ async def _rollout(
         from tidegate_cli.configuration import fleet, loading, rollout  # noqa: PLC0415 # as above
         from tidegate_edge.configuration.desired import mistake_in  # noqa: PLC0415 # as above
 
-    wanted, who = fleet.FleetFile(loading.read_toml(file), mistake_in), login.resolve()
+    wanted = fleet.FleetFile(loading.read_toml(file), mistake_in, lambda: labels_of_sites(chosen.labels_dir, login))
+    who = login.resolve()
     async with Gateway(core, channel=channel, login=who) as gateway:
         async with Consumer(EDGES_STREAM, core=core, login=who, until_end=True, wait_for_streams=True) as presences:
             sites = await rollout.survey(gateway, presences)
-        documents = {name: wanted.document(name, **trial) for name in wanted.choose(sites, *chosen)}
+        names = wanted.choose(sites, chosen.sites, chosen.groups, chosen.labels)
+        documents = {name: wanted.document(name, **trial) for name in names}
         planned = rollout.Rollout(gateway, sites, documents)
         await planned.ask()
         yield planned, rollout.next_version(sites.values())

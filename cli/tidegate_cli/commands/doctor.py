@@ -160,7 +160,7 @@ def examine(
     about_settings, settings = _settings(component, config, options)
     findings = list(about_settings)
     for finding in about_settings:
-        _show(finding, as_json=as_json)
+        show_finding(finding, as_json=as_json)
     destination: list[Check] = []
     if component is not None and component_named(component).is_sink:
         settings.pop("broker", None)  # the sink's own check logs in there, with the broker's certificate settings
@@ -173,8 +173,15 @@ def examine(
         with _doing(check.doing):
             found = check.run()
         for finding in found:
-            _show(finding, as_json=as_json)
+            show_finding(finding, as_json=as_json)
         findings += found
+    return sum_up(findings, as_json=as_json)
+
+
+def sum_up(findings: Sequence[Finding], *, as_json: bool) -> int:
+    """Print the totals, and with `as_json` all findings. Return the exit code."""
+    from tidegate_cli.doctor.findings import Verdict  # noqa: PLC0415 # as above
+
     counts = Counter(finding.verdict for finding in findings)
     exit_code = next((finding.exit_code for finding in findings if finding.verdict is Verdict.FAILED), 0)
     if as_json:
@@ -240,7 +247,8 @@ def _settings(
     return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in gathered.mistakes], values
 
 
-def _show(finding: Finding, *, as_json: bool) -> None:
+def show_finding(finding: Finding, *, as_json: bool) -> None:
+    """Print one finding, unless they are all printed as JSON at the end."""
     if as_json:
         return
     verdict = styled(f"{finding.verdict.value:<8}", sys.stdout, color=_COLORS[finding.verdict.value], bold=True)

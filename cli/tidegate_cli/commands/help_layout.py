@@ -22,7 +22,7 @@ HEADINGS: Final = {
         "version",
         "completion",
     ),
-    "Control access": ("reader", "context", "pki", "passwd", "user", "acl"),
+    "Control access": ("reader", "context", "pki", "device", "passwd", "user", "acl"),
 }
 """The commands under each heading, in the order in which they are shown."""
 

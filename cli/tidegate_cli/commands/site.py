@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import csv
 import json
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -11,9 +13,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_cli.commands import site_diagnostics, site_labels
 from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_cli.commands.selection import SelectLabels
+from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import LoginOptions, ask_core, find_cluster, with_ca_dir, with_login
+from tidegate_cli.inventory.folder import Inventory
+from tidegate_cli.inventory.labels import Selector, format_labels, parse_labels
 from tidegate_wire.errors import ConfigError, RefusedError
 
 if TYPE_CHECKING:
@@ -25,7 +32,8 @@ Examples:
   tidegate site add plant-7
   tidegate site revoke plant-7
 
-Add sites with a token, issue certificates for their devices, and revoke them. Run it where the CA's folder is.
+Add sites with a token, label them, issue certificates for their devices, and revoke them. Run these where the CA's
+folder is. `doctor` and `logs` examine a site over its uplink.
 """
 
 INIT_HELP = """\b
@@ -39,11 +47,15 @@ once for each bridge. New sites join at the bridge that was named last; the othe
 ADD_HELP = """\b
 Examples:
   tidegate site add plant-7
-  tidegate site add plant-7 --host 10.0.1.7 --hours 72
+  tidegate site add plant-7 --host 10.0.1.7 --hours 72 --label region=north
+  tidegate site add --from sites.csv --hours 720 > tokens.csv
   tidegate site add plant-7/boiler
 
 Print a one-time command with which a machine joins as this site. For SITE/DEVICE, the printed command has that device's
 certificate request signed. Keep the command secret: anyone who has it can use it.
+
+With --from, add every site of a CSV file, and print their commands as CSV. The file has the column `site`, and
+optionally `host`. Every other column is a label. Sites that exist get their labels updated, and no new token.
 """
 
 REVOKE_HELP = """\b
@@ -69,10 +81,11 @@ it has not sent yet stay on its disk.
 
 LIST_HELP = """\b
 Examples:
-  tidegate site list --json
+  tidegate site list --label region=north
+  tidegate site list --json --with-labels
 
-List each name with its state: added, joined, revoked or removed. The command also saves new joins in the CA's folder,
-and warns if the cluster lacks a join or a revocation that the folder has.
+List each name with its state (added, joined, revoked or removed) and its labels. The command also saves new joins in
+the CA's folder, and warns if the cluster lacks a join or a revocation that the folder has.
 """
 
 SYNC_HELP = """\b
@@ -93,6 +106,8 @@ Issue a certificate and a key for each device in a CSV file with the columns `si
 have a certificate are skipped. A device's certificate gives access to its own site's edge only.
 """
 
+_JOIN = "sudo tidegate edge join"
+
 Name = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
 Force = Annotated[bool, typer.Option("--force", help="Accept a name that the CA's folder does not know.")]
 Bridges = Annotated[
@@ -108,6 +123,13 @@ def make_app() -> typer.Typer:
     app.command("add", help=ADD_HELP, short_help="Print the command with which a site joins.")(_add)
     app.command("devices", help=DEVICES_HELP, short_help="Issue certificates for a list of devices.")(_devices)
     app.command("list", help=LIST_HELP, short_help="List the sites and their states.")(_list)
+    app.command("label", help=site_labels.HELP, short_help="Show or change the labels of sites.")(site_labels.label)
+    app.command("doctor", help=site_diagnostics.DOCTOR_HELP, short_help="Check a site over its uplink.")(
+        site_diagnostics.doctor
+    )
+    app.command("logs", help=site_diagnostics.LOGS_HELP, short_help="Print a site's latest log lines.")(
+        site_diagnostics.logs
+    )
     app.command("revoke", help=REVOKE_HELP, short_help="Revoke a site, a device or a client.")(_revoke)
     app.command("remove", help=REMOVE_HELP, short_help="Remove a site permanently.")(_remove)
     app.command("sync", help=SYNC_HELP, short_help="Restore a cluster's joins and revocations.")(_sync)
@@ -135,9 +157,16 @@ def _init(
 
 
 @with_ca_dir
-def _add(
-    name: Name,
+def _add(  # one parameter per option
+    name: Annotated[
+        str | None, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)
+    ] = None,
     *,
+    file: Annotated[Path | None, typer.Option("--from", metavar="FILE", help="A CSV file of sites.")] = None,
+    labels: Annotated[
+        list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="A label for the site; may be repeated.")
+    ] = None,
+    renew: Annotated[bool, typer.Option("--renew", help="With --from: also make tokens for sites that exist.")] = False,
     host: Annotated[
         list[str] | None,
         typer.Option(help="A DNS name or IP address that devices connect to with TLS; may be repeated."),
@@ -147,12 +176,29 @@ def _add(
     debug: Debug = False,
 ) -> None:
     with _office(directory, debug=debug) as office:
-        if "/" not in name:
-            typer.echo(f"sudo tidegate edge join {office.token(name, hosts=host or (), hours=hours)}")
+        given = parse_labels(labels or ())
+        if file is not None and name is None:
+            _print_tokens(office.add_listed(file, hosts=host or (), hours=hours, labels=given, renew=renew))
+        elif file is not None or name is None:
+            raise ConfigError(
+                "give either the site's name or --from FILE", hint="for example `tidegate site add plant-7`"
+            )
+        elif "/" not in name:
+            typer.echo(f"{_JOIN} {office.token(name, hosts=host or (), hours=hours, labels=given)}")
         elif host:
             raise ConfigError("--host is only for sites, because nothing connects to a device")
+        elif given:
+            raise ConfigError("--label is only for sites")
         else:
             typer.echo(office.device_line(name, hours=hours))
+
+
+def _print_tokens(tokens: Mapping[str, str | None]) -> None:
+    rows = [(name, f"{_JOIN} {token}") for name, token in tokens.items() if token is not None]
+    csv.writer(sys.stdout, lineterminator="\n").writerows([("site", "command"), *rows])
+    sys.stdout.flush()
+    existing = f"; the other {len(tokens) - len(rows)} exist, and get one with --renew" * (len(rows) < len(tokens))
+    say(f"{len(rows)} of {len(tokens)} sites got a token{existing}")
 
 
 @with_ca_dir
@@ -174,14 +220,25 @@ def _devices(
 def _list(
     *,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    with_labels: Annotated[
+        bool, typer.Option("--with-labels", help="With --json: give each name its state and its labels.")
+    ] = False,
+    labels: SelectLabels = None,
     directory: Path,
     bridges: Bridges = None,
     debug: Debug = False,
 ) -> None:
     with _office(directory, bridges, debug=debug) as office:
-        states = office.states()
-        for line in [json.dumps(states)] if as_json else (f"{state:<8} {name}" for name, state in states.items()):
-            typer.echo(line)
+        sites = Inventory(directory).sites()
+        chosen = set(Selector.parse(labels).select(sites)) if labels else None
+        states = {name: state for name, state in office.states().items() if chosen is None or name in chosen}
+        if as_json:
+            whole = {name: {"state": state, "labels": sites.get(name, {})} for name, state in states.items()}
+            typer.echo(json.dumps(whole if with_labels else states))
+            return
+        width = max(map(len, states), default=0)
+        for name, state in states.items():
+            typer.echo(f"{state:<8} {name:<{width}}  {printable(format_labels(sites.get(name, {})))}".rstrip())
 
 
 @with_ca_dir

@@ -170,13 +170,14 @@ def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, Log
         UnreachableError: the context is a `tidegate dev` that is not running.
     """
     from tidegate_cli import contexts  # noqa: PLC0415 # `tidegate --help` needs no context
+    from tidegate_cli.dev.discovery import running_core  # noqa: PLC0415 # as above
 
     context, given = contexts.complete(core, login.given, login.context_name)
     if context is None:
         if login.context_name is not None and not given:
             say(f"note: --core is not an address of the context {login.context_name}, so its credentials are not used")
         return core, login
-    if core is None and login.context_name is None and context.name != contexts.DEV and contexts.running_core():
+    if core is None and login.context_name is None and context.name != contexts.DEV and running_core():
         say(f"note: this uses the context {context.name}; for the running `tidegate dev`, add --context dev")
     return context.core if core is None else core, replace(login, given=given, context=context)
 
@@ -234,7 +235,7 @@ def with_ca_dir(command: Command) -> Command:
 
     def run(*, directory: Path | None, context_name: str | None, **arguments: Any) -> None:
         with failures_reported(debug=arguments.get("debug", False)):
-            directory = directory or _ca_dir(context_name)
+            directory = directory or find_ca_dir(context_name)
         command(**arguments, directory=directory)
 
     parameters = _parameters(command)
@@ -242,7 +243,8 @@ def with_ca_dir(command: Command) -> Command:
     return _declared(run, command, [*parameters.values(), _CONTEXT])
 
 
-def _ca_dir(context_name: str | None) -> Path:
+def find_ca_dir(context_name: str | None) -> Path:
+    """Return the CA's folder for a command without --dir. Raises `ConfigError` if the context has none."""
     from tidegate_cli import contexts  # noqa: PLC0415 # as above
 
     is_named = context_name or os.environ.get(contexts.CONTEXT_VARIABLE)

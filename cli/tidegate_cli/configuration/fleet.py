@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
 from tidegate_cli.configuration.loading import ConfigFile
+from tidegate_cli.inventory.labels import Labels, Selector
 from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import Command, Outcome, Status
@@ -21,9 +22,11 @@ from tidegate_wire.uplink.topics import is_edge_id
 class _Layer:
     patterns: Sequence[str]
     document: Document
+    selector: Selector | None = None
 
-    def has(self, site: str) -> bool:
-        return any(fnmatchcase(site, pattern) for pattern in self.patterns)
+    def has(self, site: str, labels: Mapping[str, Labels]) -> bool:
+        has_labels = self.selector is None or self.selector.matches(labels.get(site, {}))
+        return has_labels and any(fnmatchcase(site, pattern) for pattern in self.patterns)
 
 
 class FleetFile:
@@ -32,12 +35,19 @@ class FleetFile:
     Args:
         file: The parsed file.
         mistake_in: Returns what is wrong with a setting's name and value, or an empty string.
+        read_labels: Returns the labels of each site. It is called only if they are needed.
 
     Raises:
         ConfigError: the file has mistakes; the message has a line for each.
     """
 
-    def __init__(self, file: ConfigFile, mistake_in: Callable[[str, Any], str]) -> None:
+    def __init__(
+        self,
+        file: ConfigFile,
+        mistake_in: Callable[[str, Any], str],
+        read_labels: Callable[[], Mapping[str, Labels]] = dict,
+    ) -> None:
+        self._read_labels = read_labels
         self._file = file
         self._mistake_in = mistake_in
         self._mistakes = [
@@ -57,21 +67,38 @@ class FleetFile:
         ]
         if self._mistakes:
             raise ConfigError("\n".join(dict.fromkeys(self._mistakes)))
+        selectors = {name: group.selector for name, group in self._groups.items() if group.selector is not None}
+        self._labels = read_labels() if selectors else {}
+        for name, selector in selectors.items():
+            try:  # with the wrong folder, every site would lose its groups' settings
+                selector.check_keys(self._labels)
+            except ConfigError as error:
+                raise ConfigError(f"{file.place(['groups', name, 'labels'])}: {error}", hint=error.hint) from error
 
-    def choose(self, known: Iterable[str], sites: Sequence[str], groups: Sequence[str]) -> list[str]:
+    def choose(
+        self, known: Iterable[str], sites: Sequence[str], groups: Sequence[str], labels: Sequence[str] = ()
+    ) -> list[str]:
         """Return the given sites and the members of the given groups; with neither, every known or named site.
+
+        `labels`, as `KEY=VALUE`, narrow that choice.
 
         Raises:
             ConfigError: a name is unknown, or no site is selected.
         """
         named = (name for group in self._groups.values() for name in group.patterns if is_edge_id(name))
-        everyone = {*known, *self._sites, *named}
+        by_labels = [group for group in self._groups.values() if group.selector is not None]
+        members = (site for site in self._labels if any(group.has(site, self._labels) for group in by_labels))
+        labelled = Selector.parse(labels).select(self._labels or self._read_labels()) if labels else []
+        everyone = {*known, *self._sites, *named, *members, *labelled}
         if strangers := set(sites) - everyone:
             raise ConfigError(f"--site: {min(strangers)} has never reported, and {self._file.path} does not name it")
         if strangers := set(groups) - self._groups.keys():
             raise ConfigError(f"--group: {self._file.path} has no [groups.{min(strangers)}]")
         if sites or groups:
-            everyone = {*sites, *(site for site in everyone for group in groups if self._groups[group].has(site))}
+            layers = [self._groups[group] for group in groups]
+            everyone = {*sites, *(site for site in everyone if any(one.has(site, self._labels) for one in layers))}
+        if labels and not (everyone := everyone & set(labelled)):
+            raise ConfigError("--label: none of the selected sites has these labels")
         if not everyone:
             raise ConfigError(
                 "no site that matches has reported yet",
@@ -88,7 +115,7 @@ class FleetFile:
         settings: dict[str, Any] = {}
         devices: dict[str, dict[str, Any]] = {}
         for layer in (self._all, *self._groups.values(), self._sites.get(site)):
-            if layer is not None and layer.has(site):
+            if layer is not None and layer.has(site, self._labels):
                 settings |= layer.document.settings
                 for device, values in layer.document.devices.items():
                     devices.setdefault(device, {}).update(values)
@@ -109,16 +136,26 @@ class FleetFile:
     def _layer(self, *keys: str) -> _Layer:
         settings, place = self._table(*keys), self._file.place
         settings.pop("devices", None)
+        selector = None
+        if keys[0] == "groups" and "labels" in settings:
+            settings.setdefault("sites", ["*"])
+            try:
+                selector = Selector.from_table(settings.pop("labels"))
+            except ConfigError as error:
+                self._mistakes.append(f"{place([*keys, 'labels'])}: {error}")
         patterns = settings.pop("sites", None) if keys[0] == "groups" else ["*"]
         if not isinstance(patterns, list) or not all(isinstance(pattern, str) for pattern in patterns):
-            self._mistakes.append(f'{place(keys)} needs a list of sites, such as sites = ["plant-7", "truck-*"]')
+            self._mistakes.append(
+                f'{place(keys)} needs a list of sites, such as sites = ["plant-7", "truck-*"], or labels, such as'
+                ' labels = {region = "north"}'
+            )
         devices = self._table(*keys, "devices")
         try:
             check_values(settings, devices)
             for name, value in settings.items():
                 if why := self._mistake_in(name, value):
                     self._mistakes.append(f"{place([*keys, name])}: {why}")
-            return _Layer(patterns, Document(settings=settings, devices=devices))
+            return _Layer(patterns, Document(settings=settings, devices=devices), selector)
         except UplinkMessageError as error:
             self._mistakes.append(f"{place(keys)}: {error}")
             return _Layer((), Document())

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate_cli.doctor.data_dir import (
     DataDir,
@@ -43,6 +44,9 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.uplink.topics import client_id
+
+if TYPE_CHECKING:
+    from tidegate_edge.configuration.accounts import StoredAccounts
 
 # What to check, derived from a component's settings and the command's options.
 
@@ -163,6 +167,8 @@ def checks(plan: Plan, *, asks_running: bool = True) -> Iterator[Check]:
         yield Check(doing="reading the certificate", run=partial(_certificate, plan, plan.tls))
     if plan.password_file is not None or plan.acl_file is not None:
         yield Check(doing="reading device accounts", run=lambda: [judge_accounts(plan.password_file, plan.acl_file)])
+    if plan.component == "edge" and plan.data_dir is not None:
+        yield Check(doing="reading central accounts", run=partial(_central_accounts, plan))
     for setting, address in plan.listens.items():
         yield Check(doing=f"trying port {address}", run=partial(_port, plan, setting, address))
     yield Check(doing="connecting", run=partial(_connections, plan, asks_running=asks_running))
@@ -206,10 +212,35 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
     yield Check(doing=f"timing fdatasync in {path}", run=time_it)
 
 
+def _stored_accounts(plan: Plan) -> StoredAccounts | None:
+    """Read an edge's central accounts; None if it takes none, or if this user can't read its data."""
+    if plan.data_dir is None or plan.settings.get("central_accounts") is False or not os.access(plan.data_dir, os.X_OK):
+        return None
+    try:
+        from tidegate_edge.configuration.accounts import StoredAccounts  # noqa: PLC0415 # only an edge has its packages
+    except ModuleNotFoundError:  # the version check has reported it
+        return None
+    return StoredAccounts.read(plan.data_dir)
+
+
+def _central_accounts(plan: Plan) -> list[Finding]:
+    if (stored := _stored_accounts(plan)) is None or not stored.access.is_in_use:
+        return []
+    if stored.damage:
+        remedy = f"run `tidegate device sync {plan.settings.get('id', 'SITE')}` on the gateway"
+        return [failed("central accounts", f"their devices can't log in, because {stored.damage}", remedy)]
+    return [ok("central accounts", f"{len(stored.accounts):,} from `tidegate device`")]
+
+
+def _requires_login(plan: Plan) -> bool:
+    stored = _stored_accounts(plan)
+    return plan.password_file is not None or (stored is not None and stored.access.requires_login)
+
+
 def _port(plan: Plan, setting: str, address: Address) -> list[Finding]:
     found = [judge_port(measure_port(setting, address), component=plan.component or "")]
     # An edge has a separate TLS port, so its plain port counts as protected if devices must log in.
-    is_guarded = plan.password_file is not None if plan.component == "edge" else plan.tls is not None
+    is_guarded = _requires_login(plan) if plan.component == "edge" else plan.tls is not None
     exposure = None if is_guarded or setting != "listen" else judge_exposure(address, component=plan.component)
     return found if exposure is None else [*found, exposure]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
@@ -41,6 +42,16 @@ class Finding:
     def as_dict(self) -> dict[str, Any]:
         """Return the finding as a JSON object."""
         return {"check": self.check, "verdict": self.verdict.value, "found": self.found, "remedy": self.remedy}
+
+    @classmethod
+    def from_dict(cls, fields: Mapping[str, Any]) -> Finding:
+        """Read a finding that an edge has sent. A verdict of a later version counts as a warning."""
+        verdict = next((one for one in Verdict if one.value == fields.get("verdict")), Verdict.WARNING)
+        check, found, remedy = (str(fields.get(name, "")) for name in ("check", "found", "remedy"))
+        exit_code = next(
+            (one for one in (EXIT_SETTINGS, EXIT_UNREACHABLE) if one == fields.get("exit_code")), EXIT_REFUSED
+        )
+        return cls(check=check, verdict=verdict, found=found, remedy=remedy, exit_code=exit_code)
 
 
 def ok(check: str, found: str) -> Finding:

@@ -53,9 +53,12 @@ def measure_running(listen: Address) -> Running | None:
         return None
 
 
-def judge_running(running: Running, *, component: str, uplink_answers: bool) -> Iterator[Finding]:
-    """Report what only the running component knows. Uplink trouble is left out if doctor has already reported it."""
-    check, details, log = f"running {component}", running.details, f"journalctl -u tidegate-{component} -n 20"
+def judge_running(running: Running, *, component: str, uplink_answers: bool, log: str = "") -> Iterator[Finding]:
+    """Report what only the running component knows. Uplink trouble is left out if doctor has already reported it.
+
+    `log` is the command that shows the component's log, if that is not journalctl.
+    """
+    check, details, log = f"running {component}", running.details, log or f"journalctl -u tidegate-{component} -n 20"
     if not running.missing:
         yield ok(check, "is ready")
     elif uplink_answers or component == "edge":
@@ -120,7 +123,9 @@ def send_first_event(settings: Mapping[str, Any]) -> str:
                     " the first one"
                 )
             if may_publish and not is_sent:
-                is_sent = asyncio.run(measure_mqtt(url, event=event)).answer is MqttAnswer.ACCEPTED
+                answer = asyncio.run(measure_mqtt(url, event=event)).answer
+                is_sent = answer is MqttAnswer.ACCEPTED
+                may_publish = answer is not MqttAnswer.REFUSED  # central accounts may have arrived already
         time.sleep(0.2)
     raise UnreachableError(
         f"no event has arrived yet: {trouble}", hint="the edge keeps trying; see journalctl -u tidegate-edge"

@@ -1,0 +1,154 @@
+"""Types the pages on many sites, device accounts, diagnosis and cancelling, on a secured gateway of real processes."""
+
+import csv
+import os
+import re
+import shlex
+import subprocess
+from contextlib import ExitStack, chdir
+from pathlib import Path
+
+import pytest
+
+from tests.cli.commands.tidegate import in_process
+from tests.support.certificates import tls_options
+from tests.support.homes import private_home
+from tests.support.machines import is_quoted, steps_of
+from tests.support.markdown import blocks_of, how_to
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.processes import wait_until
+from tests.support.site_gateway import PATIENCE_S, Gateway
+from tidegate_cli.contexts import Context, ContextFile
+from tidegate_cli.sites import enrol
+from tidegate_runtime.tls.identity import TlsIdentity
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+class Operator:
+    """Types commands in the gateway's folder. `tidegate` runs in this process, which saves most of the time."""
+
+    def __init__(self, gateway):
+        self.gateway = gateway
+        self.port = None
+
+    def run(self, line):
+        line, _, typed = line.removeprefix("sudo ").partition(" <<< ")
+        line, _, target = line.partition(" > ")
+        program, *words = shlex.split(line)
+        if program != "tidegate":
+            words += ["-p", self.port] * program.startswith("mosquitto")
+            done = subprocess.run([program, *words], capture_output=True, text=True, check=False, timeout=PATIENCE_S)
+            return done.returncode, done.stdout + done.stderr
+        result = in_process(*words, typed="".join(shlex.split(typed)))
+        if target:
+            Path(target).write_text(result.stdout)
+        return result.exit_code, result.stderr + result.stdout * (not target)
+
+    def check(self, line, exit_code, words):
+        code, printed = self.run(line)
+        assert (code, words in printed) == (exit_code, True), printed
+        return printed
+
+    def type_page(self, name, files=()):
+        files = iter(files)
+        for block in blocks_of(how_to(name)):
+            if block.language == "console":
+                for step in steps_of(block.text):
+                    code, printed = self.run(step.command)
+                    assert is_quoted(step.quoted, printed), f"{step.command}\n{printed}"
+                    # The checks may find a problem of the machine that runs this test.
+                    assert code == 0 or "site doctor" in step.command, f"{step.command}\n{printed}"
+            elif block.language in ("csv", "toml") and (file := next(files, None)):
+                Path(file).write_text(block.text)
+
+    def start_edge(self, name):
+        gateway, home = self.gateway, self.gateway.directory / name
+        if name not in gateway.words:
+            lines = dict(csv.reader(Path("tokens.csv").read_text().splitlines()))
+            enrol(lines[name].split()[-1], home / "tls")
+            identity = TlsIdentity(*(home / "tls" / file for file in ("site.crt", "site.key", "authority.crt")))
+            self.port = str(free_port())
+            links = [
+                "--uplink",
+                f"mqtts://{gateway.uplink}",
+                "--join",
+                gateway.join,
+                "--listen",
+                f"127.0.0.1:{self.port}",
+            ]
+            gateway.words[name] = ["edge", "--id", name, "--data-dir", str(home), *links, *tls_options(identity)]
+        gateway.start(name).wait_ready(PATIENCE_S)
+        wait_until(lambda: self.run(f"tidegate site logs {name} -n 1 --wait 5")[0] == 0, PATIENCE_S, f"{name} answers")
+
+    def can_publish(self, name, password, topic):
+        login = f"-u {name} -P {shlex.quote(password)}" if name else ""
+        return self.run(f"mosquitto_pub -h 127.0.0.1 -V 5 {login} -q 1 -t {topic} -m 1") == (0, "")
+
+
+@pytest.fixture
+def operator(tmp_path, monkeypatch):
+    require_peer("mosquitto_pub")
+    for name, value in private_home(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    with ExitStack() as stack, chdir(tmp_path):
+        gateway = Gateway(tmp_path, stack, nodes=1)
+        admin = gateway.admin
+        files = {"tls_certificate": admin.certificate, "tls_key": admin.key, "tls_authorities": admin.authorities}
+        login = {name: os.fspath(path) for name, path in files.items()}
+        context = Context(name="gateway", core=gateway.nodes[0], login=login, ca_dir=gateway.pki)
+        ContextFile.of_machine().save(context, use=True)
+        yield Operator(gateway)
+
+
+def test_the_pages_work_as_printed(operator):
+    gateway = operator.gateway
+    operator.type_page("many-sites", ["sites.csv", "fleet.toml"])
+    operator.start_edge("plant-7")
+    assert operator.can_publish("", "", "open")
+    operator.type_page("commands")
+    operator.check("tidegate command cancel close-north", 0, "plant-7 cancelled\n")
+    operator.check("tidegate command cancel close-north", 4, "has already ended: refused (cancelled by")
+    operator.check("tidegate command cancel unknown", 2, "has no command with the id")
+
+    operator.type_page("device-accounts", ["devices.csv"])
+    meters = {row[0]: row[2] for row in csv.reader(Path("meter-passwords.csv").read_text().splitlines())}
+    fan = Path("passwords.csv").read_text().splitlines()[1].split(",")[2]
+    assert meters["plant-7"] != meters["plant-8"]
+    assert operator.can_publish("meter", meters["plant-7"], "meters/meter")
+    assert not operator.can_publish("fan-1", fan, "alarms/fans")
+    assert not operator.can_publish("", "", "open")
+    assert operator.check("tidegate device add --from devices.csv", 0, "plant-7,fan-1,").count(",fan-1,") == 1
+    operator.check("tidegate device add plant-7/pump", 2, "already exists")
+    operator.check("tidegate device add plnt-7/pump", 2, "did you mean plant-7?")
+    operator.check("tidegate device add plant-7/x --publish a/#/b", 2, "is not a topic filter")
+    operator.check("tidegate device remove plant-7/pmup", 2, "did you mean pump?")
+
+    operator.type_page("diagnose-site")
+    operator.check("tidegate site logs plnt-7", 3, "did you mean plant-7?")
+    carl = " ".join(tls_options(gateway.authority.identity("carl")))
+    operator.check("tidegate acl add carl --role monitor", 0, "")
+    for line in ("site logs plant-7", "site doctor plant-7", "device sync"):
+        operator.check(f"tidegate {line} {carl}", 4, "--role commander")
+    gateway.parts["plant-7"].terminate()
+    wait_until(
+        lambda: "offline since" in operator.run("tidegate site doctor plant-7 --wait 1")[1], PATIENCE_S, "offline"
+    )
+
+    for file in Path("plant-7").glob("device-accounts*"):
+        file.write_text("damaged")
+    operator.start_edge("plant-7")
+    assert re.search("edge.stopped.*accounts.unusable", operator.run("tidegate site logs plant-7")[1], re.DOTALL)
+    assert "failed   central accounts" in operator.run("tidegate site doctor plant-7")[1]
+    assert not operator.can_publish("", "", "open")
+    operator.check("tidegate device sync --check", 4, "plant-7: differs")
+    operator.check("tidegate device sync plant-7", 0, "plant-7: applied")
+    assert operator.can_publish("pump", "wet and cold", "sensors/pump")
+
+    stored = [*Path("pki").rglob("*.json"), *Path("plant-7").glob("*.json"), *Path("data-1").glob("tidegate.*/*.log")]
+    contents = b"".join(file.read_bytes() for file in stored)
+    assert contents.count(b"$7$") > 20
+    assert not any(password.encode() in contents for password in ("wet and cold", meters["plant-7"]))
+    operator.check("tidegate site remove plant-8", 0, "removed")
+    assert "plant-8" not in operator.run("tidegate device list")[1] + operator.run("tidegate site label")[1]
