@@ -67,7 +67,7 @@ class RateHistory:
     def add(self, per_s: float, now_s: float) -> None:
         """Record the current rate.
 
-        A gap of a second or two is filled with the previous rate, and a longer gap with no rate.
+        A gap of a second or two is filled with the previous rate, and a longer gap with zeros.
         """
         second = int(now_s)
         if self._second is None or not self._values:

@@ -33,7 +33,7 @@ OWN_STREAMS: Final = (EDGES_STREAM, BRIDGES_STREAM, LOSS_STREAM, BATCHES_STREAM)
 """The streams that a cluster has if a gateway writes to it."""
 
 LOSSES_MAX: Final = 10_000
-"""The most loss records that are kept, newest first. Each accounts for a range of events."""
+"""The most loss records that are kept. The oldest are dropped first. Each accounts for a range of events."""
 
 STALE_AFTER_MS: Final = {Source.GROUPS: 15_000, Source.DISKS: 30_000}
 """The staleness limits of the sources that are read too slowly for the usual ten seconds."""
