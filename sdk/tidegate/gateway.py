@@ -70,7 +70,9 @@ class Sent:
         self._changed = asyncio.Event()
 
     async def outcomes(self, timeout_s: float | None = None) -> AsyncIterator[Outcome]:
-        """Yield each edge's final outcome as it arrives. For all devices, yield each device's and then the summary.
+        """Yield each edge's final outcome as it arrives.
+
+        For a command to all devices, yield each device's outcome and then the summary.
 
         Raises:
             TimeoutError: not all arrived in time. The command stays queued.
@@ -139,8 +141,8 @@ class Gateway:
     Args:
         core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`.
         channel: Write to `tidegate.commands.CHANNEL`, not to `tidegate.commands`.
-        sender: For the audit trail; by default the login's name, or user@host.
-        timeout_s: How long the core may take to answer, and to take a command.
+        sender: The sender's name in the audit trail. The default is the login's name, or user@host.
+        timeout_s: How long the core may take to answer, and to store a command.
         login: As for `Consumer`.
         tls: As for `Consumer`.
 
@@ -240,14 +242,15 @@ class Gateway:
         Args:
             edges: An edge's id, several, or `"*"` for all that have ever reported and were not removed.
             device: An MQTT client id; `"*"` for all that have subscribed; None for the edge itself.
-            payload: Bytes and text go as they are, anything else as JSON; at most 64 KiB.
-            expires_s: After so long it is not delivered any more; at most 30 days.
-            once: In doubt give it up, rather than deliver it again.
-            answer: It ends with the device's answer, not with its PUBACK.
-            topic: Where the device listens, if not on its command topic; a rule of the edge has to allow it.
+            payload: Bytes and text are sent unchanged, and anything else as JSON. The limit is 64 KiB.
+            expires_s: The command is not delivered after this many seconds. The limit is 30 days.
+            once: Deliver at most once. If a delivery is uncertain, the command is not retried.
+            answer: The final outcome is the device's answer, instead of its PUBACK.
+            topic: The topic to use instead of the device's command topic. A rule of the edge must allow it.
             retain: The edge publishes it on `topic` as a retained message, so devices that subscribe later get it too.
                 `device` must be `"*"` or None. An empty payload removes the retained message.
-            id: Sent again to an edge under the same id, it is the same command. By default a random one.
+            id: An idempotency key. Sending the same id to an edge again does not repeat the command. The default is
+                random.
 
         Raises:
             UnreachableError: the command may or may not be stored. The hint has the id with which to resend it.
@@ -313,7 +316,7 @@ class Gateway:
         return sorted(edge for edge in is_removed if not is_removed[edge])
 
     async def is_online(self, edge: str) -> bool | None:
-        """What the edge's last status report says; None if no such edge has reported, or if it was removed."""
+        """Return whether the edge was online in its last status report, or None if it never reported or was removed."""
         report = (await self.status_reports()).get(edge)
         return None if report is None else report.online
 
@@ -333,7 +336,7 @@ class Gateway:
     async def history(
         self, edge: str | None = None, *, count: int = HISTORY_COUNT
     ) -> list[tuple[Command, list[Outcome]]]:
-        """The last `count` commands of the channel, the oldest first, each with all its outcomes so far."""
+        """Return the channel's last `count` commands, oldest first, each with all its outcomes so far."""
         return await self._history(lambda command: edge in (None, command.edge), count)
 
     async def _history(self, is_wanted: Callable[[Command], bool], count: int) -> list[tuple[Command, list[Outcome]]]:
@@ -360,7 +363,7 @@ class Gateway:
 
     @contextmanager
     def _role_hinted(self) -> Iterator[None]:
-        """Whichever right is missing, the hint grants all rights that a sender of commands needs."""
+        """Add a hint that grants all rights that a sender of commands needs, whichever of them is missing."""
         try:
             yield
         except MissingRightError as error:

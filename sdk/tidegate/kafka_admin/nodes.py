@@ -48,7 +48,7 @@ _METADATA: Final = Place(requests.METADATA_TOPIC, 0)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeHealth:
-    """One node; the numbers count partitions."""
+    """The health of one node. The numbers count partitions."""
 
     node: int
     address: str | None
@@ -61,7 +61,7 @@ class NodeHealth:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
-    """A cluster at one moment."""
+    """The health of a cluster at one moment."""
 
     controller: int
     nodes: tuple[NodeHealth, ...]
@@ -138,7 +138,7 @@ def _behind(voters: Collection[Any]) -> set[int]:
 
 
 async def until_healthy(admin: KafkaAdmin) -> AsyncIterator[str]:
-    """Yield what is being waited for, until the cluster is healthy."""
+    """Yield a description of what is still being waited for, until the cluster is healthy."""
     while True:
         try:
             problems = (await check_health(admin)).problems

@@ -98,7 +98,7 @@ _NOT_AUTHORIZED: Final = frozenset(
 def check(
     code: ErrorCode, what: str, message: str | None = None, *, hint: str = "", needs: Right = DESCRIBE_CLUSTER
 ) -> None:
-    """Return if there is no error. `needs` is the right that the request takes.
+    """Raise if a response has an error code. `needs` is the right that the request requires.
 
     Raises:
         RequestRefused: there is an error.
@@ -113,7 +113,7 @@ def check(
 
 
 def metadata_request(topics: Iterable[str] | None) -> metadata.MetadataRequest:
-    """Asks for nodes, controller and topics (None: all of them); creates nothing."""
+    """Ask for the nodes, the controller and the topics (None means all of them), without creating any topic."""
     asked = None if topics is None else tuple([metadata.MetadataRequestTopic(name=TopicName(name)) for name in topics])
     return metadata.MetadataRequest(
         topics=asked,
@@ -175,15 +175,15 @@ def _operations(bits: int) -> frozenset[int]:
 
 
 def log_dirs_request(version: int) -> DescribeLogDirsRequestV1 | DescribeLogDirsRequestV4:
-    """Asks a node for all of its directories; version 1 or 4."""
+    """Ask a node for all of its log directories, with version 1 or 4 of DescribeLogDirs."""
     return DescribeLogDirsRequestV4(topics=None) if version == 4 else DescribeLogDirsRequestV1(topics=None)
 
 
 def read_log_dirs(response: DescribeLogDirsResponseV1 | DescribeLogDirsResponseV4) -> DiskUsage:
-    """Directories that failed are left out.
+    """Read a DescribeLogDirs response. Failed directories are left out.
 
     Raises:
-        RequestRefused: we may not ask.
+        RequestRefused: the client is not authorized.
     """
     if isinstance(response, DescribeLogDirsResponseV4):
         check(response.error_code, "the disks")
@@ -213,7 +213,7 @@ def read_settings(response: DescribeConfigsResponse) -> dict[str, str]:
     """Return the settings that the node has and discloses.
 
     Raises:
-        RequestRefused: we may not ask.
+        RequestRefused: the client is not authorized.
     """
     found: dict[str, str] = {}
     for result in response.results:
@@ -223,7 +223,7 @@ def read_settings(response: DescribeConfigsResponse) -> dict[str, str]:
 
 
 def quorum_request() -> describe_quorum.DescribeQuorumRequest:
-    """Asks who leads the metadata."""
+    """Ask which node leads the metadata quorum."""
     partition = describe_quorum.PartitionData(partition_index=i32(0))
     topic = describe_quorum.TopicData(topic_name=TopicName(METADATA_TOPIC), partitions=(partition,))
     return describe_quorum.DescribeQuorumRequest(topics=(topic,))
@@ -233,7 +233,7 @@ def read_quorum(response: DescribeQuorumResponse) -> QuorumInfo:
     """Read the quorum's leader. A node that is not the leader returns an error, but still names the leader.
 
     Raises:
-        RequestRefused: it does not know.
+        RequestRefused: the node knows no leader.
     """
     check(response.error_code, "the quorum")
     for topic in response.topics:
@@ -249,7 +249,7 @@ def read_quorum(response: DescribeQuorumResponse) -> QuorumInfo:
 
 
 def offsets_request(places: Iterable[Place], timestamp_ms: int) -> list_offsets.ListOffsetsRequest:
-    """Asks for the first offset of a time (ms since the Unix epoch), or `EARLIEST`, or `LATEST`."""
+    """Ask for the offsets for a time (ms since the Unix epoch), `EARLIEST` or `LATEST`."""
     time_ms = i64(timestamp_ms)
     topics = tuple(
         [
@@ -266,7 +266,7 @@ def offsets_request(places: Iterable[Place], timestamp_ms: int) -> list_offsets.
 
 
 def read_offsets(response: ListOffsetsResponse) -> dict[Place, OffsetFound]:
-    """By partition."""
+    """Read a ListOffsets response, and return the result for each partition."""
     return {
         Place(topic.name, part.partition_index): OffsetFound(error_code=part.error_code, offset=part.offset)
         for topic in response.topics
@@ -275,7 +275,7 @@ def read_offsets(response: ListOffsetsResponse) -> dict[Place, OffsetFound]:
 
 
 def fetch_request(place: Place, offset: int, bytes_max: int) -> fetch.FetchRequest:
-    """Asks for what there is from `offset` on, without waiting; the first batch comes however large it is."""
+    """Ask for the records from `offset` on, without waiting. The first batch is returned whatever its size."""
     asked = fetch.FetchPartition(
         partition=i32(place.partition), fetch_offset=i64(offset), partition_max_bytes=i32(bytes_max)
     )
@@ -311,10 +311,10 @@ def groups_request(version: int) -> ListGroupsRequestV3 | ListGroupsRequestV4:
 
 
 def read_groups(response: ListGroupsResponseV3 | ListGroupsResponseV4, node: int) -> list[GroupListing]:
-    """What node `node` coordinates.
+    """Return the groups that `node` coordinates.
 
     Raises:
-        RequestRefused: it does not know yet.
+        RequestRefused: the node can't list its groups yet.
     """
     check(response.error_code, f"groups of node {node}")
     return [
@@ -329,14 +329,14 @@ def read_groups(response: ListGroupsResponseV3 | ListGroupsResponseV4, node: int
 
 
 def describe_groups_request(names: Iterable[str]) -> describe_groups.DescribeGroupsRequest:
-    """Asks the coordinator of groups for states and members."""
+    """Ask a coordinator for the states and members of groups."""
     return describe_groups.DescribeGroupsRequest(
         groups=tuple([GroupId(name) for name in names]), include_authorized_operations=False
     )
 
 
 def read_described_groups(response: DescribeGroupsResponse) -> dict[str, GroupInfo]:
-    """By name; groups that the node does not coordinate (any more) are left out."""
+    """Return the groups by name. Groups that the node does not coordinate are left out."""
     return {
         str(group.group_id): GroupInfo(
             name=group.group_id,
@@ -357,7 +357,7 @@ def read_described_groups(response: DescribeGroupsResponse) -> dict[str, GroupIn
 
 
 def coordinator_request(group: str) -> FindCoordinatorRequest:
-    """Asks any node who coordinates a group."""
+    """Ask any node which node coordinates a group."""
     return FindCoordinatorRequest(key=group, key_type=i8(0))
 
 
@@ -365,7 +365,7 @@ def read_coordinator(response: FindCoordinatorResponse, group: str) -> int:
     """The coordinator's node id.
 
     Raises:
-        RequestRefused: there is none just now.
+        RequestRefused: the group has no coordinator at the moment.
     """
     check(
         response.error_code,
@@ -390,7 +390,7 @@ def read_committed(response: OffsetFetchResponse, group: str) -> dict[Place, int
     check(response.error_code, f"the offsets of group {group}", needs=Right("describe", group=group))
     return {
         Place(topic.name, part.partition_index): part.committed_offset
-        for topic in response.topics or ()  # some send null for none
+        for topic in response.topics or ()  # some clusters send null instead of an empty list
         for part in topic.partitions
         if part.error_code is ErrorCode.none and part.committed_offset >= 0
     }
@@ -425,7 +425,7 @@ def commit_request(group: str, offsets: Mapping[Place, int]) -> offset_commit.Of
 
 
 def read_commit(response: OffsetCommitResponse) -> ErrorCode:
-    """The first error, or none."""
+    """Return the first error code of an OffsetCommit response, or the code `none`."""
     codes = [part.error_code for topic in response.topics for part in topic.partitions]
     return next((code for code in codes if code is not ErrorCode.none), ErrorCode.none)
 
@@ -448,10 +448,10 @@ def reassign_request(
 
 
 def read_reassign(response: AlterPartitionReassignmentsResponse, place: Place) -> None:
-    """Return if the controller took it.
+    """Check that the controller accepted the reassignment.
 
     Raises:
-        RequestRefused: it did not.
+        RequestRefused: the controller rejected it.
     """
     what = f"the replicas of {place.topic}[{place.partition}]"
     check(response.error_code, what, response.error_message, needs=ALTER_CLUSTER)
@@ -479,7 +479,7 @@ def read_reassigning(response: ListPartitionReassignmentsResponse) -> bool:
 
 
 def elect_request(place: Place, timeout_ms: int) -> elect_leaders.ElectLeadersRequest:
-    """Lets a partition's preferred replica lead."""
+    """Ask for the election of a partition's preferred replica."""
     topic = elect_leaders.TopicPartitions(topic=TopicName(place.topic), partitions=(i32(place.partition),))
     return elect_leaders.ElectLeadersRequest(
         election_type=i8(_PREFERRED), topic_partitions=(topic,), timeout=_milliseconds(timeout_ms)
@@ -487,10 +487,10 @@ def elect_request(place: Place, timeout_ms: int) -> elect_leaders.ElectLeadersRe
 
 
 def read_elect(response: ElectLeadersResponse, place: Place) -> None:
-    """Return if the preferred replica leads, now or already.
+    """Check that the preferred replica was elected, or was already the leader.
 
     Raises:
-        RequestRefused: it does not.
+        RequestRefused: the preferred replica is not the leader.
     """
     what = f"the leader of {place.topic}[{place.partition}]"
     check(response.error_code, what, needs=ALTER_CLUSTER)
