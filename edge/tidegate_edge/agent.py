@@ -44,7 +44,7 @@ class Running:
     access: DeviceAccess | None
     """The edge's own rules, which are those of every listener without `own_rules`. None allows everything."""
     addresses: Mapping[str, Address]
-    """Where devices connect, by the setting that names it."""
+    """The addresses at which devices connect, keyed by the setting that names each."""
 
 
 class Agent:
@@ -60,7 +60,7 @@ class Agent:
         self.central_access = CentralAccess()
         """The centrally managed accounts. `start` reads them."""
         self.running: Running | None = None
-        """None until `start` has returned."""
+        """The running components, or None until `start` has returned."""
         self._settings = settings
         self.handlers = dict(handlers or {})
         self._devices = DeviceTable()
@@ -68,10 +68,12 @@ class Agent:
         self._endpoint: MqttEndpoint | None = None
         self._uplink: asyncio.Task[None] | None = None
         self._chores: list[asyncio.Task[None]] = []
-        """The watches on files of accounts and rules, `$SYS`, commands, and the expiry of events."""
+        """The background tasks: watching the password and ACL files, publishing `$SYS`, commands, and the expiry of
+        events.
+        """
 
     async def start(self) -> Address:
-        """Open the log, listen for devices, start the uplink; returns the address that is listened on.
+        """Open the log, listen for devices and start the uplink. Return the address that is listened on.
 
         Raises:
             ConfigError, IntegrityError, EventLogFailed: the event log can't be used; see `errors`.
@@ -80,7 +82,7 @@ class Agent:
         """
         settings = self._settings
         if settings.tls_identity is not None:
-            settings.tls_identity.client_context()  # what is wrong with its files shows now
+            settings.tls_identity.client_context()  # raises now if its files are wrong
         rules = {_rules_name(one): device_access(settings, one) for one in settings.listeners if one.own_rules}
         rules[""] = device_access(settings, central=self.central_access)
         names = (*(stream.name for stream in settings.streams), settings.default_stream)
@@ -128,7 +130,7 @@ class Agent:
         return addresses["listen"]
 
     async def wait(self) -> None:
-        """Return never; raises what ended the event log, the uplink or the watch on the files of `access`.
+        """Wait until the event log, the uplink or a background task fails, and raise its error. This never returns.
 
         Raises:
             EventLogFailed, EventLogDamaged: the disk failed.
@@ -148,7 +150,7 @@ class Agent:
             failed.cancel()
 
     async def close(self) -> None:
-        """Stop listening, commit what was received, say goodbye to the broker, close the log."""
+        """Stop listening, commit what was received, disconnect the uplink, and close the log."""
         for chore in self._chores:
             chore.cancel()
         if self._endpoint is not None:
@@ -203,7 +205,10 @@ class Agent:
 
 
 def _rules_name(listener: ListenerSettings) -> str:
-    """What sessions remember of the rules that they began under; listeners with the same rules share their sessions."""
+    """Return the name under which a session stores its access rules.
+
+    Listeners with the same rules share their sessions.
+    """
     rules = (listener.password_file, listener.acl_file, listener.allow_anonymous, listener.use_username_as_clientid)
     suffix = "" if listener.use_identity_as_username else " login"
     return " ".join(map(str, rules)) + suffix if listener.own_rules else ""

@@ -63,7 +63,7 @@ async def run(settings: EdgeSettings, run_checks: RunChecks | None = None) -> No
 async def _serve(
     wanted: DesiredConfiguration, accounts: CentralAccounts, logs: RecentLogs, doctor: RemoteDoctor
 ) -> None:
-    """One agent's life; returns when other settings are due."""
+    """Run one agent, and return when it must be replaced by one with other settings."""
     settings = wanted.settings
     agent = Agent(settings, handlers={SETTINGS_HANDLER: wanted.handle, LOGS_HANDLER: logs.answer})
     wanted.introduce(agent)

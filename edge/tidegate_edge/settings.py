@@ -275,7 +275,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
 
     @property
     def asks_for_certificates(self) -> bool:
-        """Whether devices show certificates at some listener."""
+        """Whether any listener requires client certificates."""
         return any(listener.require_certificate for listener in self.all_listeners.values())
 
     def tls_of(self, listener: ListenerSettings) -> ServerTls | None:

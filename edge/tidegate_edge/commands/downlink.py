@@ -50,17 +50,23 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 _SHARE_OF_BACKLOG: Final = 8
-"""Commands that wait take no more than either."""
+"""Waiting commands take at most `BYTES_MAX`, and at most `backlog_bytes_max` divided by this number."""
 
 ASK_FIRST_S: Final = 5.0
-"""How long commands from the disk wait for the core's word, before the site goes on without."""
+"""How long commands that were loaded from disk wait for the core to report their state.
+
+After that, the edge continues without the report.
+"""
 TICK_S: Final = 1.0
 CLOSE_TIMEOUT_S: Final = 5.0
 RETRY_FIRST_S: Final = 2.0
 RETRY_MAX_S: Final = 60.0
-"""From a poll's PUBACK to its repetition."""
+"""The time from a poll's PUBACK to its retransmission."""
 HANG_UPS_MAX: Final = 3
-"""After so many connections in a row that ended over a poll, events get a while without: some brokers refuse so."""
+"""After this many connections in a row have ended during a poll, the edge pauses polling so that events get through.
+
+Some brokers refuse a message by disconnecting.
+"""
 _SPACE_LOOK_S: Final = 0.05
 _CLOCK_KEY: Final = "bridge_clock"
 _RETAINING_CLIENT: Final = "$commands"
@@ -114,7 +120,7 @@ class _Site:
         return [one for one in commands if self.grant(one) and any(_allows(rule, one) for rule in self._rules)]
 
     def grant(self, command: Command) -> Grant | None:
-        """The device's best subscription that asks for the command."""
+        """Return the device's best subscription that matches the command."""
         levels = command.device_topic.split("/")
         grants = (
             grant
@@ -125,7 +131,9 @@ class _Site:
 
 
 def _asks_for(topic_filter: str, levels: list[str], *, has_own_topic: bool) -> bool:
-    """A filter of wildcards alone belongs to a logger or a monitor, which has not asked to be commanded.
+    """Whether a filter subscribes to a command.
+
+    A filter of wildcards alone belongs to a logger or a monitor, and does not count.
 
     On the default topic, the filter has to name `commands` or the device. A share group makes no difference, because a
     command is addressed to one client.
@@ -177,7 +185,7 @@ class Downlink:
         self._clock = BridgeClock(BootClock())
 
     async def load(self) -> None:
-        """Take up what is on disk.
+        """Load the stored commands.
 
         Raises:
             EventLogFailed: it can't be read.
@@ -193,7 +201,7 @@ class Downlink:
             )
 
     async def run(self, endpoint: MqttEndpoint) -> None:
-        """Until cancelled.
+        """Deliver commands and report their outcomes, until cancelled.
 
         Raises:
             EventLogFailed: the log can't be written.
@@ -213,9 +221,10 @@ class Downlink:
                 self._handling.cancel()
 
     async def flush(self) -> None:
-        """Return when all that has happened is on disk, or the disk has no byte left for it.
+        """Wait until all changes are on disk, or the disk has no space left for them.
 
-        Then commands go on from memory. A crash leaves a disk that is like a backup, and the core knows the rest.
+        In the second case, commands continue from memory. A crash then leaves the disk like an older backup, and the
+        core knows the rest.
 
         Raises:
             EventLogFailed, EventLogClosed: the log can't be written.
@@ -246,7 +255,7 @@ class Downlink:
                 self._write = None
             write.result()
 
-    # What the uplink tells
+    # Calls from the uplink
 
     def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
         """See `CommandReceiver`."""
@@ -282,15 +291,15 @@ class Downlink:
             self.mailbox.replied(poll, reply)
         self._wake.set()
 
-    # What the endpoint tells
+    # Calls from the broker
 
     def look_at(self, device: str) -> None:
-        """It has connected or subscribed."""
+        """Check for waiting commands, because the device has connected or subscribed."""
         if self.mailbox.look_at(device):
             self._wake.set()
 
     def take_answer(self, message: ReceivedMessage) -> None:
-        """A device answers for itself alone."""
+        """Handle a device's answer. A device can answer only its own commands."""
         topic, _, name = message.topic.rpartition("/")
         if topic == ANSWER_TOPICS + message.client_id and message.client_id not in ("", ALL):
             self._set_clock()
@@ -298,11 +307,11 @@ class Downlink:
             self._wake.set()
 
     async def flush_urgent(self) -> None:
-        """As `flush`, but for what can wait."""
+        """Like `flush`, but do not wait for changes that are not urgent."""
         if self.mailbox.is_urgent or self._write is not None:
             await self.flush()
 
-    # Within
+    # Internal steps
 
     def _set_clock(self) -> None:
         self.mailbox.now_ms = self._clock.now_ms()

@@ -22,16 +22,16 @@ from tidegate_wire.uplink.commands import ALL, PAGE_BYTES, PAYLOAD_BYTES_MAX, Co
 from tidegate_wire.uplink.json_fields import to_json
 
 WAITING_MAX: Final = 10_000
-"""Commands that have not ended; one device may have half of them."""
+"""The most commands without a final outcome. One device may have half of them."""
 REMEMBERED_MAX: Final = 5_000
-"""Commands that have ended, for a core that was restored and sends them again."""
+"""The most finished commands that are remembered, in case a restored core sends them again."""
 ENTRY_BYTES: Final = 600
-"""About what a command takes, on disk and in memory, beside its payload and its texts."""
+"""The approximate size of a command on disk and in memory, without its payload and its texts."""
 REMEMBERED_BYTES_MAX: Final = 4 * 1024 * 1024
 ATTEMPTS_MAX: Final = 100
 """A command that crashes its device, or the edge, must not block the commands after it until it expires."""
 CLOCK_SKEW_MS: Final = 60_000
-"""By which a reply may be late, and the clocks of core and bridge may differ."""
+"""The tolerance for a late reply, and for the difference between the clocks of core and bridge."""
 _POLL_OVERHEAD_BYTES: Final = 200
 _KNOWN_OVERHEAD_BYTES: Final = 24
 
@@ -42,13 +42,13 @@ class Site(Protocol):
     """What the mailbox needs to know about the site's devices and command rules."""
 
     def refusal(self, command: Command) -> str:
-        """Why it may not be delivered; empty if it may."""
+        """Return why the command may not be delivered, or an empty string if it may."""
 
     def obstacle(self, command: Command) -> str:
-        """Why it can't be delivered now; empty if it can."""
+        """Return why the command can't be delivered now, or an empty string if it can."""
 
     def listeners(self, command: Command) -> list[Command]:
-        """A command to all, as one for each device that has subscribed."""
+        """Expand a command to all devices into one command for each device that has subscribed."""
 
 
 @dataclass(slots=True, eq=False)
@@ -59,9 +59,9 @@ class _Entry:
     untold: list[Outcome] = field(default_factory=list)
     attempts: int = 0
     is_granted: bool = False
-    """Never on disk."""
+    """Whether the core has granted this process's claim. This is never stored on disk."""
     is_contested: bool = False
-    """The core has a claim, perhaps of an earlier process."""
+    """Whether the core already has a claim, perhaps from an earlier process."""
     is_on_disk: bool = False
     size_bytes: int = 0
     """What it counts for in the mailbox's budget."""
@@ -80,11 +80,11 @@ class _Entry:
 class _CommandEntries:
     """The entries with one id: a command as it came and, if it is to all devices, one entry for each device.
 
-    A family is closed once all its entries have ended and the core has all their outcomes.
+    The set, called a family, is closed once all its entries have ended and the core has all their outcomes.
     """
 
     entries: dict[str, _Entry] = field(default_factory=dict)
-    """By device."""
+    """The entries, by device."""
     open: int = 0
     """How many entries have not ended."""
     untold: int = 0
@@ -92,7 +92,7 @@ class _CommandEntries:
 
 
 class Mailbox:
-    """`claim` is a random word of this process. Set `now_ms` before each call.
+    """The commands at one edge. `claim` is a random token of this process. Set `now_ms` before each call.
 
     `bytes_max` limits the families that are not closed, including their entries that have ended. Answers may take as
     much again. The work of a step does not depend on how many other commands or devices there are.
@@ -106,7 +106,7 @@ class Mailbox:
         """The last time on disk; the true time is at least this."""
         self.counts: Counter[Status] = Counter()
         self.is_urgent = False
-        """Whether the changes say more than that the core was told."""
+        """Whether the changes contain more than the fact that outcomes were reported to the core."""
         self._site = site
         self._claim = claim
         self._bytes_max = bytes_max
@@ -124,7 +124,10 @@ class Mailbox:
         self._untold: OrderedDict[_Entry, None] = OrderedDict()
         self._unasked: OrderedDict[Key, None] = OrderedDict()
         self._unsettled: set[_Entry] = set()
-        """Untold from before the core was asked: until it is told, its count of what is open says nothing."""
+        """Outcomes that were unreported when the core was asked.
+
+        Until they are reported, the core's count of open commands is meaningless.
+        """
         self._busy: set[str] = set()
         self._to_look_at: dict[str, None] = {}
         self._held: dict[str, None] = {}
@@ -136,23 +139,23 @@ class Mailbox:
 
     @property
     def waiting(self) -> int:
-        """Commands that have not ended."""
+        """The number of commands without a final outcome."""
         return self._waiting
 
     @property
     def is_sure(self) -> bool:
-        """Whether the core has said of each command how far it is."""
+        """Whether the core has reported the state of every command."""
         return not self._unasked
 
     @property
     def wants_poll(self) -> bool:
-        """Whether there is something to tell or to ask."""
+        """Whether there are outcomes to report, or questions for the core."""
         return bool(self._is_rung or self._untold or self._unasked)
 
     # The disk
 
     def restore(self, rows: Iterable[tuple[int, bytes]]) -> int:
-        """Begin with what was kept, in the order of the numbers. Returns how many rows were damaged."""
+        """Load the stored rows, in the order of their numbers. Return how many rows were damaged."""
         for number, row in rows:
             self._last_number = number
             try:
@@ -182,7 +185,7 @@ class Mailbox:
         return bool(self._changes)
 
     def take_changes(self) -> dict[int, bytes | None]:
-        """Rows by number; None where one goes."""
+        """Return the changed rows by number. None means that the row is deleted."""
         changes, self._changes, self.is_urgent = self._changes, {}, False
         for entry in filter(None, changes.values()):
             entry.is_on_disk = True
@@ -191,11 +194,11 @@ class Mailbox:
     # The bridge
 
     def rung(self) -> None:
-        """A bridge has something."""
+        """Note a bridge's notification that commands are waiting."""
         self._is_rung = self._may_fetch_again = True
 
     def poll(self, word: str, bytes_max: int) -> Poll:
-        """To be sent until it has its reply."""
+        """Return the next poll, which must be resent until it has its reply."""
         self._is_rung = False
         room_bytes = min(PAGE_BYTES, bytes_max // 3)
         asks: list[Key] = []
@@ -215,7 +218,7 @@ class Mailbox:
         )
 
     def replied(self, poll: Poll, reply: Reply) -> None:
-        """The core has what the poll told."""
+        """Handle the reply to a poll, which confirms that the core has stored the poll's outcomes."""
         for name, device, status in reply.known:
             if (entry := self._entry(name, device)) is not None:
                 self._learn(entry, status)
@@ -235,19 +238,19 @@ class Mailbox:
             return
         for command in reply.commands:
             if self._untold and self._bytes > 2 * self._bytes_max and poll.again_after is None:
-                break  # even a refusal takes memory until it is told; the bridge offers the rest again
+                break  # even a refusal takes memory until it is reported; the bridge offers the rest again
             self._accept(command, was_lost=poll.again_after is not None)
 
     # The devices
 
     def look_at(self, device: str) -> bool:
-        """It may have become ready; returns whether anything waits for it."""
+        """Note that a device may have become ready. Return whether any command waits for it."""
         if device in self._queues:
             self._to_look_at[device] = None
         return device in self._queues
 
     def take_due(self, *, waits_for_core: bool) -> list[Command]:
-        """To be handed over; `handed` or `not_handed` is to be told of each."""
+        """Return the commands to deliver now. The caller must call `handed` or `not_handed` for each."""
         due: list[Command] = []
         if not waits_for_core:
             self._to_look_at.update(self._held)
@@ -266,7 +269,7 @@ class Mailbox:
         return due
 
     def handed(self, command: Command, status: Status | None, reason: str = "") -> None:
-        """What came of an attempt; None if nobody knows."""
+        """Record the result of a delivery attempt. None means that the result is unknown."""
         self._busy.discard(command.device)
         self.look_at(command.device)
         if status is not None and (entry := self._entry(*command.key)) is not None and entry.is_waiting:
@@ -280,7 +283,7 @@ class Mailbox:
             self._change(entry)
 
     def answered(self, key: Key, answer: bytes) -> None:
-        """The first answer counts, even after the end."""
+        """Record a device's answer. The first answer counts, even if the command has already ended."""
         entry = self._entry(*key)
         if entry is None or not entry.attempts or entry.last.status is Status.ANSWERED:
             return
@@ -292,12 +295,12 @@ class Mailbox:
             self._step(entry, Status.ANSWERED, answer=answer)
 
     def expire(self) -> None:
-        """End what is overdue."""
+        """End the commands that have expired."""
         while self._deadlines and self._deadlines[0][0] <= self.now_ms:
             if (entry := self._open_entry(*heapq.heappop(self._deadlines)[1:])) and self._is_overdue(entry):
                 self._expire(entry)
 
-    # Within
+    # Internal steps
 
     def _entry(self, name: str, device: str) -> _Entry | None:
         family = self._families.get(name)
@@ -414,7 +417,10 @@ class Mailbox:
         return entry.attempts > 0 or entry.is_contested or entry.command.key in self._unasked
 
     def _is_overdue(self, entry: _Entry) -> bool:
-        """A command to all ends with its last device; what the edge itself has begun, it finishes."""
+        """Whether an entry must expire now.
+
+        A command to all devices ends with its last device, and a command that the edge itself has begun is finished.
+        """
         command = entry.command
         return command.expires_ms <= self.now_ms and (command.device != ALL if command.device else not entry.attempts)
 
@@ -428,7 +434,7 @@ class Mailbox:
         self._step(entry, Status.EXPIRED, reason=reason, in_doubt=self._is_in_doubt(entry))
 
     def _learn(self, entry: _Entry, status: Status) -> None:
-        """The core knows more than this disk did."""
+        """Adopt a state from the core that is later than the one on this disk."""
         if entry.last.final:
             return
         entry.is_contested |= status is Status.CLAIMED
@@ -481,7 +487,7 @@ class Mailbox:
             self._close_if_done(name)
 
     def _sum_up(self, family: _CommandEntries) -> None:
-        """A command to all ends as the worst of its devices."""
+        """Give a command to all devices the worst outcome of its devices."""
         whole = family.entries.get(ALL)
         if whole is None or whole.last.final or family.open > 1:
             return

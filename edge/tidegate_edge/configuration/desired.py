@@ -59,15 +59,21 @@ ATTEMPTS_MAX: Final = 3
 """One exit during a trial may be a power cut. This many suggest that the new settings are the cause."""
 LOOK_INTERVAL_S: Final = 0.1
 REASON_LENGTH_MAX: Final = 500
-"""The reason is part of every status report."""
+"""The longest reason. It is short because it is part of every status report."""
 MISTAKES_SHOWN_MAX: Final = 5
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 START_TIMEOUT_S_MIN: Final = 60.0
 """An agent on trial has `trial_s` to start, and at least this long."""
 RETRY_DELAYS_S: Final = (10.0, 60.0, 600.0, 3_600.0)
-"""Before each new attempt to start with kept settings that failed. After the last, the edge runs on without them."""
+"""The delays before each new attempt to start with kept settings that failed.
+
+After the last attempt, the edge continues without them.
+"""
 INTERVAL_S_MIN: Final = 0.01
-"""A shorter timer would pass its trial, and then keep the CPU or the uplink busy."""
+"""The shortest interval that may be set remotely.
+
+A shorter timer would pass its trial, and then keep the CPU or the uplink busy.
+"""
 INTEGER_MAX: Final = 2**63 - 1
 """The largest that SQLite and status reports hold."""
 
@@ -83,7 +89,9 @@ SITE_ONLY: Final = frozenset(
         if Path in (info.annotation, *get_args(info.annotation))
     }
 )
-"""Who the edge is, whom it obeys and lets in, what belongs to its process, and all that names a file."""
+"""The settings that can't be changed remotely: the edge's identity, its access rules, the settings of its process, and
+all file names.
+"""
 
 TODAYS_NAMES: Final = {
     str(alias): name
@@ -95,7 +103,7 @@ log = structlog.get_logger()
 
 
 def mistake_in(name: str, value: Any) -> str:
-    """What is wrong with wanting this of any edge; empty: nothing."""
+    """Return why this desired setting is invalid for any edge, or an empty string if it is valid."""
     if name in SITE_ONLY:
         return "can only be set at the site"
     if name not in TODAYS_NAMES:
@@ -125,7 +133,7 @@ def _danger_in(name: str, value: Any) -> str:
 
 
 def overlaid(own: EdgeSettings, wanted: Mapping[str, Any]) -> EdgeSettings:
-    """An edge's own settings with the wanted ones in their place.
+    """Return the edge's local settings, overridden by the desired ones.
 
     Raises:
         RefusedError: they are wrong, or do not fit together.
@@ -158,14 +166,14 @@ class Stored:
 
     kept: Document = field(default_factory=Document)
     device_versions: Mapping[str, int] = field(default_factory=dict)
-    """The version that last changed each device's settings; the newest may have taken them away."""
+    """The version that last changed each device's settings. That change may have removed them."""
     command: str = ""
     """The id of the last command that was not kept."""
     attempts: int = 0
     refusal: str = ""
 
     def keeping(self, document: Document) -> Stored:
-        """With a document that has proved itself."""
+        """Return the state after a document has passed its trial."""
         old, new = self.kept.devices, document.devices
         versions = {
             name: self.device_versions[name] if as_text(old.get(name)) == as_text(new.get(name)) else document.version
@@ -174,13 +182,13 @@ class Stored:
         return Stored(kept=document, device_versions=versions)
 
     def device_payload(self, device: str) -> bytes:
-        """What is retained for a device; empty takes that away."""
+        """Return the retained payload for a device. An empty payload removes the retained message."""
         if device not in self.kept.devices:
             return b""
         return to_json({"version": self.device_versions[device], "settings": self.kept.devices[device]})
 
     def encode(self) -> bytes:
-        """The file. A flipped bit in a number would still be JSON, hence the checksum."""
+        """Encode the file. It has a checksum, because a number with a flipped bit would still be valid JSON."""
         state = {one.name: getattr(self, one.name) for one in fields(self)} | {"kept": self.kept.to_fields()}
         return to_json({"format": FORMAT, "crc32": zlib.crc32(to_json(state)), "state": state})
 
@@ -235,7 +243,10 @@ class Trial:
         self._since_s = now_s
 
     def look(self, now_s: float, connection: int | None) -> bool | None:
-        """Whether it has held; None: too early to say. `connection` numbers the one on which a bridge answers."""
+        """Return whether the trial has passed, or None if it is too early to say.
+
+        `connection` is the number of the connection on which a bridge answers.
+        """
         if connection != self._connection:
             self._connection, self._since_s = connection, now_s
         if connection is not None and now_s - self._since_s >= self._hold_s:
@@ -268,7 +279,7 @@ class DesiredConfiguration:
 
     @property
     def settings(self) -> EdgeSettings:
-        """For the next agent."""
+        """The settings for the next agent."""
         return self._kept_settings if self.on_trial is None else overlaid(self._own, self.on_trial.settings)
 
     @property
@@ -285,7 +296,7 @@ class DesiredConfiguration:
         self._report(agent)
 
     async def handle(self, command: Command) -> bytes:
-        """The agents' handler; `accompany` does the work, so that closing an agent interrupts no write.
+        """Handle a configuration command. `accompany` does the work, so that closing an agent interrupts no write.
 
         Raises:
             RefusedError: the document is wrong, or has failed its trial.
@@ -297,7 +308,7 @@ class DesiredConfiguration:
         return self.stored.kept.encode()
 
     async def accompany(self, agent: Agent) -> None:
-        """Beside an agent that has started; returns when it is to be replaced."""
+        """Run beside a started agent, and return when the agent must be replaced."""
         running = agent.running
         assert running is not None
         self._has_started = True
@@ -334,7 +345,10 @@ class DesiredConfiguration:
                 verdict.set_result(self.stored.refusal if self.stored.command == command.id else "")
 
     async def recover_from(self, error: Exception) -> bool:
-        """An agent has failed. Returns whether the desired settings may be the cause, and the next agent has others."""
+        """Handle the failure of an agent.
+
+        Return True if the desired settings may be the cause, so that the next agent gets others.
+        """
         if self.on_trial is not None:
             await self._go_back(_describe(error))
             return True

@@ -32,7 +32,7 @@ from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 LOOK_INTERVAL_S: Final = 1.0
 """How often the files are checked. A device whose account was removed is disconnected after two checks."""
 FILE_BYTES_MAX: Final = 16_777_216
-"""A hundred thousand accounts."""
+"""The largest file, which holds about a hundred thousand accounts."""
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -42,7 +42,7 @@ Accounts = dict[str, PasswordHash]
 def device_access(
     settings: EdgeSettings, listener: ListenerSettings | None = None, central: CentralAccess | None = None
 ) -> DeviceAccess | None:
-    """The rules of a listener with `own_rules`, or else the edge's. None where everybody may do everything.
+    """Return the rules of a listener with `own_rules`, or else the edge's. None means that everything is allowed.
 
     Raises:
         ConfigError: see `DeviceAccess`.
@@ -145,8 +145,10 @@ class DeviceAccess:
         self._one_login = asyncio.Lock()
         self._secret = secrets.token_bytes()
         self._proofs: dict[str, bytes] = {}
-        """Of users who logged in, a quick hash of the right password: a site whose devices all come back at once does
-        not wait for all the slow ones again."""
+        """A fast hash of the correct password of each user who has logged in.
+
+        When all devices reconnect at once, they need not wait for the slow hashes again.
+        """
         self._central = central or CentralAccess()
         self._central_users: dict[str | None, CentralUser] = {}
         """The central accounts that the password file does not override."""
@@ -226,7 +228,10 @@ class DeviceAccess:
         return local is not False and central is not False
 
     async def watch(self, changed: Callable[[Set[str]], None]) -> NoReturn:
-        """Take up files that change, and call `changed` with users whose account is gone or has another password."""
+        """Reload the files when they change.
+
+        Call `changed` with the users whose account was removed or has a new password.
+        """
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
             files = [file for file in (self._passwords, self._rules) if file is not None]
@@ -247,13 +252,15 @@ class DeviceAccess:
         return login.username
 
     async def _is_right(self, username: str | None, password: bytes | None) -> bool:
-        """Whether it is the user's password. They are looked at one by one, on a thread; a wrong one is followed by a
-        pause as long as the look took, so that strangers who guess get half a core at most.
+        """Check a user's password.
+
+        Checks run one at a time on a thread. A wrong password is followed by a pause as long as the check took, so
+        guessing can use at most half a CPU core.
         """
         accounts = self._accounts
         if username is None or password is None or not accounts:
             return False
-        # An unknown user takes as long as one that is known, always the same.
+        # An unknown user takes as long as a known one, and is always timed against the same account.
         stand_in = tuple(accounts.values())[hash(username) % len(accounts)]
         account = accounts.get(username, stand_in)
         proof = hashlib.blake2b(password, key=self._secret).digest()
@@ -281,8 +288,9 @@ class _File(Generic[T]):
         self.content = self._read()
 
     def renew(self) -> bool:
-        """Take the file up if it has changed, and not since the last look: it might be half written. Returns whether it
-        was taken.
+        """Reload the file if it has changed, and return whether it was reloaded.
+
+        A file that changed since the last check is skipped, because it may be half written.
         """
         stamp = file_stamp(self._path)
         rests = stamp == self._seen

@@ -37,9 +37,9 @@ class Right(Flag):
     """The access that a rule grants or denies."""
 
     READ = 1
-    """To be sent what is published there."""
+    """The right to receive messages on a topic."""
     WRITE = 2
-    """To publish there."""
+    """The right to publish on a topic."""
 
 
 _RIGHTS: Final = {
@@ -54,9 +54,9 @@ class Rule(NamedTuple):
     """One `topic` or `pattern` line."""
 
     levels: tuple[str, ...]
-    """Of its topic filter."""
+    """The levels of the rule's topic filter."""
     rights: Right
-    """None at all: it denies."""
+    """The rights that the rule grants. A rule without any is a deny."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class AccessRules:
     """All rules of one ACL file."""
 
     topics: dict[str | None, list[Rule]] = field(default_factory=dict)
-    """By user name; None: clients without one."""
+    """The `topic` rules by user name. The key None stands for clients without a name."""
     patterns: list[Rule] = field(default_factory=list)
     dialect: Dialect = "tidegate"
 
@@ -110,7 +110,7 @@ def parse_acl(text: str, source: str, dialect: Dialect = "tidegate") -> AccessRu
 
 
 def _take_line(rules: AccessRules, username: str | None, line: str) -> str | None:
-    """Add a line, which stands below `username`; returns whom the next one stands below."""
+    """Add a line that follows `user USERNAME`. Return the user name that applies to the next line."""
     keyword, _, rest = line.partition(" ")
     rest = rest.strip()
     if keyword not in ("user", "topic", "pattern"):
@@ -149,7 +149,7 @@ def rule_for(rights: Right, topic_filter: str) -> Rule:
 
 
 def _verdict(rules: Iterable[Rule], right: Right, levels: list[str]) -> bool | None:
-    """None: no rule says anything."""
+    """Return whether the rules allow the access, or None if no rule matches."""
     verdict = None
     for rule in rules:
         if (not rule.rights or right in rule.rights) and filter_matches(rule.levels, levels):
@@ -160,7 +160,7 @@ def _verdict(rules: Iterable[Rule], right: Right, levels: list[str]) -> bool | N
 
 
 def _has_wildcard(client: Client) -> bool:
-    """A name with a wildcard would stand for others' names in a pattern."""
+    """Whether a name has a wildcard. In a pattern, such a name would match other clients' names."""
     return any(sign in name for name in (client.client_id, client.username or "") for sign in "+#")
 
 
