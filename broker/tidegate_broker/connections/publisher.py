@@ -40,7 +40,9 @@ _TOPIC_SHOWN_MAX: Final = 200
 _FEW_QOS2: Final = 32
 """A client with fewer unfinished QoS 2 exchanges may use the reserve above `qos2_total_max`."""
 _STALLED_MESSAGES_MAX: Final = 100
-"""Unacknowledged messages up to which a client is read although others have filled the intake of a full host."""
+"""While the host is full and other clients have filled the intake, a client is still read until it has this many
+unacknowledged messages.
+"""
 
 
 class PublishingConnection(Protocol):

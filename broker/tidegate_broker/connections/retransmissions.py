@@ -35,7 +35,9 @@ ENTRIES_PER_DEVICE_MAX: Final = 60_000
 number of packet ids, so a device whose ids wrap around does not match its own old entries.
 """
 HEARD_AFTER_S: Final = 60.0
-"""A TCP connection does not work in only one direction for this long."""
+"""A device that still publishes this long after an acknowledgement has received it, because a TCP connection does not
+work in only one direction for this long.
+"""
 WITNESSES: Final = 16
 """If this many entries are retransmitted in their original order, they are duplicates, whatever follows."""
 
