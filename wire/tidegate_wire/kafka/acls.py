@@ -254,7 +254,9 @@ class AclBook:
                 yield from by_principal.get(EVERYBODY, ())
 
     def allows_any(self, principal: str, host: str, operation: Operation, resource: ResourceType) -> bool:
-        """Whether there is a name, of a resource that may not be there yet, for which `allows` says yes (KIP-679)."""
+        """Whether `allows` is true for at least one resource name, even if that resource does not exist yet
+        (KIP-679).
+        """
         allowed, denied = set(), set()
         for acl in self._acls:
             if acl.resource is resource and acl.principal in (principal, EVERYBODY) and acl.host in (host, ANY_HOST):

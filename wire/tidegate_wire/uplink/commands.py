@@ -4,8 +4,8 @@
                         tidegate.outcomes <-- bridge <--Poll-- edge     outcomes
                                               bridge --Reply-> edge     commands
 
-An edge polls only after a `RING` or when it has outcomes, and repeats a poll until it has the reply. A command is
-known everywhere by its edge and its id, never by an offset: a core that was restored uses offsets again.
+An edge polls only after a notification (`RING`) or when it has outcomes, and repeats a poll until it has the reply. A
+command is known everywhere by its edge and its id, never by an offset: a core that was restored uses offsets again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ OUTCOMES_STREAM: Final = "tidegate.outcomes"
 
 COMMAND_TOPICS: Final = "tidegate/commands/"
 ANSWER_TOPICS: Final = "tidegate/answers/"
-"""At an edge; both go on with `DEVICE/ID`."""
+"""The topic prefixes at an edge. Both are followed by `DEVICE/ID`."""
 
 UNKNOWN_HANDLER: Final = "the edge itself takes the topics"
 """Every version of the edge begins its reason with this when it does not know a command's `topic`."""
@@ -38,16 +38,16 @@ RING: Final = b"{}"
 EXPIRES_S: Final = 3_600
 EXPIRES_S_MAX: Final = 30 * 86_400
 PAYLOAD_BYTES_MAX: Final = 64 * 1024
-"""Of a command and of an answer: in base64 it still passes AWS IoT Core."""
+"""The largest payload of a command or an answer. In base64 it still fits AWS IoT Core's packet limit."""
 MESSAGE_BYTES_MAX: Final = 120 * 1024
-"""Of a poll and of a reply."""
+"""The largest poll or reply."""
 PAGE_BYTES: Final = 16 * 1024
-"""What a poll or a reply is filled to: half a minute of the slowest link."""
+"""The size up to which a poll or a reply is filled. It takes half a minute on the slowest link."""
 TEXT_LENGTH_MAX: Final = 256
 REASON_LENGTH_MAX: Final = 2_000
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-"""Of a command's id, and of a channel."""
+"""The pattern of a command's id, and of a channel's name."""
 
 _UNFIT: Final = re.compile("[\0-\x1f\x7f-\x9f\ud800-\udfff]")
 _COMMAND_KEYS: Final = frozenset(
@@ -59,7 +59,7 @@ Key = tuple[str, str]
 
 
 def commands_stream(channel: str = "") -> str:
-    """A channel is a stream of its own, so that the core's ACLs can say who writes it."""
+    """Return the stream of a channel. Each channel has its own, so that the core's ACLs can say who may write to it."""
     return f"{COMMANDS_STREAM}.{channel}" if channel else COMMANDS_STREAM
 
 
@@ -67,7 +67,7 @@ class Status(StrEnum):
     """The steps of a command, in the order in which they can happen."""
 
     SENT = "sent"
-    """A bridge gives it to the edge; from here on only the edge can say how it ends."""
+    """A bridge is sending it to the edge. From here on, only the edge can decide its outcome."""
     ACCEPTED = "accepted"
     """It is on the edge's disk."""
     CLAIMED = "claimed"
@@ -83,7 +83,7 @@ class Command:
     """A record of a commands stream.
 
     Raises:
-        UplinkMessageError: (when made) a field is wrong; the message names it.
+        UplinkMessageError: on construction, if a field is invalid. The message names the field.
     """
 
     edge: str
@@ -92,16 +92,16 @@ class Command:
     id: str
     payload: bytes = b""
     topic: str = ""
-    """Where the device listens, if not on its command topic; for the edge itself, which of its handlers is meant."""
+    """The topic to use instead of the device's command topic. In a command to the edge itself, it names the handler."""
     expires_s: float = EXPIRES_S
     once: bool = False
-    """In doubt it is given up, not repeated."""
+    """Whether to deliver at most once. If a delivery is uncertain, the command is not retried."""
     answer: bool = False
-    """It does not end with its delivery."""
+    """Whether the command waits for the device's answer, instead of ending with its delivery."""
     retain: bool = False
     """The edge publishes it on `topic` as a retained message. `device` is empty, so an older edge refuses it."""
     sender: str = ""
-    """By the sender's own word."""
+    """The sender's name, as given by the sender. It is not verified."""
     channel: str = ""
     time_ms: int = 0
     """The record's timestamp. Like `channel`, it is not in the record's value."""
@@ -133,7 +133,7 @@ class Command:
 
     @property
     def key(self) -> Key:
-        """What it is known by at its edge."""
+        """The key that identifies the command at its edge."""
         return self.id, self.device
 
     @property
@@ -149,16 +149,16 @@ class Command:
 
     @property
     def expires_ms(self) -> int:
-        """From when on it is not delivered (Unix time)."""
+        """The Unix time from which the command is no longer delivered."""
         return min(self.time_ms + round(1000 * self.expires_s), 2**63 - 1)  # a sender may choose any timestamp
 
     @property
     def device_topic(self) -> str:
-        """Where the device gets it."""
+        """The topic on which the device receives the command."""
         return self.topic or f"{COMMAND_TOPICS}{self.device}/{self.id}"
 
     def outcome(self, status: Status, time_ms: int, **facts: Any) -> Outcome:
-        """What is said of it."""
+        """Build an outcome of this command."""
         is_final = status in (Status.EXPIRED, Status.REFUSED, Status.ANSWERED)
         return Outcome(
             edge=self.edge,
@@ -181,7 +181,7 @@ class Command:
         """Read a record. An unknown field is an error here: a misspelt `once` must not pass.
 
         Raises:
-            UplinkMessageError: it is no command.
+            UplinkMessageError: the record is not a valid command.
         """
         fields = from_json(value or b"", "command")
         if unknown := fields.keys() - _COMMAND_KEYS:
@@ -190,7 +190,7 @@ class Command:
         return cls.from_fields(implied | fields | {"channel": stream[len(COMMANDS_STREAM) + 1 :], "time_ms": time_ms})
 
     def to_fields(self) -> dict[str, Any]:
-        """All of it, for JSON."""
+        """Return all fields as JSON values."""
         return self._value() | _said(channel=self.channel, time_ms=self.time_ms)
 
     @classmethod
@@ -198,7 +198,7 @@ class Command:
         """The reverse of `to_fields`.
 
         Raises:
-            UplinkMessageError: they are no command's.
+            UplinkMessageError: the fields are not those of a command.
         """
         return cls(
             **{name: get(fields, name, str) for name in ("edge", "device", "id")},
@@ -234,7 +234,7 @@ class Outcome:
     reason: str = ""
     answer: bytes = b""
     in_doubt: bool = False
-    """It has expired or is refused, but the device may have got it."""
+    """The command has expired or was refused, but the device may have received it."""
     sender: str = ""
     channel: str = ""
     claim: str = ""
@@ -242,7 +242,7 @@ class Outcome:
 
     @property
     def key(self) -> Key:
-        """What its command is known by at its edge."""
+        """The key that identifies the outcome's command at its edge."""
         return self.id, self.device
 
     @property
@@ -254,7 +254,7 @@ class Outcome:
         """The answer, read as JSON.
 
         Raises:
-            ValueError: it is none.
+            ValueError: the answer is not JSON.
         """
         return json.loads(self.answer)
 
@@ -267,12 +267,12 @@ class Outcome:
         """Read a record's value.
 
         Raises:
-            UplinkMessageError: it is no outcome.
+            UplinkMessageError: the value is not a valid outcome.
         """
         return cls.from_fields(from_json(payload, "outcome"))
 
     def to_fields(self) -> dict[str, Any]:
-        """For JSON, without what is empty."""
+        """Return the fields as JSON values, without the empty ones."""
         return (
             {name: getattr(self, name) for name in ("edge", "device", "id", "status", "final", "time_ms")}
             | _bytes_field("answer", self.answer)
@@ -285,7 +285,7 @@ class Outcome:
         """The reverse of `to_fields`.
 
         Raises:
-            UplinkMessageError: they are no outcome's.
+            UplinkMessageError: the fields are not those of an outcome.
         """
         texts = {name: get(fields, name, str) for name in ("edge", "device", "id")}
         texts |= {name: get(fields, name, str, "") for name in ("reason", "sender", "channel", "claim")}
@@ -309,14 +309,17 @@ class Poll:
     """An edge's message that reports outcomes and asks for commands."""
 
     word: str
-    """Random; the reply repeats it."""
+    """A random token, which the reply repeats."""
     outcomes: tuple[Outcome, ...] = ()
     asks: tuple[Key, ...] = ()
-    """How far these are: its disk may be from a backup."""
+    """The commands whose state the edge asks for, because its disk may have been restored from a backup."""
     again_after: str | None = None
-    """It has lost commands, and wants those that it had accepted: after this id, or from the first if that is empty."""
+    """Set if the edge has lost commands.
+
+    It asks again for those that it had accepted after this id, or for all if the id is empty.
+    """
     bytes_max: int = MESSAGE_BYTES_MAX
-    """What the broker in between lets pass."""
+    """The largest message that the broker in between allows."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -354,11 +357,13 @@ class Reply:
     time_ms: int
     """The bridge's clock, by which commands expire."""
     commands: tuple[Command, ...] = ()
-    """The oldest that the edge has not accepted."""
+    """The oldest commands that the edge has not accepted yet."""
     known: tuple[tuple[str, str, Status], ...] = ()
-    """Id, device and status of what was asked about or claimed in vain, where it is further than accepted."""
+    """The id, device and status of the commands that the poll asked about or failed to claim, if they are past
+    ACCEPTED.
+    """
     granted: tuple[Key, ...] = ()
-    """Those of the poll's claims that were the first."""
+    """The poll's claims that were granted, because they reached the core first."""
     held: int = 0
     """How many commands the edge has accepted and not ended."""
     restored_ms: int = 0
@@ -398,10 +403,10 @@ class Reply:
 
 
 def payload_bytes(payload: object) -> bytes:
-    """What a device gets: bytes and text as they are, anything else as JSON.
+    """Return the bytes that a device receives. Bytes and text are unchanged, and anything else is encoded as JSON.
 
     Raises:
-        UplinkMessageError: it has no JSON.
+        UplinkMessageError: the value can't be encoded as JSON.
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
@@ -425,7 +430,10 @@ def _said(**fields: Any) -> dict[str, Any]:
 
 
 def _bytes_field(name: str, value: bytes) -> dict[str, Any]:
-    """As text, unless it is none or its escapes would be too many for a message."""
+    """Encode bytes as text if possible.
+
+    Use base64 if they are not text, or if their escapes would make the message too large.
+    """
     text = value.decode(errors="replace")
     if text.encode() == value and len(to_json({name: text})) <= PAYLOAD_BYTES_MAX * 4 // 3:
         return _said(**{name: text})

@@ -48,7 +48,9 @@ A user property with such a name gets the prefix once more, so that the renaming
 """
 
 EVENT_OVERHEAD_BYTES: Final = 170
-"""What a batch of one event takes at most beside payload, topic, device, edge and the device's headers."""
+"""The most bytes that a batch of one event takes in addition to payload, topic, device, edge and the device's
+headers.
+"""
 
 _HEADER_OVERHEAD_BYTES: Final = 6
 
