@@ -92,7 +92,10 @@ class _Cursor:
             raise
 
     def pass_over(self, batch: bytes, offset: Offset) -> list[Record]:
-        """The records of a batch that was just written there, if it is the next: that spares a Fetch."""
+        """Advance past a batch that this bridge has just written, if it is the next one, and return its records.
+
+        That saves a Fetch.
+        """
         if offset != self.position:
             return []
         records = list(read_records(offset.to_bytes(8) + batch[8:]))  # a batch begins with its offset
@@ -148,7 +151,7 @@ class Downlink:
         send: Callable[[str, bytes], None],
     ) -> None:
         self.written: Counter[Status] = Counter()
-        """Outcomes, since the start."""
+        """The number of outcomes written since the start."""
         self._client = client
         self._connect = connect
         self._streams = [commands_stream(channel) for channel in dict.fromkeys(("", *channels))]
@@ -168,7 +171,7 @@ class Downlink:
         self._wake = asyncio.Event()
 
     def count_open(self) -> dict[Stage, int]:
-        """Commands that have not ended, at whichever bridge."""
+        """Count the commands without a final outcome, at any bridge."""
         return {} if self._ledger is None else self._ledger.count_open()
 
     def greeted(self, edge: str, *, knows_commands: bool) -> None:
@@ -185,7 +188,7 @@ class Downlink:
         """Take a poll, which replaces the same edge's waiting one. Return False if too many polls wait.
 
         Raises:
-            UplinkMessageError: it is none, or speaks for another edge.
+            UplinkMessageError: it is not a valid poll, or names another edge.
         """
         poll = Poll.decode(payload)
         if any(outcome.edge != edge for outcome in poll.outcomes):
@@ -199,7 +202,7 @@ class Downlink:
         return True
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Deliver commands and answer polls, until cancelled."""
         while True:
             try:
                 await self._run_with_new_ledger()
@@ -235,7 +238,7 @@ class Downlink:
                 await self._serve(ledger, connect())
 
     async def _find(self, stream: str, spec: api.TopicSpec) -> int:
-        """The stream's partitions, once it is there."""
+        """Wait until the stream exists, and return its partitions."""
         while True:
             found: int | TidegateError
             try:

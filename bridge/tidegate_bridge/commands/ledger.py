@@ -96,7 +96,7 @@ class CommandLedger:
         self._db.executescript(_SCHEMA)
 
     def close(self) -> None:
-        """Nothing is left of it."""
+        """Close the database, which deletes it."""
         self._db.close()
 
     def add_command(self, stream: str, record: Record) -> str:
@@ -136,12 +136,16 @@ class CommandLedger:
         self._db.execute("DELETE FROM withdrawn WHERE time_ms < ?", (now_ms - OUTCOMES_KEPT_MS,))
 
     def count_open(self) -> dict[Stage, int]:
-        """Commands that have not ended."""
+        """Count the commands without a final outcome."""
         counts = dict(self._db.execute(f"SELECT stage, sum(count) FROM counts WHERE {_OPEN} GROUP BY stage"))
         return {stage: counts.get(stage, 0) for stage in Stage if stage is not Stage.ENDED}
 
     def expected_by_ms(self, edge: str) -> int | None:
-        """When the edge should have polled: 0 if commands wait for it, else when one expires there; None: never."""
+        """Return when the edge should have polled.
+
+        It is 0 if commands wait for the edge, or else the time at which one expires there. None means that no poll is
+        expected.
+        """
         if self._count(edge, Stage.NEW) or self._count(edge, Stage.SENT):
             return 0
         time_ms: int | None = self._db.execute(f"SELECT min(expires_ms) {_EXPIRING}", (edge,)).fetchone()[0]
@@ -260,7 +264,7 @@ class CommandLedger:
         )
 
     def _wanted(self, edge: str, again_after: str | None, now_ms: int) -> sqlite3.Cursor:
-        """By channel and then as written: an order that is the same at every bridge."""
+        """Select the commands to send, by channel and then in the order written. Every bridge gets the same order."""
         after = self._db.execute("SELECT channel, number FROM commands WHERE edge = ? AND id = ?", (edge, again_after))
         rows = _WAITING if again_after is None else _HELD
         return self._db.execute(
@@ -282,7 +286,7 @@ class CommandLedger:
         return self._db.execute(query, (edge, name, device)).fetchall()
 
     def _status(self, edge: str, name: str, device: str) -> Status | None:
-        """The furthest, if the device may have had it."""
+        """Return the command's furthest status, if the device may have received it."""
         statuses = {Status(status) for status, _, _ in self._steps(edge, name, device)} - {Status.SENT, Status.ACCEPTED}
         return max(statuses, key=list(Status).index, default=None)
 
