@@ -16,6 +16,7 @@ from confluent_kafka.admin import AdminClient
 from tests.bridge.conftest import Stage
 from tests.bridge.test_births import check_aliases_resolve
 from tests.bridge.test_latest_values import check_latest_values
+from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
@@ -106,6 +107,21 @@ async def test_the_monitor_shows_it(kafka: ApacheKafka, gateway: Gateway) -> Non
 
     async with watching(str(kafka.address)) as feed:
         await see(feed, is_whole)
+
+
+def test_status_shows_it(kafka: ApacheKafka, gateway: Gateway) -> None:
+    def online() -> list[str]:
+        return [one["name"] for one in Operator(str(kafka.address)).json("status")["sites"] if one["state"] == "online"]
+
+    wait_until(lambda: online() == ["edge-1"], 60, "the edge has reported")
+
+
+def test_streams_are_created_changed_and_deleted(kafka: ApacheKafka) -> None:
+    check_streams(str(kafka.address))
+
+
+def test_groups_are_described_reset_and_deleted(kafka: ApacheKafka) -> None:
+    check_groups(str(kafka.address))
 
 
 async def test_the_doctor_knows_what_kafka_forgets(kafka: ApacheKafka) -> None:
