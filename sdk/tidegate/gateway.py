@@ -220,7 +220,9 @@ class Gateway:
             TimeoutError: the command did not finish within `timeout_s`. It stays queued.
         """
         if edge == ALL or edge != str(edge):
-            raise ConfigError("edge: command() takes one", hint="for several use send(), and read its outcomes()")
+            raise ConfigError(
+                "edge: command() takes one edge", hint="for several edges, use send() and read its outcomes()"
+            )
         sent = await self.send(edge, device, payload, **options)
         return [outcome async for outcome in sent.outcomes(timeout_s)][-1]
 
@@ -393,7 +395,7 @@ class Gateway:
         if error.code() in (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC):
             raise UnknownStreamError(
                 f"the core at {self._core} has no stream {self._stream}",
-                hint="bridges newer than 0.1 create it, and that of each channel in their command_channels",
+                hint="a bridge newer than 0.1 creates it; a named channel must be in the bridge's command_channels",
             )
         if error.code() in NOT_AUTHORIZED:
             with self._role_hinted():

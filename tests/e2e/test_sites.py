@@ -79,7 +79,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
     foreign = other.token("twins", hosts=[], hours=1)
     for question, words in (
         ({"ask": "join", "statement": token, "key": pem(loser.public_key()).decode()}, b"another machine"),
-        ({"ask": "join", "statement": token, "key": "none"}, b"no public key"),
+        ({"ask": "join", "statement": token, "key": "none"}, b"public key must be"),
         ({"ask": "join", "statement": foreign}, b"not signed"),
         ({"ask": "revoke", "statement": token}, b"for something else"),
         ({"ask": "check"}, b"not signed"),

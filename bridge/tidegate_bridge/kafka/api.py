@@ -216,7 +216,7 @@ def read_fetched(response: FetchResponse) -> Fetched:
 
 def _only(items: tuple[Any, ...]) -> Any:
     if len(items) != 1:
-        raise MessageError(f"an answer about {len(items)} topics or partitions where one was asked for")
+        raise MessageError(f"the response describes {len(items)} topics or partitions, but the request named one")
     return items[0]
 
 

@@ -226,7 +226,7 @@ class Sites:
         if first != fingerprint(key):
             raise RefusedError(
                 f"another machine has joined as {token.name} with this token",
-                hint=f"if it is none of yours, `tidegate site revoke {token.name}`; {_NEW_TOKEN}",
+                hint=f"if that machine is not yours, run `tidegate site revoke {token.name}`; {_NEW_TOKEN}",
             )
         starts, (site, _, device) = datetime.fromtimestamp(token.starts_s, UTC), token.name.partition("/")
         if token.kind == "enrol":
@@ -346,4 +346,4 @@ def _public_key(text: str) -> PublicKey:
             return key
         if isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2_048:
             return key
-    raise RefusedError("the key is no public key on P-256 or P-384, nor of RSA with 2,048 bits or more")
+    raise RefusedError("the public key must be P-256, P-384, or RSA with 2,048 bits or more")

@@ -191,7 +191,9 @@ class Downlink:
             EventLogFailed: it can't be read.
         """
         if damaged := self.mailbox.restore(await self._log.query(_read_rows)):
-            log.error("commands.damaged", commands=damaged, hint="those that have not ended are fetched again")
+            log.error(
+                "commands.damaged", commands=damaged, hint="commands without a final outcome will be fetched again"
+            )
         self._clock.restore(await self._log.query(_read_clock), self.mailbox.latest_ms)
         if self.mailbox.waiting and not self._clock.is_known:
             log.warning(

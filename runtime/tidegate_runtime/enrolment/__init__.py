@@ -85,7 +85,7 @@ async def ask(bridge: Address, context: ssl.SSLContext, question: Mapping[str, o
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or "no answer"
         raise UnreachableError(f"the bridge at {bridge} can't be reached: {reason}", hint=hint) from error
     except (ValueError, TypeError, RecursionError) as error:
-        raise UnreachableError(f"the bridge at {bridge} gave no answer that can be read", hint=hint) from error
+        raise UnreachableError(f"the bridge at {bridge} sent no valid response", hint=hint) from error
     if "error" in answer:
         kind = UnreachableError if answer.get("passes") else RefusedError
         raise kind(f"the bridge at {bridge}: {answer['error']}", hint=str(answer.get("hint", "")))

@@ -78,9 +78,9 @@ class Statement:
         texts: list[object] = [self.kind, self.name, self.join, self.uplink, self.authority, self.nonce, *self.hosts]
         times_s: list[object] = [self.expires_s, self.starts_s]
         if not all(isinstance(text, str) and text.isprintable() for text in texts):
-            raise TypeError("a field is no text")
+            raise TypeError("a field is not a string")
         if not all(isinstance(time_s, int) and 0 <= time_s <= _TIME_S_MAX for time_s in times_s):
-            raise TypeError("a field is no time")
+            raise TypeError("a field is not a time")
         return self
 
     @classmethod

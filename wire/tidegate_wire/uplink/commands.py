@@ -108,16 +108,16 @@ class Command:
 
     def __post_init__(self) -> None:
         if not is_edge_id(self.edge):
-            raise UplinkMessageError(f"'edge' is {self.edge[:140]!r}, which is no edge's id")
+            raise UplinkMessageError(f"'edge' is {self.edge[:140]!r}, which is not a valid edge id")
         if not NAME.fullmatch(self.id):
-            raise UplinkMessageError("'id' is a letter or digit, then up to 63 letters, digits, '.', '_' and '-'")
+            raise UplinkMessageError("'id' must be a letter or digit, then up to 63 letters, digits, '.', '_' and '-'")
         for name, text in (("device", self.device), ("topic", self.topic), ("sender", self.sender)):
             if len(text) > TEXT_LENGTH_MAX or _UNFIT.search(text):
                 raise UplinkMessageError(f"{name!r} has control characters, or more than {TEXT_LENGTH_MAX}")
         if {"+", "#"} & set(self.device + self.topic):
             raise UplinkMessageError("'device' and 'topic' can't have + or #; all devices are \"*\"")
         if type(self.expires_s) not in (int, float) or not 0 < self.expires_s <= EXPIRES_S_MAX:
-            raise UplinkMessageError(f"'expires_s' is a number above 0, and at most {EXPIRES_S_MAX} (30 days)")
+            raise UplinkMessageError(f"'expires_s' must be a number above 0, and at most {EXPIRES_S_MAX} (30 days)")
         if len(self.payload) > PAYLOAD_BYTES_MAX:
             raise UplinkMessageError(f"'payload' has {len(self.payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
         if self.retain:
@@ -185,7 +185,7 @@ class Command:
         """
         fields = from_json(value or b"", "command")
         if unknown := fields.keys() - _COMMAND_KEYS:
-            raise UplinkMessageError(f"{min(unknown)[:64]!r} is none of {', '.join(sorted(_COMMAND_KEYS))}")
+            raise UplinkMessageError(f"{min(unknown)[:64]!r} is not one of {', '.join(sorted(_COMMAND_KEYS))}")
         implied = {"edge": (key or b"").decode(errors="replace"), "id": f"{offset}-{time_ms}"}
         return cls.from_fields(implied | fields | {"channel": stream[len(COMMANDS_STREAM) + 1 :], "time_ms": time_ms})
 

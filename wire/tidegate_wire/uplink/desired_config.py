@@ -93,7 +93,7 @@ class Document:
         """
         given, known = from_json(payload, "wanted settings"), [one.name for one in fields(cls)]
         if unknown := given.keys() - known:
-            raise UplinkMessageError(f"{min(unknown)[:64]!r} is none of {', '.join(known)}")
+            raise UplinkMessageError(f"{min(unknown)[:64]!r} is not one of {', '.join(known)}")
         check_values(get(given, "settings", dict, {}), get(given, "devices", dict, {}))
         return cls.from_fields(given)
 

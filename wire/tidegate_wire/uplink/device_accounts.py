@@ -158,4 +158,4 @@ class AccountReport:
 
 def _refuse_unknown(given: Mapping[str, Any], known: tuple[str, ...]) -> None:
     if unknown := given.keys() - set(known):
-        raise UplinkMessageError(f"{min(unknown)[:64]!r} is none of {', '.join(known)}")
+        raise UplinkMessageError(f"{min(unknown)[:64]!r} is not one of {', '.join(known)}")
